@@ -388,11 +388,11 @@ def no_certificate(files: Files) -> None:
 
 
 def good_certificate(files: Files) -> trustme.LeafCert:
-    return files.ca.issue_cert(common_name="sensor-1", organization_name="plant")
+    return files.ca.issue_cert("sensor-1.example", common_name="sensor-1", organization_name="plant")
 
 
 def foreign_certificate(files: Files) -> trustme.LeafCert:
-    return files.stranger.issue_cert(common_name="sensor-1")
+    return files.stranger.issue_cert("sensor-1.example", common_name="sensor-1")
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])

@@ -287,7 +287,7 @@ def contexts(tmp_path_factory: pytest.TempPathFactory) -> tuple[ssl.SSLContext, 
     )
     client = ssl.create_default_context()
     ca.configure_trust(client)
-    ca.issue_cert(common_name="sensor-1").configure_cert(client)
+    ca.issue_cert("sensor-1.example", common_name="sensor-1").configure_cert(client)
     return server, client
 
 
