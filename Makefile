@@ -46,6 +46,7 @@ wheel: | $(BIN)/python
 check: $(VENV)/.test
 	$(BIN)/ruff check .
 	$(BIN)/mypy
+	$(BIN)/lint-imports --no-cache --no-logo
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .hypothesis .pytest_cache .mypy_cache .ruff_cache benchmarks/.bench_cache tests/end_to_end/js/node_modules

@@ -1,23 +1,41 @@
-"""For the whole suite: no test is judged by the time it takes, and none writes to a real data folder."""
+"""Options and fixtures for the whole suite. See docs/testing.md."""
 
 import os
 import signal
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from broker import Capacity
+from tests.effort import FULL_EXAMPLES, QUICK_EXAMPLES
 
 if os.environ.get("PYBROKER_CAPACITY_FAST_LANE") == "false":  # daemons read it themselves
     Capacity.__init__.__kwdefaults__["fast_lane"] = False
 
-settings.register_profile("pybroker", deadline=None)
-settings.load_profile("pybroker")
+# Hypothesis must not judge a test by its speed: the machine may be busy.
+UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
+settings.register_profile("quick", UNTIMED, max_examples=QUICK_EXAMPLES, derandomize=True, database=None)
+settings.register_profile("full", UNTIMED, max_examples=FULL_EXAMPLES, derandomize=False)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The long ones begin first: they wait while others compute, and none of them is alone at the end."""
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--full",
+        action="store_true",
+        help="also run tests marked `full`, every transport, and property tests with more, random examples",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    settings.load_profile("full" if config.getoption("--full") else "quick")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect `full` tests unless asked for, and start `long` tests first so that they overlap the rest."""
+    if not config.getoption("--full"):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("full")])
+        items[:] = [item for item in items if not item.get_closest_marker("full")]
     items.sort(key=lambda item: item.get_closest_marker("long") is None)
 
 

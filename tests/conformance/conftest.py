@@ -20,8 +20,8 @@ Serve = Callable[..., Server]
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--transport",
-        default="all",
-        help=f"transports of the conformance tests, comma separated: {', '.join(TRANSPORTS)}; default all",
+        help=f"transports of the conformance tests, comma separated: {', '.join(TRANSPORTS)}, or all; "
+        "default: tcp, or all with --full",
     )
 
 
@@ -32,7 +32,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _chosen(config: pytest.Config) -> list[str]:
-    text = config.getoption("--transport", default="all")
+    text = config.getoption("--transport", default=None) or ("all" if config.getoption("--full") else "tcp")
     names = list(TRANSPORTS) if text == "all" else text.split(",")
     unknown = set(names) - set(TRANSPORTS)
     if unknown:

@@ -48,6 +48,7 @@ def test_the_seeds_are_right_and_reach_something(name: str) -> None:
         target.run(seed)
 
 
+@pytest.mark.full
 @pytest.mark.skipif(not HAS_ATHERIS, reason="atheris 3 is for Linux on x86_64 alone, before Python 3.15")
 @pytest.mark.timeout(SECONDS * 4 + 120)
 @pytest.mark.parametrize("name", NAMES)

@@ -17,6 +17,7 @@ from broker.config import Protocol, Tls
 from broker.handle import express
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Disconnect, Pingreq, Publish, Subscribe, SubscribeRequest, Will
+from tests.effort import examples
 from tests.hook.test_stats import counters
 from tests.peer import Clock, memory_broker, run_async
 from tests.wire import Wire, turns
@@ -186,7 +187,7 @@ steps = st.tuples(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150))
 @given(st.sampled_from([*CONFIGS]), st.lists(steps, max_size=8))
 def test_both_ways_come_to_the_same(name: str, talks: list[tuple[int, bytes, float]]) -> None:
     same(name, talks)

@@ -12,6 +12,7 @@ from broker import Broker
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Publish, Subscribe, SubscribeRequest
+from tests.effort import examples
 from tests.lane.test_lane import by_hand, joined, take
 from tests.lane.twins import compare
 from tests.peer import memory_broker, run_async
@@ -53,7 +54,7 @@ def reads(draw: st.DrawFn) -> list[dict[str, Any]]:
     return events
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200))
 @given(
     reads(), st.lists(st.integers(0, 2), min_size=3, max_size=3), st.sampled_from((1, 5, 65535)),
     st.booleans(), st.booleans(), st.sampled_from((None, *REFUSED)),

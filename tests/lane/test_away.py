@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.packet.enums import Version
+from tests.effort import examples
 from tests.lane.twins import Conversation, Side
 
 PLAIN: tuple[dict[str, Any], ...] = ({}, {}, {}, {"content_type": "x"}, {"message_expiry_interval": 60})
@@ -63,7 +64,7 @@ POLICIES = ("drop_newest", "drop_oldest", "disconnect")
 VERSIONS = (Version.MQTT_5, Version.MQTT_3_1_1)
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=examples(400))
 @given(data=st.data(), few=st.booleans(), policy=st.sampled_from(POLICIES))
 def test_who_is_away_finds_the_same(data: st.DataObject, few: bool, policy: str) -> None:
     """Queues in runs; *few*: to the byte, where those to whom the fast lane sends are counted by packets."""

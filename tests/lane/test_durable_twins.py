@@ -26,6 +26,7 @@ from broker.session.delivery import Delivery, QueuedRun, State
 from broker.store.base import Table
 from broker.store.repair import verify
 from tests.durable import Machine, broken_disk, committed, journal_of, recovered, until
+from tests.effort import examples
 from tests.lane.test_away import VERSIONS
 from tests.lane.twins import TURNS, Conversation, One, Side, of_queued
 from tests.peer import Clock, run_async
@@ -197,7 +198,7 @@ async def refuse(sides: tuple[DurableSide, ...], talk: Conversation, event: dict
         await side.quiet()
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=examples(25))
 @given(
     happening=st.lists(events(), min_size=3, max_size=15),
     most=st.sampled_from((10, 150, 1000)),

@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.packet.enums import Version
+from tests.effort import examples
 from tests.lane.twins import (
     FILTERS,
     PROPERTIES,
@@ -160,7 +161,7 @@ class Chances:
         return self.random.randrange(number) == 0
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=examples(500))
 @given(
     happening=st.lists(events(), min_size=3, max_size=25),
     hear=st.lists(st.integers(0, 2), max_size=3),

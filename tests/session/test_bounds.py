@@ -13,6 +13,7 @@ from broker.session.delivery import State
 from broker.session.session import Session
 from broker.store.budget import SMALL
 from broker.topic.subscription import Subscription
+from tests.effort import examples
 from tests.session.make import Bench, FakeLink, message
 
 PUBACK, PUBREC, PUBCOMP = PacketType.PUBACK, PacketType.PUBREC, PacketType.PUBCOMP
@@ -205,7 +206,7 @@ def acknowledge_one(session: Session, number: int, code: int) -> None:
     session.acknowledge(delivery.packet_id, by_state[delivery.state], code)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300))
 @given(TERMS, st.lists(STEP, max_size=60))
 def test_whatever_happens_the_books_balance(terms: dict[str, Any], steps: list[tuple[str, int, int]]) -> None:
     bench = Bench(**terms)

@@ -25,6 +25,7 @@ from broker.packet.packets import (
     Pubrel,
     Suback,
 )
+from tests.effort import examples
 from tests.peer import Peer, memory_broker, message_bytes, settle
 
 FOREVER = {"session_expiry_interval": 0xFFFFFFFF}
@@ -150,7 +151,7 @@ async def outbound(steps: Sequence[tuple[str, int]]) -> None:
         assert session.bytes == 0 and message_bytes(broker) == 0
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150))
 @given(OUTBOUND)
 def test_outbound_messages_arrive_by_their_qos(steps: list[tuple[str, int]]) -> None:
     asyncio.run(outbound(steps))
@@ -261,7 +262,7 @@ INBOUND = st.lists(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150))
 @given(INBOUND)
 def test_inbound_messages_are_routed_by_their_qos(steps: list[tuple[str, int]]) -> None:
     asyncio.run(inbound(steps))

@@ -13,6 +13,7 @@ from broker.errors import ProtocolError
 from broker.packet.enums import PacketType
 from broker.session.delivery import NEXT, Delivery, State
 from broker.session.inflight import Inflight
+from tests.effort import examples
 from tests.session.make import in_flight, message
 
 PUBACK, PUBREC, PUBCOMP = PacketType.PUBACK, PacketType.PUBREC, PacketType.PUBCOMP
@@ -312,5 +313,5 @@ class InflightMachine(RuleBasedStateMachine):
         assert len(in_flight(inflight)) == len(model.waits)
 
 
-InflightMachine.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+InflightMachine.TestCase.settings = settings(max_examples=examples(150), stateful_step_count=40)
 TestInflightMachine = InflightMachine.TestCase

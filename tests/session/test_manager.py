@@ -13,6 +13,7 @@ from broker.session.manager import ALPHABET, Deadlines, SessionManager
 from broker.session.session import Session
 from broker.session.terms import NEVER, PendingWill
 from broker.topic.subscription import Subscription
+from tests.effort import examples
 from tests.session.make import Bench, message
 
 
@@ -222,7 +223,7 @@ def test_a_look_at_deadlines_costs_what_is_due() -> None:
 MOVE = st.tuples(st.sampled_from("abcd"), st.sampled_from([5.0, 10.0, 15.0, 20.0, NEVER]))
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200))
 @given(
     st.lists(
         st.one_of(MOVE, st.tuples(st.just("clock"), st.sampled_from([4.0, 5.0, 12.0, 20.0]))), max_size=30

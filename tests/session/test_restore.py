@@ -19,6 +19,7 @@ from broker.session.session import FOR_EVER, Session
 from broker.session.terms import PendingWill
 from broker.store.base import Table
 from broker.topic.subscription import Subscription
+from tests.effort import examples
 from tests.peer import Clock
 from tests.session.make import Sent
 from tests.session.world import World
@@ -378,7 +379,7 @@ async def refuse(world: World, message: Message, before: int) -> None:
 
 
 TestRestartLaw = RestartLaw.TestCase
-TestRestartLaw.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+TestRestartLaw.settings = settings(max_examples=examples(150), stateful_step_count=40)
 
 
 # ---- parts of it, one by one

@@ -20,6 +20,7 @@ from hypothesis.stateful import (
 from broker.packet.message import Message
 from broker.store.base import Fsync, Table
 from broker.store.journal import RETRY
+from tests.effort import examples
 from tests.store.make import Bench, loop_of
 
 TABLES = st.sampled_from([Table.SESSION, Table.DELIVERY])
@@ -248,4 +249,4 @@ class JournalLaw(RuleBasedStateMachine):
 
 
 TestJournalLaw = pytest.mark.filterwarnings("error")(JournalLaw.TestCase)
-TestJournalLaw.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+TestJournalLaw.settings = settings(max_examples=examples(150), stateful_step_count=40)

@@ -18,6 +18,7 @@ from broker.store.base import RetainedStore
 from broker.store.budget import ByteBudget
 from broker.store.memory import MemoryRetainedStore
 from broker.topic.match import match
+from tests.effort import examples
 from tests.topic.make import CountedIndex, topic_filters, topic_names
 
 LARGE = 1 << 40
@@ -393,5 +394,5 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.budget.used == self.kept.size + self.others
 
 
-StoreMachine.TestCase.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
+StoreMachine.TestCase.settings = settings(max_examples=examples(100), stateful_step_count=30)
 TestStoreMachine = StoreMachine.TestCase

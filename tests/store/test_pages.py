@@ -17,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.store.pages import BadPage, Pages, Tree, entries, free_pages, record, varint
+from tests.effort import examples
 
 PLAIN = st.none() | st.integers(-(1 << 63), (1 << 63) - 1) | st.floats(allow_nan=False) | st.text(max_size=30)
 CELLS = PLAIN | st.binary(max_size=50) | st.integers(0, 30_000).map(bytes)
@@ -42,7 +43,7 @@ def rows_of(pages: Pages, width: int, table: str = "t") -> list[tuple[Any, ...]]
 
 @given(st.dictionaries(st.integers(-(1 << 63), (1 << 63) - 1), st.tuples(CELLS, CELLS), max_size=60),
        st.sampled_from([512, 1024, 4096, 65536]), st.booleans())  # fmt: skip
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 def test_what_sqlite_writes(rows: dict[int, tuple[Any, Any]], size: int, wal: bool) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "a"

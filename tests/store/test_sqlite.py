@@ -20,6 +20,7 @@ from broker.store import repair, schema, sqlite
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table
 from broker.store.schema import COLUMNS
 from broker.store.sqlite import SqliteStore
+from tests.effort import examples
 from tests.store.contents import FIXED, as_found, found_in, killed, message, numbers, opened, put, write_fixed
 
 WAIT = 30.0  # seconds, for the start of an interpreter on a busy machine
@@ -241,7 +242,7 @@ changes = st.fixed_dictionaries(
 
 
 @given(st.lists(changes, min_size=1, max_size=4))
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 def test_what_is_read_is_what_was_written(batches: list[dict[Table, dict[int, Row | None]]]) -> None:
     expected: dict[Table, dict[int, Row]] = {table: {} for table in Table}
     with tempfile.TemporaryDirectory() as folder:

@@ -1,4 +1,4 @@
-"""Which engine and event loop the socket tests of this folder run on: each that there is."""
+"""Run the socket tests on each engine, and with --full also on uvloop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,13 @@ if uvloop is not None:
 ENGINES = ["asyncio", *(["epoll"] if hasattr(select, "epoll") else [])]
 
 
-@pytest.fixture(params=[f"{engine}-{loop}" for engine in ENGINES for loop in LOOPS])
+@pytest.fixture(
+    params=[
+        pytest.param(f"{engine}-{loop}", marks=() if loop == "asyncio" else pytest.mark.full)
+        for engine in ENGINES
+        for loop in LOOPS
+    ]
+)
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """The name of the engine that `serving` uses, in a loop that `run` makes."""
     name, _, loop = str(request.param).partition("-")

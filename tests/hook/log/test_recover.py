@@ -22,6 +22,7 @@ from broker.hook.log.names import OpenSegment, closed_segments, open_folder
 from broker.hook.log.recorder import Recorder, RecorderTerms
 from broker.hook.log.recover import lock, prepare, recover, take_epoch
 from broker.hook.log.segment import PART, Segment, open_lines, publish
+from tests.effort import examples
 from tests.hook.log.files import line_of, offsets, read_log, trouble, until, write_segments
 
 AT = 1_700_000_000_000_000
@@ -60,7 +61,7 @@ garbage = st.one_of(
 )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60))
 @given(st.integers(0, 8), st.integers(0, 200), garbage, st.booleans())
 def test_the_longest_sound_prefix_is_published(whole: int, part: int, tail: bytes, gz: bool) -> None:
     written = lines(9)
