@@ -8,6 +8,7 @@ from binascii import a2b_base64
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from spark.log.json_lines import MAX_ARROW_BYTES, parse_lines
 from spark.log.lines import Bad, inflate, lines_from, shown, sift
 from spark.log.listing import Log, Segment
 from spark.log.plan import Hole, Piece, steps
@@ -16,7 +17,7 @@ from spark.schema import BINARY, DATA_LOSS, KINDS, ORIGIN, PLACE, Column
 if TYPE_CHECKING:  # workers import it where they read, so that planning needs no 30 MB of it
     import pyarrow as pa
 
-BLOCK = 4 << 20  # bytes parsed at once
+BLOCK = MAX_ARROW_BYTES  # bytes parsed at once
 ROWS = 8_192  # in a batch at most
 
 
@@ -123,17 +124,7 @@ class Rows:
             yield from self._one_by_one(lines[middle:])
 
     def _json(self, block: bytes) -> pa.Table:
-        import pyarrow as pa
-        from pyarrow import json
-
-        fields = parsed(self.log.kind)
-        table = fields.empty_table()
-        if block:
-            table = json.read_json(
-                pa.BufferReader(block),
-                json.ReadOptions(use_threads=False, block_size=len(block) + 1),
-                json.ParseOptions(explicit_schema=fields, unexpected_field_behavior="ignore"),
-            )
+        table = parse_lines(block, parsed(self.log.kind))
         if self.decode:
             for column in KINDS[self.log.kind]:
                 if column.name in BINARY:

@@ -12,6 +12,7 @@ import pyarrow as pa
 import pytest
 
 from broker.hook.log.line import sealed
+from spark.log import json_lines
 from spark.log import rows as rows_module
 from spark.log.listing import Log, Segment
 from spark.log.plan import Hole, Piece
@@ -204,9 +205,15 @@ def test_unknown_keys_are_ignored_and_missing_ones_null(tmp_path: Path, line: st
         '{"o":7,"ts":1,"t":5',
         '{"o":7,"ts":1,"t":"a","v":99999999999999999999',
         '{"o":7,"ts":1,"t":"a',
+        '{"o":7,"ts":1,"t":"a","q":1.5',
+        '{"o":7,"ts":1,"t":1.5',
+        '{"o":7,"ts":1,"t":"\\ud800"',
+        '{"o":7,"ts":1,"t":"a","up":[5]',
     ],
 )
-def test_a_sound_line_that_is_no_record_is_quarantined_alone(tmp_path: Path, line: str) -> None:
+@pytest.mark.parametrize("padding", [0, 2 << 20], ids=["short", "long"])
+def test_an_invalid_record_is_quarantined_alone(tmp_path: Path, line: str, padding: int) -> None:
+    line = line.replace('"ts"', f'"p":"{"A" * padding}","ts"')
     lines_with(tmp_path, 7, sealed(line))
     found = read(tmp_path, 0, 100)
     ((offset, lost, why),) = bad_of(found)
@@ -243,6 +250,29 @@ def test_a_line_longer_than_a_block(tmp_path: Path) -> None:
     lines_with(tmp_path, 7, sealed(f'{{"o":7,"ts":{AT},"t":"large","p":"{payload}"'))
     found = read(tmp_path, 0, 100)
     assert not bad_of(found) and len(found[7]["payload"]) == 9 << 20
+
+
+def test_lines_around_the_size_limit_of_the_arrow_parser(tmp_path: Path) -> None:
+    limits = (json_lines.MAX_ARROW_BYTES, 1_000_000, 1 << 20)
+    sizes = [100, 600_000, 600_000, *(limit + step for limit in limits for step in (-1, 0, 1, 2)), 100]
+    texts = []
+    lines = []
+    for offset, size in enumerate(sizes):
+        start = f'{{"o":{offset},"ts":{AT},"ct":"'
+        texts.append("x" * (size - len(sealed(f'{start}"'))))
+        lines.append(sealed(f'{start}{texts[-1]}"'))
+    rewrite(closed(tmp_path, 0, len(lines)), lines)
+    found = read(tmp_path, 0, len(lines))
+    assert not bad_of(found)
+    assert [row["content_type"] for row in found] == texts
+
+
+@pytest.mark.parametrize("decode", [True, False])
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_parser_for_long_lines_returns_the_same_rows(monkeypatch, kind: str, decode: bool) -> None:
+    from_arrow = read_all(GOLDEN, kind, decode=decode)
+    monkeypatch.setattr(json_lines, "MAX_ARROW_BYTES", 0)
+    assert read_all(GOLDEN, kind, decode=decode) == from_arrow
 
 
 def test_a_hole_is_a_row() -> None:
