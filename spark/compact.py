@@ -162,10 +162,9 @@ def parquet_work(table: ParquetTable) -> Iterator[Work]:
 
 
 def delta_work(table: Table) -> Iterator[Work]:
-    found = table.table() if isinstance(table, DeltaLakeTable) else None
     hours: dict[Hour, list[int]] = {}
-    for uri in found.file_uris() if found else []:
-        if has_hour(file := Path(uri)):
+    for file in table.files():
+        if has_hour(file):
             hours.setdefault(hour_in(file), []).append(file.stat().st_size)
     for hour, sizes in hours.items():
         work = Work(table, hour, [], len(sizes), sum(sizes))
@@ -253,7 +252,7 @@ def compact_delta(table: Table, work: Work) -> int:
     date, hour = work.hour
     filters = [("date", "=", date), ("hour", "=", str(hour))]
     delta.optimize.compact(partition_filters=filters, target_size=TARGET)
-    return sum(hour_in(Path(uri)) == work.hour for uri in delta.file_uris() if has_hour(Path(uri)))
+    return sum(hour_in(file) == work.hour for file in table.files() if has_hour(file))
 
 
 def tidy(path: Path) -> None:

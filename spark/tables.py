@@ -34,6 +34,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import unquote
 
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
@@ -361,7 +362,7 @@ class DeltaLakeTable(Table):
 
     def progress(self) -> Iterator[dict[str, Any]]:
         table = self.table()
-        for commit in reversed(table.history() if table else []):
+        for commit in reversed(list(table.history()) if table else []):  # an iterator since deltalake 1.7
             if "batch" in commit:
                 yield json.loads(commit["batch"])
 
@@ -374,7 +375,10 @@ class DeltaLakeTable(Table):
 
     def files(self) -> list[Path]:
         table = self.table()
-        return [Path(uri) for uri in table.file_uris()] if table else []
+        root = f"{self.path.resolve()}{os.sep}"
+        uris = table.file_uris() if table else []
+        # deltalake 1.6 percent-encodes the folder of the table; 1.7 does not.
+        return [Path(uri if uri.startswith(root) else unquote(uri)) for uri in uris]
 
     def hours(self) -> dict[Hour, frozenset[str]]:
         return by_hour((hour_in(file), file.name) for file in self.files())
@@ -426,7 +430,7 @@ def delta_lake() -> Any:
     try:
         import deltalake
     except ImportError as error:
-        raise Refused("--table delta needs deltalake: pip install 'pybroker[delta]'") from error
+        raise Refused("--table delta needs deltalake: pip install deltalake") from error
     return deltalake
 
 

@@ -157,6 +157,23 @@ def test_progress_that_goes_while_it_is_read_is_left_out(tmp_path: Path) -> None
     assert [each["batch"] for each in table.progress()] == [1, 2]
 
 
+def test_delta_progress_is_complete_and_ordered_across_a_log_checkpoint(tmp_path: Path) -> None:
+    out = tmp_path / "My Tables 100% ü"
+    writer = open_table(out, "t", "delta")
+    reader = open_table(out, "t", "delta")
+    for number in range(5):
+        batch = Batch(QUERY, number)
+        writer.commit(writer.adopt({("2026-11-27", 9): [arrived(writer, number)]}, batch, SCHEMA), batch)
+        if number == 2:
+            writer.table().optimize.compact()
+            writer.table().create_checkpoint()
+        assert [each["batch"] for each in reader.progress()] == [*range(number + 1)]
+    reopened = open_table(out, "t")
+    assert list(reopened.progress()) == list(reader.progress())
+    assert reopened.done() == {QUERY[:8]: 4}
+    assert sum(parquet.read_metadata(file).num_rows for file in reopened.files()) == 5
+
+
 def test_a_delta_table_that_was_begun_and_not_made(spark: SparkSession, tmp_path: Path) -> None:
     (tmp_path / "t" / "_delta_log").mkdir(parents=True)
     table = open_table(tmp_path, "t", "delta")
