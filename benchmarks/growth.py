@@ -6,7 +6,7 @@ Three series over sockets, each run with a fresh broker: fan-out to 1 ... 10,000
 QoS 0 and 1, with 20 messages outstanding whatever their number; and 50 topics with sizes that vary, while
 other clients, of 5,000 filters each, hold 1 ... 1,000,000 subscriptions that match nothing, half of them with
 wildcards.
-What counts is the broker's CPU time. growth.png needs matplotlib (`pip install pybroker[benchmark]`).
+What counts is the broker's CPU time. growth.png needs matplotlib (`pip install matplotlib`).
 """
 
 from __future__ import annotations

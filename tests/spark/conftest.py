@@ -39,7 +39,7 @@ def extras() -> None:
         try:
             importlib.import_module(name)
         except ImportError as error:
-            pytest.exit(f"tests/spark need {name}: pip install 'pybroker[test]' ({error})", 1)
+            pytest.exit(f"tests/spark need {name}: pip install '.[test]' ({error})", 1)
 
 
 @pytest.fixture(scope="session")
