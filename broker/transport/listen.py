@@ -7,7 +7,6 @@ import contextlib
 import errno
 import logging
 import os
-import select
 import socket
 import stat
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -15,8 +14,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
+from broker import system
 from broker.errors import ConfigError
+from broker.log_limiter import LogLimiter
 from broker.transport import tls
+from broker.transport.accept import Acceptor
 from broker.transport.base import (
     CHUNK,
     Accept,
@@ -30,12 +32,10 @@ from broker.transport.base import (
 )
 from broker.transport.epoll import Poll
 from broker.transport.memory import MemoryListener
-from broker.transport.tcp import TcpConnection
+from broker.transport.tcp import AcceptedSocket, TcpConnection
 from broker.transport.websocket import Door, Handler
 
 UNSENT = 512 * 1024  # bytes that the kernel takes and does not send yet; by itself it takes megabytes
-ACCEPT_BATCH = 64  # connections that one listening socket accepts in one turn of the loop
-ACCEPT_PAUSE = 1.0  # seconds until the next try when there are no descriptors left
 BIND_ATTEMPTS = 16  # for port 0 on several families, which must agree on one free port
 
 log = logging.getLogger(__name__)
@@ -97,6 +97,8 @@ def parse_address(url: str) -> Address:
 
 
 def _parse_unix(url: str) -> Address:
+    if not system.has_unix_sockets():
+        raise _bad(url, "this system has no Unix sockets; use tcp://127.0.0.1:1883")
     path = url.removeprefix("unix:")
     if path.startswith("///"):
         path = path[2:]
@@ -186,6 +188,8 @@ class SocketListener:
         self._poll: Poll | None = None  # what has our connections, unless asyncio has
         self._buffer = memoryview(bytearray(0 if self._by_epoll else CHUNK))
         self._sockets: list[socket.socket] = []
+        self._acceptors: list[Acceptor] = []
+        self._log = LogLimiter(log)
         self._admitting: set[asyncio.Task[None]] = set()
         self._socket_file: tuple[int, int] | None = None  # device and inode, to unlink no file but ours
 
@@ -197,16 +201,17 @@ class SocketListener:
             if self._by_epoll:
                 loop, options, plain = asyncio.get_running_loop(), self._options, self._prepare is None
                 self._poll = Poll(loop, self._peer, options.linger, options.turn, long=plain)
+            for sock in self._sockets:
+                self._acceptors.append(Acceptor(sock, self.url, self._begin, self._log))
         except OSError as error:
             await self.stop()
             raise OSError(error.errno, f"cannot listen on {self.url}: {error.strerror or error}") from error
-        for sock in self._sockets:
-            self._watch(sock)
 
     async def stop(self) -> None:
-        loop = asyncio.get_running_loop()
+        for acceptor in self._acceptors:
+            acceptor.close()
+        self._acceptors.clear()
         for sock in self._sockets:
-            loop.remove_reader(sock)
             sock.close()
         self._sockets.clear()
         if self._poll is not None:
@@ -237,38 +242,22 @@ class SocketListener:
             with contextlib.suppress(OSError):
                 os.unlink(self._address.path)
 
-    def _watch(self, sock: socket.socket) -> None:
-        if sock in self._sockets:
-            asyncio.get_running_loop().add_reader(sock, self._accept_ready, sock)
-
-    def _accept_ready(self, sock: socket.socket) -> None:
-        """Not asyncio's Server: stopped in the wrong turn, that one forgets an accepted socket."""
-        loop = asyncio.get_running_loop()
-        for _ in range(ACCEPT_BATCH):
-            try:
-                descriptor, name = accept_from(sock)
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-                return
-            except OSError as error:
-                log.error("%s: cannot accept, trying again in %g s: %s", self.url, ACCEPT_PAUSE, error)
-                loop.remove_reader(sock)
-                loop.call_later(ACCEPT_PAUSE, self._watch, sock)
-                return
-            self._begin(descriptor, self.url if self._address.scheme == "unix" else name)
-
-    def _begin(self, descriptor: int, name: str | tuple[Any, ...]) -> None:
-        if len(self._admitting) >= self._options.maximum_handshakes:
-            log.info("%s: too many handshakes at once, one connection dropped", self.url)
-            os.close(descriptor)
+    def _begin(self, family: int, descriptor: int, name: str | tuple[Any, ...]) -> None:
+        if self._address.scheme == "unix":
+            name = self.url
+        maximum = self._options.maximum_handshakes
+        if len(self._admitting) >= maximum:
+            why = f"too many handshakes in progress ({maximum}); a lower tls.handshake_timeout ends idle ones"
+            self._log_refusal(logging.WARNING, "handshakes", _address_of(name), why)
+            socket.close(descriptor)
             return
         if self._poll is None:
-            address = name if isinstance(name, str) else host_port(name[0], name[1])
-            self._spawn(self._connect(socket.socket(fileno=descriptor), address))
+            self._spawn(self._connect(family, descriptor, _address_of(name)))
             return
         try:
             raw = self._poll.add(descriptor, name)
         except OSError as error:
-            log.error("%s: cannot keep a connection: %s", self.url, error)
+            self._log_refusal(logging.ERROR, "epoll", _address_of(name), f"cannot watch the socket: {error}")
             return
         if self._prepare is None:
             self._hand_over(raw)
@@ -280,11 +269,23 @@ class SocketListener:
         self._admitting.add(task)
         task.add_done_callback(self._admitting.discard)
 
-    async def _connect(self, sock: socket.socket, address: str) -> None:
-        sock.setblocking(False)
+    async def _connect(self, family: int, descriptor: int, address: str) -> None:
+        # asyncio sets TCP_NODELAY only if the protocol is given, and not every system can detect it.
+        protocol = 0 if self._address.scheme == "unix" else socket.IPPROTO_TCP
+        sock = AcceptedSocket(family, socket.SOCK_STREAM, protocol, descriptor)
         raw = TcpConnection(self._buffer, self._options.linger, self._peer(address))
-        await asyncio.get_running_loop().connect_accepted_socket(lambda: raw, sock)
+        try:
+            sock.setblocking(False)
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: raw, sock)
+        except OSError as error:  # macOS rejects socket options after the peer has reset the connection
+            log.debug("%s: %s left before it could be served: %s", self.url, address, error)
+            sock.close()
+            return
         await self._admit(raw)
+
+    def _log_refusal(self, level: int, cause: str, address: str, why: str) -> None:
+        host = address.rpartition(":")[0]
+        self._log.log(level, cause, host, "refused %s on %s: %s", address, self.url, why)
 
     async def _admit(self, raw: RawConnection) -> None:
         connection = raw if self._prepare is None else await self._run_prepare(self._prepare, raw)
@@ -321,11 +322,15 @@ class SocketListener:
 # Sockets
 
 
+def _address_of(name: str | tuple[Any, ...]) -> str:
+    return name if isinstance(name, str) else host_port(name[0], name[1])
+
+
 def uses_epoll(engine: str) -> bool:
     """Whether connections are those of epoll.py. Raises ConfigError."""
-    if engine == "epoll" and not hasattr(select, "epoll"):
+    if engine == "epoll" and not system.has_epoll():
         raise ConfigError("transport.engine: this system has no epoll; choose auto or asyncio")
-    return engine != "asyncio" and hasattr(select, "epoll")
+    return engine != "asyncio" and system.has_epoll()
 
 
 def _set_options(sock: socket.socket) -> None:
@@ -336,19 +341,6 @@ def _set_options(sock: socket.socket) -> None:
     if option is not None:
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, option, UNSENT)
-
-
-def accept_from(sock: socket.socket) -> tuple[int, Any]:
-    """A descriptor and its peer's name. Raises OSError.
-
-    Not socket.accept(): to make a socket object and to take it apart again takes 2 of the 35 us of a
-    connection from accept to close, all of it in Python.
-    """
-    if hasattr(sock, "_accept"):  # what socket.accept() itself calls
-        descriptor, name = sock._accept()
-        return descriptor, name
-    accepted, name = sock.accept()
-    return accepted.detach(), name
 
 
 async def bind_tcp(host: str, port: int) -> list[socket.socket]:
@@ -394,7 +386,7 @@ def _bind_one(family: int, name: tuple[Any, ...]) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         sock.setblocking(False)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        system.allow_rebind(sock)
         _set_options(sock)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)

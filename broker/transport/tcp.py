@@ -3,10 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Callable
 from typing import cast
 
 from broker.transport.base import CHUNK, Octets, Peer, Reader, keep_memory
+
+IDLE_COST_BYTES = 2200
+# The loop on Windows reports no progress within one write, so a large write would look like a stall.
+WRITE_SLICE_BYTES = 256 * 1024
+
+
+class AcceptedSocket(socket.socket):
+    """A socket whose final `shutdown` cannot fail.
+
+    The loop on Windows calls it even after a reset, then logs the error and skips closing the socket.
+    """
+
+    __slots__ = ()
+
+    def shutdown(self, how: int, /) -> None:
+        try:
+            super().shutdown(how)
+        except OSError:
+            if how != socket.SHUT_RDWR:
+                raise
 
 
 class TcpConnection(asyncio.BufferedProtocol):
@@ -17,21 +39,41 @@ class TcpConnection(asyncio.BufferedProtocol):
     """
 
     __slots__ = (
-        "_buffer", "_chunks", "_closing", "_drained", "_eof", "_error", "_gone", "_linger", "_loop",
-        "_lost", "_paused", "_reader", "_sink", "_timer", "_transport", "_unread", "_waiter", "peer",
+        "_buffer",
+        "_chunks",
+        "_closing",
+        "_drained",
+        "_eof",
+        "_error",
+        "_gone",
+        "_linger",
+        "_loop",
+        "_lost",
+        "_paused",
+        "_reader",
+        "_sink",
+        "_timer",
+        "_transport",
+        "_unread",
+        "_unsent",
+        "_waiter",
+        "cost",
+        "peer",
     )  # fmt: skip
-
-    cost = 2200
 
     def __init__(self, buffer: memoryview, linger: float, peer: Peer) -> None:
         """*linger* is in seconds."""
         self.peer = peer
         self._loop = asyncio.get_running_loop()
+        self.cost = IDLE_COST_BYTES
+        if isinstance(self._loop, BaseProactorEventLoop):
+            self.cost += CHUNK  # it allocates a read buffer for each connection
         self._buffer = buffer
+        self._unsent: bytearray | None = None  # written, but not yet given to the transport
         self._linger = linger
         self._transport: asyncio.Transport | None = None
         self._chunks: list[bytes] = []
-        self._unread = 0  # bytes in _chunks, never more than CHUNK
+        self._unread = 0  # bytes in _chunks, at most CHUNK plus a read that was already under way
         self._paused = False  # the transport does not read
         self._eof = False
         self._closing = False
@@ -66,10 +108,27 @@ class TcpConnection(asyncio.BufferedProtocol):
         transport = self._transport
         if transport is None or self._closing or transport.is_closing():
             return
-        transport.write(data)
+        if self._unsent is not None:
+            self._unsent += data
+        elif len(data) + transport.get_write_buffer_size() <= WRITE_SLICE_BYTES:
+            transport.write(data)
+        else:
+            self._unsent = bytearray(data)
+            self._write_slices(transport)
+
+    def _write_slices(self, transport: asyncio.Transport) -> None:
+        """Pass unsent bytes to the transport until it has to buffer some."""
+        while self._unsent and not transport.get_write_buffer_size() and not transport.is_closing():
+            piece = self._unsent[:WRITE_SLICE_BYTES]
+            del self._unsent[:WRITE_SLICE_BYTES]
+            transport.write(piece)
+        if not self._unsent:
+            self._unsent = None
 
     def pending(self) -> int:
-        return 0 if self._transport is None or self._lost else self._transport.get_write_buffer_size()
+        if self._transport is None or self._lost:
+            return 0
+        return self._transport.get_write_buffer_size() + len(self._unsent or b"")
 
     async def drain(self) -> None:
         while self.pending():
@@ -126,8 +185,11 @@ class TcpConnection(asyncio.BufferedProtocol):
         chunks = self._chunks
         data = chunks[0] if len(chunks) == 1 else b"".join(chunks)
         chunks.clear()
-        self._unread = 0
-        if self._paused:
+        if len(data) > CHUNK:
+            chunks.append(data[CHUNK:])
+            data = data[:CHUNK]
+        self._unread -= len(data)
+        if self._paused and self._unread < CHUNK:
             self._resume()
         return data
 
@@ -166,7 +228,8 @@ class TcpConnection(asyncio.BufferedProtocol):
         self._transport.set_write_buffer_limits(high=0)  # resume_writing then means: nothing pending
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._buffer[: CHUNK - self._unread] if self._unread else self._buffer
+        # The loop on Windows delivers the rest of a completed read even after pause_reading().
+        return self._buffer[: CHUNK - self._unread] if 0 < self._unread < CHUNK else self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._closing:
@@ -192,15 +255,28 @@ class TcpConnection(asyncio.BufferedProtocol):
         """The peer writes no more. True keeps our side open, so that answers can still leave."""
         self._eof = True
         self.wake()
+        if self._unsent is not None and (self._closing or self._sink is not None):
+            self.close()  # the transport would close without the bytes that it has not been given
+            return True
         return not self._closing and self._sink is None
 
     def resume_writing(self) -> None:
-        self._tell_drained()
+        # Transports do not expect to be closed, or to fail in a write, from inside this callback.
+        self._loop.call_soon(self._continue_writing)
+
+    def _continue_writing(self) -> None:
         transport = self._transport
-        if self._closing and transport is not None and not transport.is_closing():
+        if transport is None or self._lost:
+            return
+        self._write_slices(transport)
+        if self.pending():
+            return
+        self._tell_drained()
+        if self._closing and not transport.is_closing():
             self._end_writing(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._unsent = None
         self._lost = self._eof = True
         self._error = None if exc is None else exc.with_traceback(None)  # its frames hold us
         if self._timer is not None:

@@ -14,9 +14,10 @@ from typing import Any
 
 import pytest
 
+from broker.transport.accept import accept_from
 from broker.transport.base import CHUNK, Connection, TransportOptions
 from broker.transport.epoll import EpollConnection
-from broker.transport.listen import UNSENT, accept_from, listen
+from broker.transport.listen import UNSENT, listen
 from tests.transport.sockets import (
     ABSENCE,
     FOREVER,
@@ -489,8 +490,8 @@ async def test_no_descriptors_left_is_a_pause(
             raise failures.pop()
         return accept(sock)
 
-    monkeypatch.setattr("broker.transport.listen.accept_from", failing)
-    monkeypatch.setattr("broker.transport.listen.ACCEPT_PAUSE", 0.05)
+    monkeypatch.setattr("broker.transport.accept.accept_from", failing)
+    monkeypatch.setattr("broker.transport.accept.RETRY_SECONDS", 0.05)
     async with serving() as server:
         connection, sock = await server.pair()
         with sock:
