@@ -7,6 +7,7 @@ import contextlib
 import errno
 import logging
 import os
+import re
 import socket
 import stat
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -44,6 +45,7 @@ log = logging.getLogger(__name__)
 
 # The registered ports of MQTT. None is registered for MQTT over WebSocket: these two are customary.
 DEFAULT_PORTS = {"tcp": 1883, "tls": 8883, "ws": 8083, "wss": 8084}
+SCHEME_ALIASES = {"mqtt": "tcp", "mqtts": "tls"}
 UNIX_PATH_MAXIMUM = 107  # bytes, what fits into sockaddr_un
 
 
@@ -72,27 +74,56 @@ class Address:
 
 
 def parse_address(url: str) -> Address:
-    """The Address in *url*: `tcp://`, `tls://`, `ws://`, `wss://` or `unix:/path`.
+    """Parse a listen address. Raise ConfigError.
 
-    A missing port is 1883, 8883, 8083 or 8084. Port 0 is any free one. A host that is missing or
-    `*` is every interface, IPv4 and IPv6. Raises ConfigError.
+    Accepts `tcp://` or `mqtt://`, `tls://` or `mqtts://`, `ws://`, `wss://`, `unix:/path`, `host:port`
+    (TCP) and a bare port (TCP on loopback). A missing host or `*` means every interface.
     """
     if url.startswith("unix:"):
         return _parse_unix(url)
     try:
-        parts = urlsplit(url)
-        port = parts.port
-    except ValueError as error:
-        raise _bad(url, f"{error}; IPv6 goes into brackets, as in tcp://[::1]:1883") from None
-    if parts.scheme not in DEFAULT_PORTS or "://" not in url:
-        raise _bad(url, "it must begin with tcp://, tls://, ws://, wss:// or unix:")
-    _check_parts(url, parts)
+        parts = urlsplit(_expand_short_form(url))
+    except ValueError:
+        raise _bad(url, "the host is invalid; IPv6 goes into brackets, as in tcp://[::1]:1883") from None
+    scheme = SCHEME_ALIASES.get(parts.scheme, parts.scheme)
+    if scheme not in DEFAULT_PORTS:
+        raise _unknown_form(url)
+    _check_parts(url, parts._replace(scheme=scheme))
+    port = _parse_port(url, parts)
     host = parts.hostname or ""
+    if host.isdigit() and port is None:
+        raise _bad(url, f"{host} is not a host; for that port, write {scheme}://127.0.0.1:{host}")
     return Address(
-        scheme=parts.scheme,
+        scheme=scheme,
         host="" if host == "*" else host,
-        port=DEFAULT_PORTS[parts.scheme] if port is None else port,
+        port=DEFAULT_PORTS[scheme] if port is None else port,
         path=parts.path,
+    )
+
+
+def _expand_short_form(url: str) -> str:
+    if "://" in url:
+        return url
+    if re.fullmatch(r"-?[0-9]+", url):
+        return f"tcp://127.0.0.1:{url}"
+    first, colon, rest = url.partition(":")
+    if not colon or not rest or first.lower() in (*DEFAULT_PORTS, *SCHEME_ALIASES):
+        raise _unknown_form(url)
+    return f"tcp://{url}"
+
+
+def _parse_port(url: str, parts: SplitResult) -> int | None:
+    if parts.netloc.rpartition("]")[2].count(":") > 1:
+        raise _bad(url, "IPv6 goes into brackets, as in tcp://[::1]:1883")
+    try:
+        return parts.port
+    except ValueError:
+        raise _bad(url, "the port must be a number from 0 to 65535") from None
+
+
+def _unknown_form(url: str) -> ConfigError:
+    return _bad(
+        url, "it must begin with tcp://, tls://, ws://, wss:// or unix:, or be HOST:PORT or a port number"
     )
 
 

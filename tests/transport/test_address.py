@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 
 from broker.errors import ConfigError
@@ -25,6 +27,12 @@ from broker.transport.listen import Address, parse_address
         ("ws://0.0.0.0", Address(scheme="ws", host="0.0.0.0", port=8083)),
         ("ws://host:80/mqtt", Address(scheme="ws", host="host", port=80, path="/mqtt")),
         ("wss://host/a/b", Address(scheme="wss", host="host", port=8084, path="/a/b")),
+        ("mqtt://h:2883", Address(scheme="tcp", host="h", port=2883)),
+        ("mqtts://h", Address(scheme="tls", host="h", port=8883)),
+        ("h:2883", Address(scheme="tcp", host="h", port=2883)),
+        ("[::1]:2883", Address(scheme="tcp", host="::1", port=2883)),
+        (":2883", Address(scheme="tcp", host="", port=2883)),
+        ("2883", Address(scheme="tcp", host="127.0.0.1", port=2883)),
         ("unix:/run/pybroker.sock", Address(scheme="unix", path="/run/pybroker.sock")),
         ("unix:///run/pybroker.sock", Address(scheme="unix", path="/run/pybroker.sock")),
         ("unix:here.sock", Address(scheme="unix", path="here.sock")),
@@ -39,16 +47,14 @@ def test_good_addresses(url: str, address: Address) -> None:
     ("url", "way_out"),
     [
         ("", "must begin with tcp://"),
-        ("1883", "must begin with tcp://"),
-        ("localhost:1883", "must begin with tcp://"),
+        ("localhost", "HOST:PORT"),
+        ("tls:8883", "must begin with tcp://"),
+        ("tcp://2883", "write tcp://127.0.0.1:2883"),
         ("tcp:127.0.0.1:1883", "must begin with tcp://"),
-        ("mqtt://127.0.0.1", "must begin with tcp://"),
+        ("mqtt://host/path", "only ws:// and wss:// have a path"),
         ("http://127.0.0.1", "must begin with tcp://"),
         ("tcp://::1:1883", "brackets"),
         ("tcp://[::1:1883", "brackets"),
-        ("tcp://host:port", "brackets"),
-        ("tcp://host:65536", "out of range"),
-        ("tcp://host:-1", "brackets"),
         ("tcp://user@host", "before @"),
         ("tcp://user:secret@host", "before @"),
         ("tcp://host/path", "only ws:// and wss:// have a path"),
@@ -81,3 +87,15 @@ def test_bad_addresses(url: str, way_out: str) -> None:
 def test_what_a_scheme_means(url: str, encrypted: bool, websocket: bool) -> None:
     address = parse_address(url)
     assert (address.encrypted, address.websocket) == (encrypted, websocket)
+
+
+@pytest.mark.parametrize("url", ["tcp://h:65536", "tcp://h:-1", "tcp://h:port", "[::1]:99999", "99999", "-1"])
+def test_bad_port_is_reported_with_the_range_only(url):
+    with pytest.raises(ConfigError, match=r"cannot be used: the port must be a number from 0 to 65535$"):
+        parse_address(url)
+
+
+def test_unix_address_is_rejected_on_a_system_without_unix_sockets(monkeypatch):
+    monkeypatch.delattr(socket, "AF_UNIX")
+    with pytest.raises(ConfigError, match="this system has no Unix sockets"):
+        parse_address("unix:/run/pybroker.sock")
