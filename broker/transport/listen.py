@@ -10,6 +10,7 @@ import os
 import re
 import socket
 import stat
+from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -33,7 +34,7 @@ from broker.transport.base import (
 )
 from broker.transport.epoll import Poll
 from broker.transport.memory import MemoryListener
-from broker.transport.tcp import AcceptedSocket, TcpConnection
+from broker.transport.tcp import AcceptedSocket, ProactorConnection, TcpConnection
 from broker.transport.websocket import Door, Handler
 
 UNSENT = 512 * 1024  # bytes that the kernel takes and does not send yet; by itself it takes megabytes
@@ -304,10 +305,12 @@ class SocketListener:
         # asyncio sets TCP_NODELAY only if the protocol is given, and not every system can detect it.
         protocol = 0 if self._address.scheme == "unix" else socket.IPPROTO_TCP
         sock = AcceptedSocket(family, socket.SOCK_STREAM, protocol, descriptor)
-        raw = TcpConnection(self._buffer, self._options.linger, self._peer(address))
+        loop = asyncio.get_running_loop()
+        kind = ProactorConnection if isinstance(loop, BaseProactorEventLoop) else TcpConnection
+        raw = kind(self._buffer, self._options.linger, self._peer(address))
         try:
             sock.setblocking(False)
-            await asyncio.get_running_loop().connect_accepted_socket(lambda: raw, sock)
+            await loop.connect_accepted_socket(lambda: raw, sock)
         except OSError as error:  # macOS rejects socket options after the peer has reset the connection
             log.debug("%s: %s left before it could be served: %s", self.url, address, error)
             sock.close()

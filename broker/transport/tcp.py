@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Callable
 from typing import cast
 
 from broker.transport.base import CHUNK, Octets, Peer, Reader, keep_memory
 
-IDLE_COST_BYTES = 2200
 # The loop on Windows reports no progress within one write, so a large write would look like a stall.
 WRITE_SLICE_BYTES = 256 * 1024
 
@@ -57,17 +55,16 @@ class TcpConnection(asyncio.BufferedProtocol):
         "_unread",
         "_unsent",
         "_waiter",
-        "cost",
+       
         "peer",
     )  # fmt: skip
+
+    cost = 2200
 
     def __init__(self, buffer: memoryview, linger: float, peer: Peer) -> None:
         """*linger* is in seconds."""
         self.peer = peer
         self._loop = asyncio.get_running_loop()
-        self.cost = IDLE_COST_BYTES
-        if isinstance(self._loop, BaseProactorEventLoop):
-            self.cost += CHUNK  # it allocates a read buffer for each connection
         self._buffer = buffer
         self._unsent: bytearray | None = None  # written, but not yet given to the transport
         self._linger = linger
@@ -285,3 +282,11 @@ class TcpConnection(asyncio.BufferedProtocol):
         self._tell_drained()
         if self._gone is not None:
             self._gone.set()
+
+
+class ProactorConnection(TcpConnection):
+    """A connection on the default loop of Windows, which allocates a read buffer for each socket."""
+
+    __slots__ = ()
+
+    cost = TcpConnection.cost + CHUNK
