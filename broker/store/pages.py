@@ -11,6 +11,8 @@ import struct
 from collections.abc import Iterator
 from typing import IO, Any, NamedTuple
 
+from broker import system
+
 MAGIC = b"SQLite format 3\0"
 CONSTANT = b"\x40\x20\x20"  # bytes 21 to 23
 PAGE = 4096  # bytes of a page, when nothing tells
@@ -106,7 +108,7 @@ class Pages:
 def read(file: IO[bytes] | None, size: int, at: int) -> bytes:
     """Empty when the disk cannot read it, too."""
     try:
-        return b"" if file is None else os.pread(file.fileno(), size, at)
+        return b"" if file is None else system.read_at(file.fileno(), size, at)
     except OSError:
         return b""
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
+from broker import system
 from broker.errors import StoreError
 from broker.store.base import Row, Table
 from broker.store.pages import (
@@ -285,14 +286,14 @@ def salvage(path: str, new: str) -> Salvaged:
     lock = take_lock(path)
     try:
         with explained(new):
-            os.close(os.open(part, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
+            os.close(os.open(part, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
             with contextlib.closing(connect(part, "rw")) as db:
                 with explained(path):
                     pages = Pages(path)
                 with contextlib.closing(pages):
                     done = Salvage(path, pages, db).run()
-            with open(part, "rb") as file:
-                os.fsync(file.fileno())
+            with open(part, "r+b") as file:
+                system.sync_file(file.fileno())
             os.rename(part, new)
             sync_folder(new)
     finally:

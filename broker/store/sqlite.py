@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import logging
 import math
 import os
@@ -12,6 +11,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from broker import system
 from broker.errors import StoreError
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table
 from broker.store.schema import (
@@ -40,7 +40,7 @@ FULL = ("SQLITE_FULL",)
 def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
     """A connection in autocommit mode; *mode* is that of SQLite's URIs: ro, rw or rwc."""
     uri = "file:" + path.replace("%", "%25").replace("?", "%3f").replace("#", "%23") + f"?mode={mode}"
-    return sqlite3.connect(
+    db = sqlite3.connect(
         uri,
         uri=True,
         isolation_level=None,
@@ -48,6 +48,8 @@ def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
         timeout=BUSY_TIME,
         cached_statements=PREPARED,
     )
+    db.execute("PRAGMA fullfsync = ON")  # macOS flushes the drive's cache only with this; others ignore it
+    return db
 
 
 class SqliteStore:
@@ -90,7 +92,7 @@ class SqliteStore:
             raise
 
     def _open(self) -> StoreClock | None:
-        os.close(os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))  # for its owner alone
+        os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))  # for its owner alone
         self._connect()
         db = self._connection
         if is_empty(db):
@@ -226,8 +228,8 @@ class SqliteStore:
         """
         with open(self.path + "-wal", "r+b", buffering=0) as file:
             at = 0
-            while data := os.pread(file.fileno(), 1 << 16, at):
-                os.pwrite(file.fileno(), data, at)
+            while data := system.read_at(file.fileno(), 1 << 16, at):
+                system.write_at(file.fileno(), data, at)
                 at += len(data)
         self._doubtful = False
 
@@ -282,7 +284,7 @@ class SqliteStore:
         copy = self.path + "-rescue"
         with contextlib.suppress(FileNotFoundError):
             os.unlink(copy)
-        os.close(os.open(copy, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        os.close(os.open(copy, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
         with contextlib.closing(connect(copy, "rw")) as target:
             self._connection.backup(target)
         os.rename(copy, self.path)  # one of them is there at any moment
@@ -334,28 +336,32 @@ def take_lock(path: str) -> int:
     path = os.path.realpath(path)
     name = path + "-lock"
     try:
-        lock = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        lock = system.open_file(name, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise StoreError(
             f"{path}: cannot be opened: {error.strerror} ({name}); choose a file in a folder that "
             "exists and may be written, with store.path"
         ) from None
-    until = time.monotonic() + LOCK_TIME
-    while True:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            break
-        except OSError:
-            if time.monotonic() > until:
-                holder = os.pread(lock, 20, 0).decode(errors="replace").strip() or "unknown"
-                os.close(lock)
-                raise StoreError(
-                    f"{path}: in use by process {holder}; stop it, or choose another file with store.path"
-                ) from None
-            time.sleep(0.02)
-    os.ftruncate(lock, 0)
-    os.pwrite(lock, str(os.getpid()).encode(), 0)
+    try:
+        with explained(path):
+            _wait_for_lock(lock, path)
+            os.ftruncate(lock, 0)
+            system.write_at(lock, str(os.getpid()).encode(), 0)
+    except BaseException:
+        os.close(lock)
+        raise
     return lock
+
+
+def _wait_for_lock(lock: int, path: str) -> None:
+    until = time.monotonic() + LOCK_TIME
+    while not system.try_lock(lock):
+        if time.monotonic() > until:
+            holder = system.read_at(lock, 20, 0).decode(errors="replace").strip() or "unknown"
+            raise StoreError(
+                f"{path}: in use by process {holder}; stop it, or choose another file with store.path"
+            )
+        time.sleep(0.02)
 
 
 def meta(db: sqlite3.Connection) -> dict[str, Any]:
@@ -426,8 +432,4 @@ def identity(path: str) -> tuple[int, int]:
 
 def sync_folder(path: str) -> None:
     """Make the names in the folder of *path* survive a power loss."""
-    folder = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    system.sync_folder(os.path.dirname(path) or ".")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import os
@@ -21,7 +20,8 @@ from broker.hook.log.names import (
     hour_folder,
     open_folder,
 )
-from broker.hook.log.segment import GZIP, PART, READ, leftovers, make_folder, publish, sync_folder
+from broker.hook.log.segment import GZIP, PART, READ, leftovers, make_folder, publish
+from broker.system import open_file, sync_file, sync_folder, try_lock
 
 log = logging.getLogger("broker.log")
 
@@ -37,17 +37,16 @@ def lock(root: Path, node: str) -> int:
     if others and not (root / VERSION).is_dir():
         raise ConfigError(f"message log {root}: has {', '.join(others)}, and this broker writes {VERSION}")
     make_folder(root / VERSION)
-    file = os.open(root / VERSION / f"lock.{node}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+    file = open_file(root / VERSION / f"lock.{node}", os.O_RDWR | os.O_CREAT, FILE_MODE)
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
+        if not try_lock(file):
+            raise ConfigError(
+                f"message log {root}: another broker writes it as node {node!r}: give this one another "
+                "message_log.node or another message_log.path"
+            )
+    except BaseException:
         os.close(file)
-        if not isinstance(error, BlockingIOError):
-            raise  # a file system without locks, say
-        raise ConfigError(
-            f"message log {root}: another broker writes it as node {node!r}: give this one another "
-            "message_log.node or another message_log.path"
-        ) from None
+        raise
     return file
 
 
@@ -67,12 +66,11 @@ def take_epoch(root: Path, node: str, now: float) -> int:
     seen = (name.epoch for kind in KINDS for _, name in leftovers(open_folder(root, kind), node))
     epoch = max(last + 1, max(seen, default=0) + 1, int(now))
     part = path.with_name(path.name + ".part")
-    with part.open("w") as file:
-        os.fchmod(file.fileno(), FILE_MODE)
-        file.write(f"{epoch}\n")
+    with open(part, "wb", opener=_private) as file:
+        file.write(b"%d\n" % epoch)
         file.flush()
-        os.fsync(file.fileno())
-    os.rename(part, path)
+        sync_file(file.fileno())
+    os.replace(part, path)
     sync_folder(path.parent)
     return epoch
 
@@ -138,7 +136,7 @@ def _recover(root: Path, kind: str, path: Path, name: OpenSegment, gz: bool) -> 
         return Recovered(kind, name, 0, torn)
     with path.open("r+b") as file:
         file.truncate(prefix.size)
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     last = name.first + prefix.records - 1
     closed = ClosedSegment(name.node, name.epoch, name.first, last, prefix.crc)
     compressed = closed._replace(gz=True)
@@ -165,7 +163,7 @@ def _keep_torn(root: Path, kind: str, path: Path, start: int) -> None:
         while data := file.read(READ):
             copy.write(data)
         copy.flush()
-        os.fsync(copy.fileno())
+        sync_file(copy.fileno())
     sync_folder(folder)
     log.warning("%s: the end was torn: %d bytes are in %s now", path, kept.stat().st_size, kept)
 
@@ -178,11 +176,11 @@ def compress_file(source: Path, target: Path) -> None:
             copy.write(compressor.compress(data))
         copy.write(compressor.flush())
         copy.flush()
-        os.fsync(copy.fileno())
+        sync_file(copy.fileno())
 
 
 def _private(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_CLOEXEC, FILE_MODE)
+    return open_file(path, flags, FILE_MODE)
 
 
 def prepare(root: Path, node: str) -> None:

@@ -21,6 +21,7 @@ from broker.hook.log.names import (
     open_folder,
     open_segment,
 )
+from broker.system import open_file, sync_data, sync_folder
 
 log = logging.getLogger("broker.log")
 
@@ -35,8 +36,8 @@ class Disk:
 
     write = staticmethod(os.write)
     truncate = staticmethod(os.ftruncate)
-    sync = staticmethod(os.fdatasync)
-    rename = staticmethod(os.rename)
+    sync = staticmethod(sync_data)
+    rename = staticmethod(os.replace)
 
 
 class Segment:
@@ -80,7 +81,7 @@ class Segment:
         self.size = self.synced = 0  # bytes
         self.crc = self.synced_crc = 0
         self._disk = disk
-        self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
+        self._file = open_file(self.path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE)
         self._compressor: Any = zlib.compressobj(1, zlib.DEFLATED, GZIP) if gz else None
         self._part: int | None = None
         self._compressed = False
@@ -127,8 +128,8 @@ class Segment:
         waiting, self._to_compress, self._compressed_to = self._to_compress, [], self.size
         try:
             if self._part is None:
-                flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-                self._part = os.open(self._part_path, flags, FILE_MODE)
+                flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+                self._part = open_file(self._part_path, flags, FILE_MODE)
             for data in waiting:
                 self._write_part(self._compressor.compress(data))
         except OSError as error:
@@ -143,9 +144,10 @@ class Segment:
         self.sync()
         if self.size and not self._compressed:
             self._compressed = self._finish_compression()
-        place = self._publish(self._compressed, self.next - 1, self.crc)
-        os.close(self._file)
-        return place
+        if self._file >= 0:  # Windows cannot rename or remove an open file
+            file, self._file = self._file, -1
+            os.close(file)
+        return self._publish(self._compressed, self.next - 1, self.crc)
 
     def abandon(self, cut: bool) -> Path | None:
         """The file could not be synced: publish what of it can be read back.
@@ -217,7 +219,7 @@ def publish(
     source: Path,
     closed: ClosedSegment,
     at: int,
-    rename: Callable[[Path, Path], None] = os.rename,
+    rename: Callable[[Path, Path], None] = os.replace,
     opened: Path | None = None,
 ) -> Path:
     """Move *source*, whole and synced, to where *closed* belongs; *opened*, if another file, is removed.
@@ -245,15 +247,6 @@ def make_folder(folder: Path) -> None:
     with suppress(FileExistsError):
         folder.mkdir(FOLDER_MODE)
     sync_folder(folder.parent)
-
-
-def sync_folder(folder: Path) -> None:
-    """What was made, renamed or removed in *folder* is on the disk when this returns."""
-    file = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(file)
-    finally:
-        os.close(file)
 
 
 def crc_of_file(path: Path) -> int:
