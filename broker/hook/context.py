@@ -1,0 +1,61 @@
+"""Chooses the `contextvars` context in which a hook runs.
+
+The broker calls hooks from short-lived tasks and from I/O callbacks that serve many clients. The context that
+is current there depends on timing and may be shared between clients, so hooks never run in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from typing import Any
+
+
+class ConnectionContext:
+    """The context of one connection. Unlike a `Context`, it can be entered recursively."""
+
+    __slots__ = ("_context", "_entered")
+
+    def __init__(self, context: Context | None = None) -> None:
+        self._context = Context() if context is None else context
+        self._entered = False
+
+    def run(self, function: Callable[..., Any], *args: Any) -> Any:
+        if self._entered:  # a hook called the broker, which calls another hook for the same client
+            return self._context.copy().run(function, *args)
+        self._entered = True
+        try:
+            return self._context.run(function, *args)
+        finally:
+            self._entered = False
+
+    def __reduce__(self) -> tuple[type[ConnectionContext], tuple[()]]:
+        """Leave the variables out when a `ClientInfo` is pickled: a `Context` does not support it."""
+        return ConnectionContext, ()
+
+
+HookContext = Context | ConnectionContext
+
+
+class ContextOwner:
+    """An object with its own context, kept in a plain slot so that `dataclasses.asdict` skips it."""
+
+    __slots__ = ("_hook_context",)
+    _hook_context: ConnectionContext  # unset until the first hook call
+
+
+class HookContexts:
+    """Creates the contexts for the hooks of one broker."""
+
+    def __init__(self) -> None:
+        self.initial = copy_context()  # never entered, only copied
+
+    def select(self, subject: object) -> HookContext:
+        """Return the context for a hook call whose first argument is *subject*."""
+        if not isinstance(subject, ContextOwner):
+            return self.initial.copy()
+        try:
+            return subject._hook_context
+        except AttributeError:
+            subject._hook_context = ConnectionContext(self.initial.copy())
+            return subject._hook_context

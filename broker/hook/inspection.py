@@ -1,0 +1,146 @@
+"""Finds mistakes in hook objects before the broker accepts clients.
+
+A method that can never work is an error. A method that looks like an event handler but will never be called
+is a warning, because it may be a helper.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Iterable, Iterator
+from difflib import get_close_matches
+from types import CodeType
+from typing import Any
+
+from broker.hook.base import EVENTS, HookBase
+
+log = logging.getLogger("broker.hook")
+
+EVENT_PREFIXES = ("on_", "may_", "can_")
+MIN_TYPO_SIMILARITY = 0.88
+# Names that people expect from other libraries, for which spelling alone would suggest the wrong event.
+SYNONYMS = {
+    "on_connect": (
+        "auth", "authenticate", "authorize", "authorise", "login", "check_password", "on_authenticate",
+        "on_login", "may_connect", "can_connect", "authorize_connect",
+    ),
+    "on_subscribe": ("may_subscribe", "can_subscribe", "authorize_subscribe"),
+    "on_publish": ("on_message", "on_message_received"),
+    "may_publish": ("can_write", "may_write", "check_acl", "acl_check", "on_acl_check", "authorize_publish"),
+    "init": ("on_start", "on_started", "on_init"),
+    "stop": ("on_stop", "on_stopped", "on_shutdown"),
+}  # fmt: skip
+
+
+def check_hooks(hooks: HookBase | Iterable[HookBase]) -> tuple[HookBase, ...]:
+    """Return one hook, or several, as a tuple. Raise TypeError if one of them can never work."""
+    if isinstance(hooks, HookBase | str) or not isinstance(hooks, Iterable):
+        checked: tuple[Any, ...] = (hooks,)
+    else:
+        checked = tuple(hooks)
+    for hook in checked:
+        _check_instance(hook)
+        for event in ("init", "stop", *(event for event in EVENTS if event in hook.provides)):
+            _check_method(hook, event)
+        for warning in (*_find_hidden_handlers(hook), *_find_misnamed_handlers(hook)):
+            log.warning("%s", warning)
+    return checked
+
+
+def _check_instance(hook: object) -> None:
+    expected = "hooks: expected an instance of a HookBase subclass"
+    if isinstance(hook, type):
+        raise TypeError(f"{expected}, got the class {hook.__name__}; write hooks=[{hook.__name__}()]")
+    if not all(hasattr(hook, name) for name in ("id", "provides", "init", "stop")):  # a proxy will do
+        raise TypeError(f"{expected}, got {hook!r}")
+
+
+def _check_method(hook: HookBase, event: str) -> None:
+    method = getattr(hook, event)
+    declared = getattr(HookBase, event)
+    parameters = list(inspect.signature(declared).parameters)
+    may_wait = inspect.iscoroutinefunction(declared)
+    returns_iterable = event == "get_retained"
+    if not callable(method):
+        problem = "is not callable"
+    elif inspect.iscoroutinefunction(method) and not may_wait:
+        problem = "cannot be async, because the broker does not await it"
+    elif inspect.isasyncgenfunction(method) or (inspect.isgeneratorfunction(method) and not returns_iterable):
+        problem = "cannot use yield"
+    elif not _accepts_arguments(method, parameters[1:]):
+        problem = "has the wrong parameters"
+    else:
+        return
+    signature = f"{'async def' if may_wait else 'def'} {event}({', '.join(parameters)})"
+    text = f"{type(hook).__name__}.{event} {problem}; expected: {signature}"
+    if event != "stop":
+        raise TypeError(text)
+    log.warning("%s", text)  # the hook still works while the broker runs
+
+
+def _accepts_arguments(method: Any, arguments: list[str]) -> bool:
+    try:
+        # A decorator may supply arguments, so the wrapped function's signature proves nothing.
+        inspect.signature(method, follow_wrapped=False).bind(*arguments)
+    except TypeError:
+        return False
+    except ValueError:  # some built-in functions have no signature
+        return not inspect.ismethod(method)
+    return True
+
+
+def _own_classes(hook: HookBase) -> list[type]:
+    return [base for base in type(hook).__mro__ if base not in (HookBase, object)]
+
+
+def _find_hidden_handlers(hook: HookBase) -> Iterator[str]:
+    """Yield a warning for each correctly named handler that does not override the one in HookBase."""
+    name = type(hook).__name__
+    for event in EVENTS:
+        if event in hook.provides or getattr(type(hook), event, None) is not getattr(HookBase, event):
+            continue
+        if event in getattr(hook, "__dict__", ()):
+            yield f"{name}.{event} is never called, because it is set on the instance; define it in the class"
+        bases = type(hook).__mro__
+        for base in bases[bases.index(HookBase) + 1 :]:
+            if event in vars(base):
+                yield f"{name}.{event} is never called; list {base.__name__} before HookBase as a base class"
+
+
+def _find_misnamed_handlers(hook: HookBase) -> Iterator[str]:
+    """Yield a warning for each method that resembles an event and that no other method uses."""
+    methods = [
+        (name, value)
+        for base in _own_classes(hook)
+        for name, value in vars(base).items()
+        if inspect.isroutine(value)
+    ]
+    helpers: set[str] = set()
+    for name, method in methods:
+        code = getattr(inspect.unwrap(method), "__code__", None)
+        if code is not None:
+            helpers |= _names_used(code) - {name}
+    for name in dict(methods):
+        if name.startswith("_") or name in helpers or hasattr(HookBase, name):
+            continue
+        if event := _nearest_event(name.lower()):
+            yield (
+                f"{type(hook).__name__}.{name} is not a hook event, so the broker never calls it. "
+                f"Did you mean {event}? If it is a helper, start its name with an underscore."
+            )
+
+
+def _names_used(code: CodeType) -> set[str]:
+    nested = (_names_used(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return set(code.co_names).union(*nested)
+
+
+def _nearest_event(name: str) -> str | None:
+    for event, synonyms in SYNONYMS.items():
+        if name.replace("_", "") in (synonym.replace("_", "") for synonym in synonyms):
+            return event
+    if f"on_{name}" in EVENTS:  # ordinary verbs, such as `unsubscribe`
+        return None
+    cutoff = 0.0 if name.startswith(EVENT_PREFIXES) else MIN_TYPO_SIMILARITY
+    return next(iter(get_close_matches(name, EVENTS, 1, cutoff)), None)
