@@ -152,6 +152,7 @@ class Peer(NamedTuple):
     *address* is `host:port` (IPv6 in brackets), `unix:/path` or `memory`; *transport* is `tcp`,
     `tls`, `ws`, `wss`, `unix` or `memory`; *local* tells a peer on this machine (loopback, Unix
     socket, memory); *certificate* is `SSLSocket.getpeercert()` of a verified client certificate.
+    *remote_reason* explains why a peer with a loopback address is not *local*.
     """
 
     address: str
@@ -159,6 +160,7 @@ class Peer(NamedTuple):
     local: bool = False
     listener: str = ""
     certificate: dict[str, Any] | None = None
+    remote_reason: str = ""
 
 
 class Peers:
@@ -323,7 +325,7 @@ class TransportOptions:
     maximum_handshakes: int = 10_000  # TLS and HTTP upgrades under way at once, per listener
     linger: float = 1.0  # seconds from close() to the end, whatever the peer does
     websocket_path: str = ""  # only this path is served; empty: the path of the listen address, or any
-    websocket_origins: tuple[str, ...] = ()  # allowed Origin values; empty: all
+    websocket_origins: tuple[str, ...] = ()  # allowed Origin values; empty or "*": all
     websocket_require_subprotocol: bool = True  # else a client that offers none is accepted
-    websocket_maximum_message_size: int = (1 << 20) + 1024  # bytes of one message, over all its frames
+    websocket_maximum_message_size: int = (16 << 20) + 1024  # bytes of one message, over all its frames
     maximum_header_size: int = 16384  # bytes of an HTTP request head

@@ -10,22 +10,26 @@ from http import HTTPStatus
 from broker.errors import BrokerError
 
 MAXIMUM_HEADERS = 100
-MAXIMUM_LINE = 8192  # bytes
 
 # Strict on purpose: what two programs can read in two ways is how requests are smuggled.
-_TOKEN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+"
-_REQUEST_LINE = re.compile(rb"(" + _TOKEN + rb") ([\x21-\x7e]+) HTTP/([0-9])\.([0-9])")
-_HEADER = re.compile(rb"(" + _TOKEN + rb"):[ \t]*([^\x00-\x08\x0a-\x1f\x7f]*?)[ \t]*")
+# Repetitions are possessive, so matching never backtracks and takes linear time.
+_TOKEN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]++"
+_REQUEST_LINE = re.compile(rb"(" + _TOKEN + rb") ([\x21-\x7e]++) HTTP/([0-9])\.([0-9])")
+_HEADER = re.compile(rb"(" + _TOKEN + rb"):([^\x00-\x08\x0a-\x1f\x7f]*+)")
+_EMPTY_LINES = re.compile(rb"(?:\r\n)++")
 _JUNK = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]|\r[^\n]|(?<!\r)\n")
-_ABSOLUTE = re.compile(r"https?://[^/?#]+", re.IGNORECASE)
+_ABSOLUTE = re.compile(r"https?://[^/?#]++", re.IGNORECASE)
 _LINE_BREAK = re.compile(r"[\r\n\0]")
 
 
 class HttpError(BrokerError):
-    """A request that is answered with *status* and not served; the text goes to the peer."""
+    """A request that is refused with *status*. The peer gets the text; *detail* is for the log only."""
 
-    def __init__(self, status: int, text: str, headers: Iterable[tuple[str, str]] = ()) -> None:
+    def __init__(
+        self, status: int, text: str, headers: Iterable[tuple[str, str]] = (), *, detail: str = ""
+    ) -> None:
         super().__init__(text)
+        self.detail = detail
         self.status = status
         self.headers = tuple(headers)
 
@@ -61,6 +65,7 @@ class HeadReader:
         """*maximum_size* is in bytes, over the whole head."""
         self.rest = b""
         self._buffer = bytearray()
+        self._start = 0  # offset of the request line, after any empty lines [RFC 9112 2.2]
         self._maximum_size = maximum_size
         self._maximum_headers = maximum_headers
 
@@ -68,19 +73,24 @@ class HeadReader:
         """The Request once its head is whole. Raises HttpError, as early as the bytes allow."""
         buffer, seen = self._buffer, len(self._buffer)
         buffer += data
-        end = buffer.find(b"\r\n\r\n", max(0, seen - 3))
+        if empty_lines := _EMPTY_LINES.match(buffer, self._start):
+            self._start = empty_lines.end()
+        end = buffer.find(b"\r\n\r\n", max(self._start, seen - 3))
         limit = len(buffer) if end < 0 else end
         unsure = 0 if end >= 0 else 3  # bytes, which may be of the CR LF CR LF that ends it
         if limit - unsure > self._maximum_size:
-            raise HttpError(431, f"the request head is larger than {self._maximum_size} bytes")
+            in_request_line = buffer.find(b"\r", self._start, self._maximum_size + 1) < 0
+            raise HttpError(
+                414 if in_request_line else 431,
+                f"the request head is larger than {self._maximum_size} bytes",
+                detail="websocket.maximum_header_size",
+            )
         if _JUNK.search(buffer, max(0, seen - 1), limit):
             raise HttpError(400, "this port expects HTTP/1.1 with CR LF at the end of every line")
-        if limit > MAXIMUM_LINE and buffer.find(b"\r", 0, MAXIMUM_LINE + 1) < 0:
-            raise HttpError(414, "the request line is too long")
         if end < 0:
             return None
         self.rest = bytes(buffer[end + 4 :])
-        return parse_head(bytes(buffer[:end]), self._maximum_headers)
+        return parse_head(bytes(buffer[self._start : end]), self._maximum_headers)
 
 
 def parse_head(head: bytes, maximum_headers: int = MAXIMUM_HEADERS) -> Request:
@@ -88,8 +98,6 @@ def parse_head(head: bytes, maximum_headers: int = MAXIMUM_HEADERS) -> Request:
     first, *lines = head.split(b"\r\n")
     if len(lines) > maximum_headers:
         raise HttpError(431, f"there are more than {maximum_headers} headers")
-    if len(first) > MAXIMUM_LINE:
-        raise HttpError(414, "the request line is too long")
     match = _REQUEST_LINE.fullmatch(first)
     if match is None:
         raise HttpError(400, "the request line is not METHOD, target and HTTP/1.1")
@@ -120,12 +128,11 @@ def _split_target(target: str) -> tuple[str, str]:
 def _headers(lines: list[bytes]) -> dict[str, list[str]]:
     headers: dict[str, list[str]] = {}
     for line in lines:
-        if len(line) > MAXIMUM_LINE:
-            raise HttpError(431, f"a header line is longer than {MAXIMUM_LINE} bytes")
         match = _HEADER.fullmatch(line)
         if match is None:  # also a line that continues another one, and a blank before the colon
             raise HttpError(400, "a header line is not name: value")
-        headers.setdefault(match[1].decode("ascii").lower(), []).append(match[2].decode("latin-1"))
+        value = match[2].strip(b" \t").decode("latin-1")
+        headers.setdefault(match[1].decode("ascii").lower(), []).append(value)
     return headers
 
 

@@ -33,6 +33,7 @@ from broker.transport.base import (
     is_loopback,
 )
 from broker.transport.epoll import Poll
+from broker.transport.failures import HandshakeError, SilentPeerError
 from broker.transport.memory import MemoryListener
 from broker.transport.tcp import AcceptedSocket, ProactorConnection, TcpConnection
 from broker.transport.websocket import Door, Handler
@@ -203,7 +204,7 @@ class SocketListener:
 
     With *prepare* each connection first goes through that coroutine (TLS, HTTP upgrade), in the task
     that admits it; it returns what *accept* gets, or None for a connection that it dealt with itself,
-    and raises OSError (ssl.SSLError and TimeoutError are some) when the peer failed.
+    and raises OSError, usually a HandshakeError, when the peer failed.
     """
 
     def __init__(
@@ -334,8 +335,12 @@ class SocketListener:
     async def _run_prepare(self, prepare: Prepare, raw: RawConnection) -> Connection | None:
         try:
             return await prepare(raw)
+        except SilentPeerError as error:
+            log.debug("closed %s on %s: %s", raw.peer.address, self.url, error)
+            raw.close()
         except OSError as error:
-            log.debug("%s: handshake with %s failed: %s", self.url, raw.peer.address, error)
+            cause = error.cause if isinstance(error, HandshakeError) else "network"
+            self._log_refusal(logging.INFO, cause, raw.peer.address, str(error))
             raw.close()
         except asyncio.CancelledError:
             raw.abort()

@@ -10,6 +10,7 @@ from typing import Literal
 
 from broker.errors import ConfigError
 from broker.transport.base import CHUNK, Octets, RawConnection, Reader
+from broker.transport.failures import PREFIX_BYTES, interrupted, tls_failure, wrong_protocol
 
 RECORD = 16 * 1024  # bytes, the most that one TLS record carries
 OPENSSL = 20_000  # bytes that one connection takes there, about
@@ -106,14 +107,20 @@ def _ask_for_certificates(context: ssl.SSLContext, client_ca: str | Path | None,
 
 
 async def handshake(raw: RawConnection, context: ssl.SSLContext, seconds: float) -> TlsConnection:
-    """TLS over *raw*, as its server. Raises ssl.SSLError, ConnectionError or TimeoutError."""
+    """Run the server's side of the handshake on *raw*. Raise HandshakeError or SilentPeerError."""
     connection = TlsConnection(raw, context)
+    prefix = b""
     try:
         async with asyncio.timeout(seconds):
-            await connection.handshake()
-    except TimeoutError:
-        raise TimeoutError(f"no TLS handshake within {seconds:g} s") from None
-    return connection
+            while data := await raw.read():
+                prefix += data[: PREFIX_BYTES - len(prefix)]
+                if connection.continue_handshake(data):
+                    return connection
+        raise ConnectionError("end of stream")
+    except ssl.SSLError as error:
+        raise wrong_protocol(prefix, raw.peer.transport, expects_tls=True) or tls_failure(error) from None
+    except OSError as error:
+        raise interrupted("TLS handshake", prefix, error, seconds) from None
 
 
 class TlsConnection:
@@ -147,22 +154,16 @@ class TlsConnection:
         """See Connection."""
         return self._raw.cost + OPENSSL
 
-    async def handshake(self) -> None:
-        """Raises ssl.SSLError (the alert has left) or ConnectionError."""
-        while not self._try_handshake():
-            data = await self._raw.read()
-            if not data:
-                raise ConnectionError("the peer left during the TLS handshake")
-            self._incoming.write(data)
-        self.peer = self._raw.peer._replace(certificate=self._tls.getpeercert() or None)
-
-    def _try_handshake(self) -> bool:
+    def continue_handshake(self, data: bytes) -> bool:
+        """Process *data*; return True if the handshake is complete. Raise ssl.SSLError after the alert."""
+        self._incoming.write(data)
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
         finally:
             self._flush()
+        self.peer = self._raw.peer._replace(certificate=self._tls.getpeercert() or None)
         return True
 
     async def read(self) -> bytes:

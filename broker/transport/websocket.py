@@ -6,11 +6,12 @@ import asyncio
 import base64
 import binascii
 import hashlib
-import logging
 from collections.abc import Awaitable, Callable, Mapping
 from urllib.parse import urlsplit
 
+from broker.log_limiter import quote
 from broker.transport.base import Connection, Octets, RawConnection, Reader, TransportOptions
+from broker.transport.failures import PREFIX_BYTES, HandshakeError, interrupted, wrong_protocol
 from broker.transport.frames import (
     Binary,
     Close,
@@ -25,13 +26,12 @@ from broker.transport.frames import (
     encode_frame,
 )
 from broker.transport.http11 import HeadReader, HttpError, Request, response
+from broker.transport.origin import is_allowed_origin, request_peer
 
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # [4.2.2]
 SUBPROTOCOLS = ("mqtt", "mqttv3.1")  # the first one that a client offers is chosen
 FRAMES = 1000  # bytes that a connection takes besides the raw one, about
 PONG_LIMIT = 64 * 1024  # bytes pending, beyond which a Ping gets no Pong
-
-log = logging.getLogger(__name__)
 
 # What serves a path. It gets the request, the connection, which is its own from then on, and the
 # bytes that followed the head. A Connection that it returns is handed to the listener's accept;
@@ -52,29 +52,32 @@ class Door:
         self._routes = dict(routes or {})
 
     async def admit(self, raw: RawConnection) -> Connection | None:
-        """Read a request and serve it. Raises ConnectionError or TimeoutError."""
-        request: Request | None = None
+        """Read a request and serve it. Raise HandshakeError, after answering, or SilentPeerError."""
+        request, rest = await read_head(raw, self._options)
+        handler = self._routes.get(request.path, self._serve_mqtt)
         try:
-            request, rest = await read_head(raw, self._options)
-            handler = self._routes.get(request.path, self._serve_mqtt)
             return await handler(request, raw, rest)
         except HttpError as error:
-            log.debug("%s: %d for %s: %s", raw.peer.listener, error.status, raw.peer.address, error)
-            refuse(raw, error, head_only=request is not None and request.method == "HEAD")
-            return None
+            refuse(raw, error, head_only=request.method == "HEAD")
+            raise _http_failure(error) from None
 
     async def _serve_mqtt(self, request: Request, raw: RawConnection, rest: bytes) -> Connection:
         if request.method not in ("GET", "HEAD"):
-            raise HttpError(405, "Only GET is served here.", [("Allow", "GET, HEAD")])
+            detail = f"the method was {quote(request.method)}"
+            raise HttpError(405, "Only GET is served here.", [("Allow", "GET, HEAD")], detail=detail)
         if self._path and request.path != self._path:
-            raise HttpError(404, f"Nothing is here. MQTT over WebSocket is at {self._path}")
+            detail = f"the client asked for {quote(request.path)}; the path is part of the setting listen"
+            raise HttpError(404, f"Wrong path. MQTT over WebSocket is at {self._path}", detail=detail)
         if not request.tokens("upgrade") or request.method == "HEAD":
-            raise HttpError(426, self._help(raw), [("Upgrade", "websocket")])
+            detail = "the request is not an upgrade; a proxy must pass on Upgrade and Connection"
+            raise HttpError(426, self._help(raw), [("Upgrade", "websocket")], detail=detail)
         options = self._options
         accepted = check_upgrade(request, options.websocket_origins)
         subprotocol = choose_subprotocol(request, options.websocket_require_subprotocol)
+        connection = WebSocketConnection(raw, options, subprotocol, rest)
+        connection.peer = request_peer(raw.peer, request, options.websocket_origins)
         raw.write(upgrade_response(accepted, subprotocol))
-        return WebSocketConnection(raw, options, subprotocol, rest)
+        return connection
 
     def _help(self, raw: RawConnection) -> str:
         listener = urlsplit(raw.peer.listener)
@@ -87,17 +90,32 @@ class Door:
 
 
 async def read_head(raw: RawConnection, options: TransportOptions) -> tuple[Request, bytes]:
-    """The request head and what followed it. Raises HttpError, ConnectionError or TimeoutError."""
+    """Return the request head and the bytes after it, or answer an invalid head with an HTTP error.
+
+    Raise HandshakeError or SilentPeerError.
+    """
     reader = HeadReader(options.maximum_header_size)
+    prefix = b""
     try:
         async with asyncio.timeout(options.handshake_timeout):
             while data := await raw.read():
+                prefix += data[: PREFIX_BYTES - len(prefix)]
                 request = reader.feed(data)
                 if request is not None:
                     return request, reader.rest
-    except TimeoutError:
-        raise TimeoutError(f"no HTTP request within {options.handshake_timeout:g} s") from None
-    raise ConnectionError("the peer left before its HTTP request was whole")
+        raise ConnectionError("end of stream")
+    except HttpError as error:
+        refuse(raw, error)
+        raise wrong_protocol(prefix, raw.peer.transport, expects_tls=False) or _http_failure(error) from None
+    except OSError as error:
+        raise interrupted("HTTP request", prefix, error, options.handshake_timeout) from None
+
+
+def _http_failure(error: HttpError) -> HandshakeError:
+    cause = f"HTTP {error.status}"
+    summary = str(error).partition("\n")[0].removesuffix(".")
+    detail = f" ({error.detail})" if error.detail else ""
+    return HandshakeError(cause, f"{cause}: {summary}{detail}")
 
 
 def refuse(raw: RawConnection, error: HttpError, *, head_only: bool = False) -> None:
@@ -119,12 +137,12 @@ def refuse(raw: RawConnection, error: HttpError, *, head_only: bool = False) -> 
 def check_upgrade(request: Request, origins: tuple[str, ...]) -> str:
     """The Sec-WebSocket-Accept for a right upgrade request [4.2.1]. Raises HttpError.
 
-    *origins* are the allowed ones, empty for all. A request without Origin does not come from a
+    *origins* are the allowed ones, empty or `*` for all. A request without Origin does not come from a
     browser's page, so it passes.
     """
     if (
         request.version < (1, 1)
-        or "content-length" in request.headers
+        or int(request.only("content-length") or 0) > 0
         or "transfer-encoding" in request.headers
     ):
         raise HttpError(400, "An upgrade is an HTTP/1.1 GET without a body.")
@@ -140,8 +158,9 @@ def check_upgrade(request: Request, origins: tuple[str, ...]) -> str:
     if not is_key(key):
         raise HttpError(400, "Sec-WebSocket-Key is not the base64 of 16 bytes.")
     origin = request.only("origin")
-    if origins and origin is not None and origin.lower() not in map(str.lower, origins):
-        raise HttpError(403, "Pages from this origin may not connect.")
+    if origin is not None and not is_allowed_origin(origin, origins):
+        detail = f"{quote(origin)} is not in websocket.origins"
+        raise HttpError(403, "Pages from this origin may not connect.", detail=detail)
     return base64.b64encode(hashlib.sha1(key.encode("ascii") + GUID).digest()).decode("ascii")
 
 
@@ -159,7 +178,8 @@ def choose_subprotocol(request: Request, required: bool) -> str | None:
         if name in offered:
             return name
     if required:
-        raise HttpError(400, "Offer the WebSocket subprotocol mqtt: Sec-WebSocket-Protocol: mqtt")
+        text = "Offer the WebSocket subprotocol mqtt: Sec-WebSocket-Protocol: mqtt"
+        raise HttpError(400, text, detail="websocket.require_subprotocol")
     return None
 
 
@@ -306,6 +326,8 @@ class WebSocketConnection:
                 self._end(event.code)
             case Invalid():
                 self._failure = f"WebSocket: {event.why}"
+                if event.code is CloseCode.MESSAGE_TOO_BIG:
+                    self._failure += " (limits.maximum_packet_size)"
                 self._end(event.code, event.why)
 
     def _after_close(self, event: Event) -> None:

@@ -76,8 +76,6 @@ def lines(*more: str, first: str = "GET / HTTP/1.1", host: str = "Host: x") -> b
         pytest.param(b"GET / HTTP/1.1\r\nHost: x\r\r\n\r\n", 400, id="CR CR LF"),
         pytest.param(b"GET / HTTP/1.1\r\nHost: \0x\r\n\r\n", 400, id="NUL"),
         pytest.param(b"GET / HTTP/1.1\r\nHost: \x7fx\r\n\r\n", 400, id="DEL"),
-        pytest.param(b"\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n", 400, id="empty line first"),
-        pytest.param(b"\r\n\r\n", 400, id="nothing"),
         pytest.param(lines(first="GET /"), 400, id="HTTP/0.9"),
         pytest.param(lines(first="GET  / HTTP/1.1"), 400, id="two blanks"),
         pytest.param(lines(first="GET / HTTP/1.1 "), 400, id="blank at the end"),
@@ -107,9 +105,9 @@ def lines(*more: str, first: str = "GET / HTTP/1.1", host: str = "Host: x") -> b
         pytest.param(lines("Content-Length: 1_0"), 400, id="length with an underscore"),
         pytest.param(lines("Content-Length: " + "9" * 19), 400, id="length beyond all reason"),
         pytest.param(lines("Content-Length: 0", "Transfer-Encoding: chunked"), 400, id="both framings"),
-        pytest.param(lines(first="GET /" + "a" * 9000 + " HTTP/1.1"), 414, id="long target"),
-        pytest.param(b"GET /" + b"a" * 9000, 414, id="long target, not finished"),
-        pytest.param(lines("A: " + "b" * 9000), 431, id="long header"),
+        pytest.param(lines(first="GET /" + "a" * 17_000 + " HTTP/1.1"), 414, id="long target"),
+        pytest.param(b"GET /" + b"a" * 17_000, 414, id="long target, not finished"),
+        pytest.param(lines("A: " + "b" * 17_000), 431, id="long header"),
         pytest.param(lines(*["A: b"] * 100), 431, id="101 headers"),
         pytest.param(lines(*["A: " + "b" * 8000] * 3), 431, id="large head"),
         pytest.param(b"GET / HTTP/1.1\r\n" + b"A: b\r\n" * 3000, 431, id="large head, not finished"),
@@ -200,3 +198,31 @@ def test_responses(given_response: bytes, raw: bytes) -> None:
 def test_no_line_break_gets_into_a_response(value: str) -> None:
     with pytest.raises(ValueError, match="line break"):
         response(200, [("A", value)])
+
+
+@pytest.mark.parametrize("step", [1, 3, 1000])
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_empty_lines_before_the_request_are_ignored(count, step):
+    data, reader = b"\r\n" * count + lines(), HeadReader(16384)
+    *earlier, request = (reader.feed(data[at : at + step]) for at in range(0, len(data), step))
+    assert not any(earlier)
+    assert request == HeadReader(16384).feed(lines())
+
+
+def test_empty_lines_count_towards_the_size_limit():
+    with pytest.raises(HttpError, match="larger than 256 bytes"):
+        HeadReader(256).feed(b"\r\n" * 200)
+
+
+@pytest.mark.parametrize("filler", [b" ", b"\t", b"a", b"a ", b":"])
+@pytest.mark.parametrize("start", [b"", b"GET /", b"GET / HTTP/1.1\r\n", b"GET / HTTP/1.1\r\nHost: x\r\nX:"])
+def test_largest_invalid_head_is_refused_without_backtracking(start, filler):
+    """At this size, a parser that is even quadratic would run for hours."""
+    with pytest.raises(HttpError) as caught:
+        HeadReader(1 << 20).feed(start + filler * (1_000_000 // len(filler)) + b"\r\r\n\r\n")
+    assert caught.value.status == 400
+
+
+def test_largest_valid_header_keeps_its_inner_spaces():
+    value = "a" + " " * 1_000_000 + "b"
+    assert HeadReader(1 << 20).feed(lines(f"X: \t{value} ")).headers["x"] == [value]

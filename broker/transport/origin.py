@@ -1,0 +1,65 @@
+"""Which web pages may connect, and which HTTP requests count as coming from this machine.
+
+A loopback address proves little for HTTP. A browser on this machine opens WebSockets for any site it
+visits [RFC 6455 10.2], and a reverse proxy connects on behalf of anybody.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+
+from broker.log_limiter import quote
+from broker.transport.base import Peer
+from broker.transport.http11 import Request
+
+ANY_ORIGIN = "*"
+FORWARDING_HEADERS = frozenset(
+    ("forwarded", "via", "x-real-ip", "x-client-ip", "true-client-ip", "cf-connecting-ip")
+)
+FORWARDING_PREFIX = "x-forwarded"
+
+
+def is_allowed_origin(origin: str, origins: tuple[str, ...]) -> bool:
+    """Return True if a page of *origin* may connect. An empty list allows all."""
+    return not origins or ANY_ORIGIN in origins or _is_listed(origin, origins)
+
+
+def request_peer(peer: Peer, request: Request, origins: tuple[str, ...]) -> Peer:
+    """Return *peer*, marked as remote if its request comes from a proxy or a foreign page."""
+    reason = _remote_reason(request, origins) if peer.local else ""
+    return peer._replace(local=False, remote_reason=reason) if reason else peer
+
+
+def _remote_reason(request: Request, origins: tuple[str, ...]) -> str:
+    for name in request.headers:
+        if name in FORWARDING_HEADERS or name.startswith(FORWARDING_PREFIX):
+            return f"it came through a proxy (header {quote(name)})"
+    origin = request.only("origin")
+    if origin is None or _is_listed(origin, origins) or _is_loopback_origin(origin):
+        return ""
+    return f"its Origin {quote(origin)} is not named in websocket.origins"
+
+
+def _is_listed(origin: str, origins: tuple[str, ...]) -> bool:
+    return origin != ANY_ORIGIN and _normalize(origin) in map(_normalize, origins)
+
+
+def _normalize(origin: str) -> str:
+    """Drop the default port, which browsers omit and other clients include."""
+    origin = origin.lower()
+    return origin.removesuffix(":443" if origin.startswith("https:") else ":80")
+
+
+def _is_loopback_origin(origin: str) -> bool:
+    # Not urlsplit: paho-mqtt sends an IPv6 host without brackets, as in http://::1:8083.
+    authority = origin.lower().partition("://")[2]
+    host, _, port = authority.rpartition(":")
+    if not port.isdigit():
+        host = authority
+    if host == "localhost" or host.endswith(".localhost"):  # [RFC 6761 6.3]
+        return True
+    try:
+        address = ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return False
+    return address.is_loopback or address.is_unspecified
