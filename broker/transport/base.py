@@ -146,6 +146,10 @@ class Turn:
             asyncio.get_running_loop().call_soon(call)
 
 
+class FramingError(ConnectionError):
+    """The peer sent invalid TLS records or WebSocket frames."""
+
+
 class Peer(NamedTuple):
     """Who is at the other end.
 
@@ -243,7 +247,7 @@ class Connection(Protocol):
     async def read(self) -> bytes:
         """The next bytes, at most CHUNK; empty at the end of the stream or after `close`.
 
-        Raises ConnectionError when the network or the peer's framing failed.
+        Raises ConnectionError when the network failed, or its subclass FramingError.
         """
 
     def attach(self, reader: Reader | None) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 from broker.errors import ConfigError
-from broker.transport.base import CHUNK, Octets, RawConnection, Reader
+from broker.transport.base import CHUNK, FramingError, Octets, RawConnection, Reader
 from broker.transport.failures import PREFIX_BYTES, interrupted, tls_failure, wrong_protocol
 
 RECORD = 16 * 1024  # bytes, the most that one TLS record carries
@@ -179,7 +179,7 @@ class TlsConnection:
             self._incoming.write(chunk)
         failure, self._failure = self._failure, None
         if failure is not None:
-            raise ConnectionError(f"TLS failed: {failure.reason or failure}") from failure
+            raise FramingError(f"TLS failed: {failure.reason or failure}") from failure
         return b""
 
     def attach(self, reader: Reader | None) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from urllib.parse import urlsplit
 
 from broker.log_limiter import quote
-from broker.transport.base import Connection, Octets, RawConnection, Reader, TransportOptions
+from broker.transport.base import Connection, FramingError, Octets, RawConnection, Reader, TransportOptions
 from broker.transport.failures import PREFIX_BYTES, HandshakeError, interrupted, wrong_protocol
 from broker.transport.frames import (
     Binary,
@@ -235,7 +235,7 @@ class WebSocketConnection:
             if self._payload:
                 return self._unqueue()
             if self._failure is not None:
-                raise ConnectionError(self._failure)
+                raise FramingError(self._failure)
             if self._ended:
                 return b""
             data, self._rest = self._rest or await self._raw.read(), b""
