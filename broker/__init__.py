@@ -2,7 +2,9 @@
 
 from broker.broker import Broker
 from broker.config import VERSION as __version__
-from broker.config import Capacity, Config, Limits, Log, Protocol, Tls, WebSocket
+from broker.config import Capacity, Config, Limits, Log, Protocol, Store, Tls, Transport, WebSocket
+from broker.config import Dedup as DedupConfig
+from broker.config import MessageLog as MessageLogConfig
 from broker.errors import (
     AcknowledgeOnly,
     BadUserNameOrPassword,
@@ -10,8 +12,11 @@ from broker.errors import (
     ConfigError,
     MqttError,
     NotAuthorized,
+    ProtocolError,
     QuotaExceeded,
     ReasonCode,
+    StoreError,
+    StoreUnavailable,
     TopicFilterInvalid,
     TopicNameInvalid,
 )
@@ -35,22 +40,29 @@ __all__ = [
     "ConfigError",
     "Connect",
     "Dedup",
+    "DedupConfig",
     "HookBase",
     "Limits",
     "LocalSubscription",
     "Log",
     "Message",
     "MessageLog",
+    "MessageLogConfig",
     "MqttError",
     "NotAuthorized",
     "Protocol",
+    "ProtocolError",
     "QoS",
     "QuotaExceeded",
     "ReasonCode",
+    "Store",
+    "StoreError",
+    "StoreUnavailable",
     "SubscribeRequest",
     "Tls",
     "TopicFilterInvalid",
     "TopicNameInvalid",
+    "Transport",
     "Version",
     "WebSocket",
     "__version__",

@@ -6,13 +6,17 @@ import asyncio
 import contextlib
 import logging
 import os
+import signal
+import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from types import MappingProxyType, TracebackType
 from typing import Any
 
+from broker import system
 from broker.client import Client
 from broker.config import VERSION, Config
 from broker.connections import Connections
@@ -24,6 +28,7 @@ from broker.errors import (
     ReasonCode,
     ServerShuttingDown,
 )
+from broker.gateway.arguments import check_callable, check_text, make_config, make_hooks, wrong_type
 from broker.gateway.local import LocalSubscription
 from broker.handle.deadlines import check_deadlines
 from broker.handle.disconnect import after_restart, due_work, end_session, finish
@@ -34,6 +39,14 @@ from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, property_block
 from broker.store.memory import OwnNotes
+from broker.threads import (
+    await_in_loop,
+    block_on_loop,
+    call_in_loop,
+    running_loop,
+    runs_in_other_thread,
+    wait_despite_cancellation,
+)
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, check_topic_name, split_share
 from broker.topic.subscription import Subscription
@@ -45,37 +58,44 @@ log = logging.getLogger("broker")
 STOOD_STILL = 0.5  # seconds late, after which the process must have been stopped for a while
 
 
+class StartInterrupted(BrokerError):
+    """A stop was requested, and the start in progress did not finish within the grace time."""
+
+
 class Broker:
     """An MQTT 3.1.1 and 5.0 broker inside this program.
 
-    `async with Broker() as broker` listens while the block runs; `await Broker().serve()` until it is
-    cancelled or `request_stop` is called. Everything belongs to this object and to the event loop
-    that started it: several brokers can share a loop, and nothing is global. It installs no signal
-    handlers. With *store*, a file, what was acknowledged outlives the process. *clock* gives seconds and
-    never goes back, *wall* the time of day; tests bring their own.
+    Use `Broker().run()` in a script, and `async with Broker()` or `await Broker().serve()` in a coroutine.
+    The broker runs in the event loop that started it, and calls from other threads are forwarded there.
+    Several brokers can share a loop.
+
+    *config* is a Config or the path of a TOML file. *listen* and *store* override its addresses and its
+    store file. Tests can replace *clock* (monotonic seconds) and *wall* (seconds since 1970).
     """
 
     def __init__(
         self,
-        config: Config | None = None,
+        config: Config | str | os.PathLike[str] | None = None,
         *,
-        hooks: Sequence[HookBase] = (),
+        hooks: Sequence[HookBase] | HookBase = (),
         listen: str | Sequence[str] | None = None,
         store: str | os.PathLike[str] | None = None,
         clock: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
     ) -> None:
-        config = config or Config()
-        if store is not None:
-            config = replace(config, store=replace(config.store, path=os.fspath(store)))
-        if listen is not None:
-            config = replace(config, listen=(listen,) if isinstance(listen, str) else tuple(listen))
+        for name, function in (("clock", clock), ("wall", wall)):
+            check_callable(name, function)
+        config = make_config(config, listen, store)
         self.config = config
-        self._core = assemble(config, hooks, clock, self._count_drop, self._sys_messages)
+        self._core = assemble(config, make_hooks(hooks), clock, self._count_drop, self._sys_messages)
         self._listeners: list[Listener] = []
         self._connections = Connections(self._core)
         self._housekeeping: asyncio.Task[None] | None = None
         self._background: set[asyncio.Task[None]] = set()  # wills and ends of sessions that wait for hooks
+        self._loop: asyncio.AbstractEventLoop | None = None  # set from start until stopped
+        self._start_deadline: asyncio.Timeout | None = None  # set while a start can be interrupted
+        self._starting: asyncio.Future[None] | None = None  # done when start() has returned or raised
+        self._stop_requested = False  # for a run() whose thread has not got as far as start()
         self._stopping: asyncio.Event | None = None
         self._stop: asyncio.Task[None] | None = None  # one for all who want it
         self._locals: set[LocalSubscription] = set()
@@ -100,24 +120,42 @@ class Broker:
 
         Raises OSError, ConfigError, StoreError. After an error nothing is left open.
         """
-        if self._connections.open:
+        if self._stop is not None and self._loop is running_loop():
+            await asyncio.wait([self._stop])
+        if self._loop is not None:
             raise BrokerError("the broker is started already")
         self._connections.begin()
         self._stop = None
         self._stopping = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._starting = self._loop.create_future()
+        deadline = self._start_deadline = asyncio.timeout(None)
+        try:
+            async with deadline:
+                await self._open()
+        except BaseException as error:
+            self._loop = None
+            if isinstance(error, TimeoutError) and deadline.expired():
+                raise StartInterrupted("the broker was stopped before it had finished starting") from None
+            raise
+        finally:
+            self._start_deadline = None
+            self._starting.set_result(None)
+
+    async def _open(self) -> None:
         self._core.stats.started_at = self._core.clock()
         try:
             left = await open_store(self._core, self._wall)
             await self._core.hooks.init(self)
         except BaseException:
             self._connections.open = False
-            await self._core.journal.stop()
+            await wait_despite_cancellation(asyncio.create_task(self._core.journal.stop()))
             raise
         try:
             await after_restart(self._core, left)
             await self._bind()
         except BaseException:
-            await self._abandon()
+            await wait_despite_cancellation(asyncio.create_task(self._abandon()))
             raise
         if self.config.capacity.sweep_interval:
             self._housekeeping = asyncio.create_task(self._keep_house())
@@ -138,10 +176,43 @@ class Broker:
         await self._core.hooks.stop()
         await self._core.journal.stop()
 
+    def run(self) -> None:
+        """Serve in a new event loop until Ctrl-C, SIGTERM or `request_stop`, then stop and return.
+
+        Signals are handled only in the main thread, and only those that the program does not handle itself.
+        """
+        if running_loop() is not None:
+            raise BrokerError("run() would block the running event loop; use `await broker.serve()` here")
+        try:
+            with contextlib.suppress(KeyboardInterrupt):  # asyncio.run has cancelled serve() by then
+                asyncio.run(self._serve_until_signal())
+        finally:
+            self._stop_requested = False
+
+    async def _serve_until_signal(self) -> None:
+        def stop_if_requested() -> None:
+            if self._stop_requested:
+                self.request_stop()
+
+        asyncio.get_running_loop().call_soon(stop_if_requested)
+        with contextlib.ExitStack() as handlers:
+            if threading.current_thread() is threading.main_thread():
+                for number in system.stop_signals():
+                    if signal.getsignal(number) is signal.SIG_DFL:
+                        system.add_signal_handler(number, lambda _: self.request_stop())
+                        handlers.callback(system.remove_signal_handler, number)
+            await self.serve()
+
     async def serve(self) -> None:
-        """Run until cancelled or `request_stop`; then stop in order. Starts first if need be."""
+        """Start if necessary, serve until cancelled or asked to stop, then stop."""
+        if loop := self._other_loop():
+            await await_in_loop(loop, self.serve())
+            return
         if not self._connections.open:
-            await self.start()
+            try:
+                await self.start()
+            except StartInterrupted:
+                return
         assert self._stopping is not None
         try:
             await self._stopping.wait()
@@ -149,30 +220,67 @@ class Broker:
             await self.stop()
 
     def request_stop(self) -> None:
-        """Make `serve` stop and return. Not from another thread."""
-        if self._stopping is not None:
-            self._stopping.set()
+        """Make `serve` or `run` stop and return. Safe to call from any thread and from a signal handler."""
+        self._stop_requested = True
+        # Deferring the call lets it reach a serve() task that was created but has not begun.
+        if loop := self._loop or running_loop():
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._notify_stop)
+
+    def _notify_stop(self) -> None:
+        """Wake `serve`, and limit a start in progress to the grace time."""
+        if self._stopping is None or self._loop is not asyncio.get_running_loop():
+            return
+        self._stopping.set()
+        deadline, self._start_deadline = self._start_deadline, None
+        if deadline is not None:
+            deadline.reschedule(asyncio.get_running_loop().time() + self.config.capacity.grace_time)
 
     async def stop(self) -> None:
-        """Accept nothing more, say 0x8B to 5.0 clients, let queues leave within `grace_time`, close.
+        """Stop accepting, send queued messages for up to `capacity.grace_time`, and close everything.
 
-        Wills of sessions that end with their connection are published. Does nothing if not started, and
-        if it is at work already waits for its end. Cancelled, it gives up the grace time, not the rest.
+        MQTT 5.0 clients get DISCONNECT 0x8B. Wills of sessions that end with their connection are published.
+        Do nothing if the broker is not running. Cancelling this call skips only the grace time.
         """
+        if self._loop is None:
+            await asyncio.sleep(0)  # let a serve() task that was just created begin
+        if loop := self._other_loop():
+            try:
+                await await_in_loop(loop, self.stop())
+            except BrokerError:
+                if self._loop is not None:  # otherwise the loop ended because the broker had stopped
+                    raise
+            return
+        self._notify_stop()
+        if self._starting is not None and not self._starting.done():
+            await asyncio.wait([self._starting])
+        if self._loop is None:
+            return
         if self._stop is None:
-            if not self._connections.open:
-                return
             self._stop = asyncio.create_task(self._stop_in_order())
+        stop = self._stop
         try:
-            await asyncio.shield(self._stop)
+            await asyncio.shield(stop)
         except asyncio.CancelledError:
             self._connections.give_up("no time left")
-            await asyncio.wait([self._stop])
+            await asyncio.wait([stop])
+            if stop.cancelled() and self._stop is stop and self._loop is not None:
+                self._stop = None  # a closing loop cancelled the task before its first step
+                await self.stop()
             raise
 
     async def _stop_in_order(self) -> None:
+        # Every step runs even if one fails or a closing loop cancels this task. The last is listed first.
+        async with contextlib.AsyncExitStack() as steps:
+            steps.callback(self._mark_stopped)
+            steps.push_async_callback(self._core.journal.stop)
+            steps.push_async_callback(self._core.hooks.stop)
+            steps.callback(self._listeners.clear)
+            steps.callback(self._close_locals)
+            await self._stop_serving()
+
+    async def _stop_serving(self) -> None:
         self._connections.open = False
-        self.request_stop()
         for listener in self._listeners:
             await listener.stop()
         if self._housekeeping is not None:
@@ -185,12 +293,24 @@ class Broker:
         for task in late:
             task.cancel()
         await asyncio.gather(*late, return_exceptions=True)
+
+    def _close_locals(self) -> None:
         for local in tuple(self._locals):
             local.close()
-        self._listeners.clear()
-        await self._core.hooks.stop()
-        await self._core.journal.stop()
+
+    def _mark_stopped(self) -> None:
+        self._loop = None
+        self._stop_requested = False
         log.info("stopped")
+
+    def _other_loop(self) -> asyncio.AbstractEventLoop | None:
+        """Return the broker's loop if the calling coroutine has to be forwarded to it."""
+        loop = self._loop
+        if loop is None or loop is running_loop():
+            return None
+        if loop.is_closed() and self._core.journal.store is None:
+            return None  # state in memory stays usable without its loop
+        return loop
 
     async def _drain(self) -> None:
         """End every connection; those that are not gone after the grace time are dropped."""
@@ -245,6 +365,9 @@ class Broker:
         Runs by itself every `capacity.sweep_interval` seconds, unless that is 0. Returns when the wills and
         the ends of sessions that were due are done, which may wait for hooks.
         """
+        if loop := self._other_loop():
+            await await_in_loop(loop, self.sweep())
+            return
         await asyncio.gather(*self._begin_sweep())
 
     def _begin_sweep(self) -> list[asyncio.Task[None]]:
@@ -296,6 +419,10 @@ class Broker:
         when it cannot be retained, StoreUnavailable when it cannot be stored, BrokerError while the store
         is not open, which it is from `start` to `stop`.
         """
+        if loop := self._other_loop():
+            call = self.publish(topic_name, payload, qos=qos, retain=retain, properties=properties)
+            return await await_in_loop(loop, call)
+        check_text("topic_name", topic_name)
         self._connections.settle()
         check_topic_name(topic_name)
         message = self._local_message(topic_name, payload, qos, retain, properties)
@@ -318,6 +445,8 @@ class Broker:
     ) -> Message:
         if qos not in (0, 1, 2):
             raise ProtocolError(f"qos is 0, 1 or 2, not {qos!r}")
+        if properties and not hasattr(properties, "items"):
+            raise wrong_type("properties", 'a mapping such as {"content_type": "text/plain"}', properties)
         found = travelling(properties or NO_PROPERTIES)
         try:
             property_block(found, Place.PUBLISH)
@@ -338,6 +467,14 @@ class Broker:
         Starts with the retained messages of the built-in store unless *retained* is False. `$share/`
         filters take part in their group. At most *maximum* messages wait. Raises TopicFilterInvalid.
         """
+        if (loop := self._loop) and runs_in_other_thread(loop):
+            call = partial(self.subscribe, topic_filter, qos=qos, retained=retained, maximum=maximum)
+            return block_on_loop(loop, call)
+        check_text("topic_filter", topic_filter)
+        if qos not in (0, 1, 2):
+            raise ProtocolError(f"qos must be 0, 1 or 2, got {qos!r}")
+        if not isinstance(maximum, int | float):
+            raise wrong_type("maximum", "a number of messages", maximum)
         self._connections.settle()
         check_topic_filter(topic_filter)
         self._local_ids += 1
@@ -348,6 +485,7 @@ class Broker:
             self._core.budget,
             self._core.dropped,
             lambda subscriber: self._unsubscribe_local(subscriber, topic_filter),
+            lambda: self._loop,
         )
         subscription = Subscription(topic_filter, qos, retain_as_published=True, share_name=share_name)
         self._core.tree.subscribe(local, subscription)
@@ -371,13 +509,13 @@ class Broker:
     @property
     def clients(self) -> Mapping[str, Client]:
         """The connected clients by ClientID, live and read-only."""
-        self._connections.settle()
+        call_in_loop(self._loop, self._connections.settle)
         return MappingProxyType(self._core.clients)
 
     @property
     def stats(self) -> Stats:
         """The counters."""
-        self._connections.settle()
+        call_in_loop(self._loop, self._connections.settle)
         return self._core.stats
 
     async def disconnect(
@@ -391,6 +529,11 @@ class Broker:
 
         With 0x9C and 0x9D, *server_reference* says where to go: `host[:port]`, several with spaces.
         """
+        if loop := self._other_loop():
+            call = self.disconnect(client_id, reason, server_reference=server_reference)
+            return await await_in_loop(loop, call)
+        if not isinstance(reason, int):
+            raise wrong_type("reason", "a ReasonCode", reason)
         self._connections.settle()
         client = self._core.clients.get(client_id)
         if client is None:
@@ -407,6 +550,9 @@ class Broker:
 
         What `may_publish` has allowed is forgotten; without such a hook this does nothing.
         """
+        if (loop := self._loop) and runs_in_other_thread(loop):
+            block_on_loop(loop, partial(self.ask_again, client_id))
+            return
         self._connections.settle()
         verdicts = self._core.hooks.verdicts
         if verdicts is None:
@@ -421,6 +567,8 @@ class Broker:
 
         A pending will is published, shared messages go to other members.
         """
+        if loop := self._other_loop():
+            return await await_in_loop(loop, self.delete_session(client_id))
         self._core.journal.check_open()
         session = self._core.sessions.get(client_id)
         if session is None:

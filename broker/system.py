@@ -160,8 +160,7 @@ def allow_rebind(sock: socket.socket) -> None:
 def try_add_reader(sock: socket.socket, callback: Callable[[socket.socket], object]) -> bool:
     """Call `callback(sock)` whenever *sock* is readable.
 
-    Return False if the running loop cannot do that, as the default loop on Windows. The caller then
-    has to use the loop's `sock_*` coroutines.
+    Return False if the running loop cannot do that, as the default loop on Windows.
     """
     try:
         asyncio.get_running_loop().add_reader(sock, callback, sock)

@@ -9,16 +9,19 @@ from types import TracebackType
 
 from broker.packet.message import Message
 from broker.store.budget import ByteBudget
+from broker.threads import call_in_loop
 from broker.topic.shared import Turn
 from broker.topic.subscription import Subscription
 
 
 class LocalSubscription:
-    """Messages of one filter, as an async iterator: a Subscriber without a connection.
+    """An async iterator over the messages that match one filter.
 
-    Usable as an async context manager as well; leaving either ends the subscription. At most
-    *maximum* messages wait, and their bytes count in *budget*; a program that does not keep up loses
-    the newest, counted as drops.
+    Leaving an `async for` loop or an `async with` block ends the subscription. At most *maximum*
+    messages wait, and their bytes count in *budget*. Further messages are dropped and counted.
+
+    Readers may run in any thread. They only pop messages and register futures; every other change
+    happens in the event loop that *broker_loop* returns.
     """
 
     def __init__(
@@ -28,6 +31,7 @@ class LocalSubscription:
         budget: ByteBudget,
         dropped: Callable[[str, Message | None, str], None],
         unsubscribe: Callable[[LocalSubscription], None],
+        broker_loop: Callable[[], asyncio.AbstractEventLoop | None] = lambda: None,
     ) -> None:
         self.client_id = client_id
         self._maximum = maximum
@@ -35,7 +39,9 @@ class LocalSubscription:
         self._dropped = dropped
         self._unsubscribe = unsubscribe
         self._waiting: deque[Message] = deque()
-        self._waker: asyncio.Future[None] | None = None
+        self._broker_loop = broker_loop
+        self._budgeted_bytes = 0
+        self._readers: list[asyncio.Future[None]] = []
         self._closed = False
 
     def deliver(self, message: Message, subscription: Subscription) -> None:
@@ -45,30 +51,61 @@ class LocalSubscription:
         elif not self._budget.take(message.size):
             self._dropped(self.client_id, message, "memory")
         else:
+            if message.qos > subscription.qos:  # [MQTT-3.8.4-8]
+                message = message.with_(qos=subscription.qos)
+            self._budgeted_bytes += message.size
             self._waiting.append(message)
             self._wake()
 
     def _take(self) -> Message:
         message = self._waiting.popleft()
-        if not self._closed:
-            self._budget.give(message.size)
+        call_in_loop(self._broker_loop(), self._release, message.size)
         return message
+
+    def _release(self, size: int) -> None:
+        if not self._closed:
+            self._budgeted_bytes -= size
+            self._budget.give(size)
 
     def turn(self, message: Message, subscription: Subscription) -> int:
         """See topic.Subscriber."""
         return Turn.READY if len(self._waiting) < self._maximum else Turn.REFUSES
 
     def close(self) -> None:
-        """End the subscription; the iterator gives what waits and then ends."""
+        """End the subscription. The iterator still yields the messages that are waiting."""
+        call_in_loop(self._broker_loop(), self._close)
+
+    def _close(self) -> None:
         if not self._closed:
+            self._release(self._budgeted_bytes)  # waiting messages now belong to the program
             self._closed = True
             self._unsubscribe(self)
-            self._budget.give(sum(message.size for message in self._waiting))  # the program's, from now on
             self._wake()
 
     def _wake(self) -> None:
-        if self._waker is not None and not self._waker.done():
-            self._waker.set_result(None)
+        for reader in self._readers.copy():
+            if not reader.done():
+                call_in_loop(reader.get_loop(), _resolve, reader)
+
+    async def __anext__(self) -> Message:
+        """Return the next message. Cancelling this call loses nothing and keeps the subscription."""
+        while True:
+            was_closed = self._closed  # read first: another thread may deliver and then close
+            try:
+                return self._take()
+            except IndexError:
+                if was_closed:
+                    raise StopAsyncIteration from None
+            await self._wait()
+
+    async def _wait(self) -> None:
+        reader = asyncio.get_running_loop().create_future()
+        self._readers.append(reader)
+        try:
+            if not self._waiting and not self._closed:  # another thread may have changed either
+                await reader
+        finally:
+            self._readers.remove(reader)
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self._messages()
@@ -76,12 +113,9 @@ class LocalSubscription:
     async def _messages(self) -> AsyncIterator[Message]:
         try:
             while True:
-                while self._waiting:
-                    yield self._take()
-                if self._closed:
-                    return
-                self._waker = asyncio.get_running_loop().create_future()
-                await self._waker
+                yield await self.__anext__()
+        except StopAsyncIteration:
+            return
         finally:
             self.close()
 
@@ -92,3 +126,8 @@ class LocalSubscription:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _resolve(reader: asyncio.Future[None]) -> None:
+    if not reader.done():
+        reader.set_result(None)

@@ -30,6 +30,7 @@ from broker.hook.log.segment import Disk
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
+from broker.threads import acquire_in_thread, wait_despite_cancellation
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 
@@ -136,7 +137,7 @@ class MessageLog(HookBase):
         """Recover what a crash left, and begin an epoch. Raises ConfigError."""
         self._begin()
         try:
-            recovered, self.epoch = await asyncio.to_thread(self._open)
+            recovered, self.epoch = await acquire_in_thread(self._open, self._unlock)
         except OSError as error:
             where = error.filename or self._root
             raise ConfigError(f"message_log.path: {where}: {error.strerror or error}") from error
@@ -199,13 +200,24 @@ class MessageLog(HookBase):
             return
         for recorder in (self._messages, self._events):
             recorder.stop(self._now())
-        done = [await asyncio.to_thread(r.join, STOP / 2) for r in (self._messages, self._events)]
-        if not all(done):
+        joining = asyncio.get_running_loop().run_in_executor(None, self._join_recorders)
+        try:
+            await wait_despite_cancellation(joining)
+        finally:
+            self._finish_stop(joining.result())
+
+    def _join_recorders(self) -> bool:
+        """Wait for both writer threads. Return False if one is still blocked on the disk."""
+        ended = [recorder.join(STOP / 2) for recorder in (self._messages, self._events)]
+        return all(ended)
+
+    def _finish_stop(self, recorders_ended: bool) -> None:
+        if not recorders_ended:
             log.error("message log %s: the disk takes nothing: what waits is lost", self._root)
             self.failure = self.failure or OSError("the disk does not answer")
         self._synced(self._messages.synced)
         self._fail_groups(ImplementationSpecificError("the message log is closed"))
-        if all(done):
+        if recorders_ended:
             self._unlock()
 
     def _unlock(self) -> None:

@@ -1,0 +1,75 @@
+"""Validation of the arguments that a program passes to `Broker`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from broker.config import Config, load
+from broker.errors import ConfigError
+from broker.hook.base import HookBase
+
+
+def wrong_type(argument: str, expected: str, value: object) -> TypeError:
+    """Return an error that names the argument, the type it needs and the type it has."""
+    found = f"the class {value.__name__}" if isinstance(value, type) else type(value).__name__
+    return TypeError(f"{argument} must be {expected}, got {found}")
+
+
+def check_text(argument: str, value: object) -> None:
+    """Raise TypeError unless *value* is a string."""
+    if not isinstance(value, str):
+        raise wrong_type(argument, "a string", value)
+
+
+def check_callable(argument: str, value: object) -> None:
+    """Raise TypeError unless *value* can be called."""
+    if not callable(value):
+        raise wrong_type(argument, "a function", value)
+
+
+def make_config(config: object, listen: object, store: object) -> Config:
+    """Combine the arguments of `Broker` into one Config. Raise TypeError or ConfigError."""
+    result = _base_config(config)
+    if store is not None:
+        if not isinstance(store, str | os.PathLike):
+            raise wrong_type("store", "the path of a file", store)
+        result = replace(result, store=replace(result.store, path=os.fspath(store)))
+    if listen is not None:
+        if not isinstance(listen, Iterable):
+            raise wrong_type("listen", 'a URL such as "tcp://127.0.0.1:1883", or a list of URLs', listen)
+        result = replace(result, listen=(listen,) if isinstance(listen, str) else tuple(listen))
+    return result
+
+
+def _base_config(config: object) -> Config:
+    if not config:
+        return Config()
+    if isinstance(config, Config):
+        return config
+    if isinstance(config, str) and ("://" in config or config.startswith(("unix:", "memory:"))):
+        raise ConfigError(f"config must be a Config or a TOML file; did you mean Broker(listen={config!r})?")
+    if isinstance(config, str | os.PathLike):
+        return load(config, environ={})
+    expected = "a Config, such as Config(limits=Limits(...)), or the path of a TOML file"
+    if isinstance(config, HookBase | list | tuple):
+        expected = "a Config (pass hooks as hooks=[...] and addresses as listen=[...])"
+    raise wrong_type("config", expected, config)
+
+
+def make_hooks(hooks: object) -> tuple[HookBase, ...]:
+    """Return one hook or several as a tuple. Raise TypeError for anything that is not a hook."""
+    if hooks is None:
+        return ()
+    found: tuple[Any, ...] = (hooks,)
+    if isinstance(hooks, Iterable) and not isinstance(hooks, HookBase):
+        found = tuple(hooks)
+    for hook in found:
+        expected = "instances of HookBase subclasses"
+        if isinstance(hook, type):
+            raise wrong_type("hooks", f"{expected}, as in hooks=[{hook.__name__}()]", hook)
+        if not hasattr(hook, "provides"):  # a proxy for a hook need not inherit from HookBase
+            raise wrong_type("hooks", expected, hook)
+    return found
