@@ -43,4 +43,5 @@ async def kept_number(broker: Broker, topic_name: str) -> int:
 
 if __name__ == "__main__":
     arguments = dict(enumerate(sys.argv[1:]))
-    asyncio.run(main(arguments.get(0, "durable.db"), arguments.get(1, "tcp://127.0.0.1:1883")))
+    with contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(main(arguments.get(0, "durable.db"), arguments.get(1, "tcp://127.0.0.1:1883")))

@@ -4,6 +4,7 @@ python examples/embed.py
 """
 
 import asyncio
+import contextlib
 
 from broker import Broker
 
@@ -18,12 +19,11 @@ async def main() -> None:
         print("listening on", *broker.addresses)
         async with broker.subscribe("house/+/temperature") as messages:
             await thermometer(broker)
-            count = 0
-            async for message in messages:
+            for _ in range(3):
+                message = await anext(messages)
                 print(message.topic_name, message.payload.decode())
-                count += 1
-                if count == 3:
-                    break
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    with contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(main())

@@ -5,8 +5,6 @@ mosquitto_pub -p 8883 --cafile ca.pem -t t -m hello
 // in a browser, with MQTT.js: mqtt.connect("wss://localhost:8084/mqtt")
 """
 
-import asyncio
-import contextlib
 import sys
 
 from broker import Broker, Config, Protocol, Tls
@@ -25,12 +23,7 @@ def config(certificate: str, key: str) -> Config:
     )
 
 
-async def main() -> None:
+if __name__ == "__main__":
     if len(sys.argv) != 3:
         sys.exit(__doc__)
-    await Broker(config(*sys.argv[1:])).serve()
-
-
-if __name__ == "__main__":
-    with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(main())
+    Broker(config(*sys.argv[1:])).run()

@@ -5,9 +5,6 @@ mosquitto_sub -t 'sensors/#' -v &
 mosquitto_pub -t sensors/attic/fahrenheit -m 68     # sensors/attic/celsius 20.0
 """
 
-import asyncio
-import contextlib
-
 from broker import Broker, ClientInfo, HookBase, Message, MqttError, ReasonCode
 
 
@@ -26,5 +23,4 @@ class Celsius(HookBase):
 
 
 if __name__ == "__main__":
-    with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(Broker(hooks=[Celsius()]).serve())
+    Broker(hooks=[Celsius()]).run()
