@@ -16,7 +16,9 @@ from broker.handle.disconnect import say_goodbye, serve_client
 from broker.handle.dispatch import dispatcher
 from broker.handle.express import Express
 from broker.handle.publish import check_publish_topic, handle_publish, not_stored
+from broker.hook.cancellation import cancel_task
 from broker.lane.lane import Lane
+from broker.log_limiter import LogLimiter
 from broker.outbound import Flusher
 from broker.packet.reader import Readers, TopicNames
 from broker.transport.base import Awake, Connection, Peer, Turn
@@ -38,6 +40,7 @@ class Connections:
         self.settle = lane.judged.settle
         self._tasks: dict[Client, asyncio.Task[bool] | None] = {}
         self._addresses: Counter[str] = Counter()
+        self._refusal_log = LogLimiter(log, core.clock)
         self.open = False  # new ones are accepted
         self.turn = Turn(Awake(core.config.capacity.stay_awake))
 
@@ -68,7 +71,7 @@ class Connections:
         too_many = len(self._tasks) >= capacity.maximum_connections + OVERFLOW
         if too_many or (most and self._fills(_host(peer), most)) or not self.open:
             core.stats.connections_refused += 1
-            log.info("refused %s: too many connections", peer.address)
+            self._log_refusal(peer, too_many)
             connection.abort()
             return
         client = Client(connection, self._terms)
@@ -79,6 +82,18 @@ class Connections:
         connection.attach(client)
         if connection.has_unread():
             client.left()
+
+    def _log_refusal(self, peer: Peer, broker_is_full: bool) -> None:
+        """Log why a connection is closed before anything is read from it."""
+        level = logging.WARNING
+        if self.open:
+            setting = "maximum_connections" if broker_is_full else "maximum_connections_per_address"
+            limit = getattr(self._core.config.capacity, setting)
+            cause = f"too many connections (capacity.{setting} = {limit})"
+        else:
+            level = logging.INFO
+            cause = "the broker is shutting down"
+        self._refusal_log.log(level, cause, _host(peer), "refused %s: %s", peer.address, cause)
 
     def _fills(self, host: str, most: int) -> bool:
         """Whether *host* has all the connections that it may have."""
@@ -97,7 +112,7 @@ class Connections:
         """Drop every connection at once; one that is seen off has had its time, too."""
         for client, task in tuple(self._tasks.items()):
             if client.over and task is not None:
-                task.cancel()
+                cancel_task(task)
             client.abort(ServerShuttingDown(why))
             client.cancel()
 

@@ -18,6 +18,7 @@ from broker.errors import (
 from broker.handle.disconnect import count_user
 from broker.handle.subscribe import check_subscriptions_again
 from broker.hook.base import AuthStep
+from broker.log_limiter import quote
 from broker.packet.enums import Version
 from broker.packet.packets import Auth, Connect, Properties
 from broker.packet.wire import string_bytes
@@ -55,10 +56,10 @@ async def handle_auth(core: Core, client: Client, packet: Auth) -> None:
     before_connack = client.phase is Phase.AUTHENTICATING
     if packet.properties.get("authentication_method") != method:
         other = BadAuthenticationMethod if before_connack else ProtocolError
-        raise other("AUTH with another Authentication Method than CONNECT")
+        raise other("AUTH and CONNECT name different Authentication Methods")
     if client.extra.exchange is None:
         if packet.reason_code != ReasonCode.RE_AUTHENTICATE:
-            raise ProtocolError("AUTH out of turn")
+            raise ProtocolError("the client sent AUTH, but no authentication is in progress")
         client.own().exchange = Exchange(method)
     elif packet.reason_code != ReasonCode.CONTINUE_AUTHENTICATION:
         raise ProtocolError(f"AUTH 0x{packet.reason_code:02X} during an exchange")
@@ -98,7 +99,9 @@ async def _re_authenticated(core: Core, client: Client, claimed: str | None) -> 
     protocol = core.config.protocol
     if claimed is not None:
         if protocol.re_authentication == "same_user":
-            raise NotAuthorized(f"re-authentication as another user, {claimed!r}")
+            raise NotAuthorized(
+                f"re-authentication as another user, {quote(str(claimed))} (protocol.re_authentication)"
+            )
         check_user_name(claimed)
         client.info.user_name = claimed
         count_user(core, client, claimed)
@@ -115,7 +118,7 @@ def check_user_name(user_name: object) -> None:
         if user_name is not None:
             string_bytes(cast(str, user_name))
     except (AttributeError, ValueError) as error:
-        raise ImplementationSpecificError(f"a hook gave a User Name that is none: {user_name!r}") from error
+        raise ImplementationSpecificError(f"a hook set an invalid user_name: {user_name!r}") from error
 
 
 def _answer(core: Core, client: Client, method: str, step: AuthStep) -> dict[str, Any]:

@@ -22,12 +22,14 @@ from broker.errors import (
     ReasonCode,
     RetainNotSupported,
     SessionTakenOver,
+    TopicNameInvalid,
     UnsupportedProtocolVersion,
 )
 from broker.handle.auth import begin_authentication, check_user_name
 from broker.handle.disconnect import count_user, end_session, finish, leave, publish_will
 from broker.handle.publish import check_publish_topic, check_user_properties, is_utf8
 from broker.hook.identity import Asked, asked
+from broker.log_limiter import quote
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Properties, Will
 from broker.packet.properties import Place, property_block
@@ -50,9 +52,12 @@ def handle_connect(core: Core, client: Client, packet: Connect) -> Awaitable[Non
     An awaitable only where something has to wait: a hook, or the turn or the end of somebody before.
     """
     if client.phase is not Phase.NEW:
-        raise ProtocolError("second CONNECT")
+        raise ProtocolError("the client sent a second CONNECT")
     if not core.connect_rate.allow(core.clock()):
-        raise MqttError("too many CONNECT packets a second", ReasonCode.CONNECTION_RATE_EXCEEDED)
+        raise MqttError(
+            "too many CONNECT packets per second (capacity.maximum_connect_rate)",
+            ReasonCode.CONNECTION_RATE_EXCEEDED,
+        )
     _check_version(core, packet)
     client.version = packet.version
     client.asked = _asked(core, packet, packet.keep_alive)
@@ -69,17 +74,24 @@ def _check_version(core: Core, packet: Connect) -> None:
         served = protocol.mqtt_5
     else:
         served = protocol.mqtt_3_1_1 if version is Version.MQTT_3_1_1 else protocol.mqtt_3_1
-    if not served or (packet.bridge and not protocol.bridge_bit):
-        raise UnsupportedProtocolVersion(f"{packet.version.name} is switched off", packet.version)
+    if not served:
+        text = f"the client's MQTT version is disabled (protocol.{version.name.lower()} = false)"
+        raise UnsupportedProtocolVersion(text, version)
+    if packet.bridge and not protocol.bridge_bit:
+        raise UnsupportedProtocolVersion("the client is a bridge (protocol.bridge_bit = false)", version)
 
 
 def _check_connect(core: Core, packet: Connect) -> None:
     limits = core.config.limits
     check_user_properties(core, packet.properties)
     if len(packet.client_id.encode()) > limits.maximum_client_id_bytes:
-        raise ClientIdentifierNotValid(f"longer than {limits.maximum_client_id_bytes} bytes")
+        raise ClientIdentifierNotValid(
+            f"the ClientID is too long (limits.maximum_client_id_bytes = {limits.maximum_client_id_bytes})"
+        )
     if not packet.client_id and not _may_assign(core, packet):
-        raise ClientIdentifierNotValid("a zero-length ClientID is not accepted here")
+        if limits.zero_length_client_id:
+            raise ClientIdentifierNotValid("an empty ClientID needs MQTT 5.0, or 3.1.1 with a clean session")
+        raise ClientIdentifierNotValid("the ClientID is empty (limits.zero_length_client_id = false)")
     if packet.will is not None:
         _check_will(core, packet.will)
 
@@ -93,15 +105,18 @@ def _may_assign(core: Core, packet: Connect) -> bool:
 def _check_will(core: Core, will: Will) -> None:
     limits, protocol = core.config.limits, core.config.protocol
     check_topic_name(will.topic_name)
-    check_publish_topic(core, will.topic_name)
+    try:
+        check_publish_topic(core, will.topic_name)
+    except TopicNameInvalid as error:
+        raise TopicNameInvalid(f"will topic {quote(will.topic_name)}: {error}") from None
     check_user_properties(core, will.properties)
     if will.qos > limits.maximum_qos:
-        raise QosNotSupported(f"Will QoS {will.qos}")
+        raise QosNotSupported(f"the will has QoS {will.qos} (limits.maximum_qos = {limits.maximum_qos})")
     if will.retain and not limits.retain_available:
-        raise RetainNotSupported("Will Retain")
+        raise RetainNotSupported("the will is retained (limits.retain_available = false)")
     checks = protocol.validate_payload_format and will.properties.get("payload_format_indicator") == 1
     if checks and not is_utf8(will.payload):
-        raise PayloadFormatInvalid("the will's payload is not UTF-8")
+        raise PayloadFormatInvalid("the will's payload is not UTF-8 (protocol.validate_payload_format)")
 
 
 def _introduce(core: Core, client: Client, packet: Connect) -> None:
@@ -227,7 +242,9 @@ async def _greet(core: Core, client: Client, present: bool, before: asyncio.Task
 def _check_given(client_id: object) -> None:
     """A ClientID that a hook gave must be one that CONNACK can carry."""
     if not isinstance(client_id, str) or not client_id or not sendable({ASSIGNED: client_id}, Place.CONNACK):
-        raise ImplementationSpecificError(f"a hook gave a ClientID that is none: {client_id!r}")
+        raise ImplementationSpecificError(
+            f"on_connect set an invalid client_id: expected a non-empty string, got {client_id!r}"
+        )
 
 
 def _will(core: Core, packet: Connect) -> PendingWill | None:
@@ -240,11 +257,11 @@ def _will(core: Core, packet: Connect) -> PendingWill | None:
             property_block({"will_delay_interval": will.delay}, Place.WILL)
             payload: Any = will.message.payload
             if not isinstance(payload, bytes) or will.message.qos not in (0, 1, 2):
-                raise ValueError("its payload is no bytes, or its QoS is none")
+                raise ValueError("the payload must be bytes and the QoS must be 0, 1 or 2")
     except (AttributeError, TypeError, ValueError, KeyError) as error:
-        raise ImplementationSpecificError(f"a hook left no sound will: {error}") from error
+        raise ImplementationSpecificError(f"on_connect set an invalid will: {error}") from error
     if will is not None and not core.budget.has(will.message.size):
-        raise QuotaExceeded("the byte budget of the broker is spent")
+        raise QuotaExceeded("not enough memory for the will (capacity.maximum_bytes)")
     return will
 
 
@@ -256,13 +273,23 @@ async def _authorize_will(core: Core, client: Client, packet: Connect) -> None:
 
 
 def _check_anonymous(core: Core, client: Client, packet: Connect) -> None:
-    """Where nobody authenticates, the setting says who may come in without; a certificate is a name."""
+    """Apply `protocol.anonymous` to a client that the `on_connect` hooks, if any, have allowed."""
     anonymous = core.config.protocol.anonymous
-    if anonymous == "everywhere" or core.hooks.authenticates or "authentication_method" in packet.properties:
+    if anonymous == "everywhere" or "authentication_method" in packet.properties:
         return
     peer = client.peer
-    if peer.certificate is None and (anonymous == "never" or not peer.local):
-        raise NotAuthorized("anonymous clients are not accepted here (setting protocol.anonymous)")
+    if peer.certificate is not None:
+        return
+    if core.hooks.authenticates:
+        if anonymous == "never" and not (client.user_name or packet.user_name or client.info.password):
+            raise NotAuthorized('the client sent no credentials (protocol.anonymous = "never")')
+    elif anonymous == "never" or not peer.local:
+        cause = "anonymous clients are not accepted"
+        if anonymous == "loopback":
+            cause += " from other machines, proxies or foreign web pages"
+        if client.user_name:
+            cause += ", and there is no on_connect hook to verify the User Name"
+        raise NotAuthorized(f'{cause} (protocol.anonymous = "{anonymous}")')
 
 
 def _check_room(core: Core, client: Client, packet: Connect) -> None:
@@ -271,10 +298,15 @@ def _check_room(core: Core, client: Client, packet: Connect) -> None:
     if packet.client_id in core.clients:
         return
     if len(core.clients) >= capacity.maximum_connections:
-        raise QuotaExceeded(f"{len(core.clients)} clients are connected")
+        raise QuotaExceeded(
+            f"too many connections (capacity.maximum_connections = {capacity.maximum_connections})"
+        )
     most = capacity.maximum_connections_per_user
     if most and user_name is not None and core.users[user_name] >= most:
-        raise QuotaExceeded(f"{most} clients of user {user_name!r} are connected")
+        raise QuotaExceeded(
+            f"too many connections for user {quote(user_name)} "
+            f"(capacity.maximum_connections_per_user = {most})"
+        )
 
 
 async def _take_over(core: Core, client: Client, packet: Connect) -> asyncio.Task[None] | None:
@@ -285,12 +317,10 @@ async def _take_over(core: Core, client: Client, packet: Connect) -> asyncio.Tas
     old = core.clients.get(packet.client_id)
     if old is None:
         return None
-    same_user = old.user_name == client.user_name
-    if not same_user and core.config.protocol.takeover == "same_user":
-        raise NotAuthorized("the ClientID is in use by another user")
+    _check_owner(core, old.user_name, client)
     _check_storm(core, client, old)
     address = client.peer.address
-    log.info("session %r: %s takes over from %s", packet.client_id, address, old.peer.address)
+    log.info("session %s: %s takes over from %s", quote(packet.client_id), address, old.peer.address)
     if old.session is not None:
         core.hooks.on_session(packet.client_id, "taken_over", len(old.session.queue))
     old.end(SessionTakenOver(f"taken over by {address}"))
@@ -305,14 +335,18 @@ def _check_storm(core: Core, client: Client, old: Client) -> None:
         return
     if takeovers.first_refusal(old.client_id):
         log.warning(
-            "session %r: %s and %s take it over from each other, %d times in %g s; newcomers have to wait",
-            old.client_id,
+            "session %s: %s and %s take it over from each other, %d times in %g s; new connections are "
+            "refused for now (limits.maximum_takeovers). Give each client its own ClientID",
+            quote(old.client_id),
             old.peer.address,
             client.peer.address,
             takeovers.most,
             takeovers.seconds,
         )
-    raise MqttError("too many takeovers of this ClientID", ReasonCode.CONNECTION_RATE_EXCEEDED)
+    raise MqttError(
+        "too many takeovers of this ClientID (limits.maximum_takeovers)",
+        ReasonCode.CONNECTION_RATE_EXCEEDED,
+    )
 
 
 def _check_store(core: Core, packet: Connect) -> None:
@@ -339,7 +373,7 @@ async def _session_left(core: Core, client: Client, packet: Connect) -> Session 
     over = session.ends_at <= core.clock()
     if over or packet.clean_start:
         if not over:
-            _check_owner(core, session, client)
+            _check_owner(core, session.user_name, client)
         await finish(end_session(core, session, "expired" if over else "ended"))
         return None
     return session
@@ -351,20 +385,25 @@ def _session_for(
     """The session to go on with, and whether it was there before: *session*, or a new one."""
     sessions = core.sessions
     if session is not None:
-        _check_owner(core, session, client)
+        _check_owner(core, session.user_name, client)
         return session, True
     if len(sessions) >= core.config.capacity.maximum_sessions:
-        raise QuotaExceeded(f"{len(sessions)} sessions exist")
+        raise QuotaExceeded(
+            f"too many sessions (capacity.maximum_sessions = {core.config.capacity.maximum_sessions})"
+        )
     if core.budget.scarce:
-        raise QuotaExceeded("the byte budget of the broker is nearly spent")
+        raise QuotaExceeded("not enough memory for a new session (capacity.maximum_bytes)")
     session = sessions.create(packet.client_id)
     session.charge(sessions.cost(packet.client_id, packet.user_name))
     return session, False
 
 
-def _check_owner(core: Core, session: Session, client: Client) -> None:
-    if core.config.protocol.takeover == "same_user" and session.user_name != client.user_name:
-        raise NotAuthorized("the session belongs to another user")
+def _check_owner(core: Core, owner: str | None, client: Client) -> None:
+    """Refuse a ClientID that belongs to another user. Unverified names protect nothing and are ignored."""
+    if owner == client.user_name or core.config.protocol.takeover != "same_user":
+        return
+    if core.hooks.verifies_users or core.config.tls.user_name != "connect":
+        raise NotAuthorized('the ClientID belongs to another user (protocol.takeover = "same_user")')
 
 
 def _start(
@@ -421,7 +460,7 @@ def _start(
 def log_connected(client: Client, present: bool) -> None:
     if log.isEnabledFor(logging.INFO):
         address, how = client.peer.address, "resumed" if present else "new session"
-        log.info("connected %r from %s (%s, %s)", client.client_id, address, client.version.name, how)
+        log.info("connected %s from %s (%s, %s)", quote(client.client_id), address, client.version.name, how)
 
 
 def _note_limits(core: Core, client: Client, properties: Properties) -> None:

@@ -22,6 +22,7 @@ from broker.errors import (
     WildcardSubscriptionsNotSupported,
 )
 from broker.handle.publish import check_user_properties
+from broker.log_limiter import quote
 from broker.outbound import FEED, LEAST_FEED
 from broker.packet.enums import Version
 from broker.packet.message import Retained, as_message, retained_packets
@@ -34,6 +35,8 @@ log = logging.getLogger("broker.client")
 
 SUBACK_FAILURES = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA2})
 UNSUBACK_FAILURES = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91})
+SHARED_DISABLED = "shared subscriptions are disabled (limits.shared_subscription_available)"
+WILDCARDS_DISABLED = "wildcard subscriptions are disabled (limits.wildcard_subscription_available)"
 AT_ONCE = 256  # retained messages that a SUBSCRIBE sends before anything else may come between
 SEARCH = 16  # what a stretch of the search costs, in messages
 TOGETHER = 4  # so many messages that are sent in one piece cost as much as one alone
@@ -124,7 +127,7 @@ def _check_budget(core: Core, session: Session, cost: int, topic_filter: str) ->
     """What the new filters of a packet take: *cost*, and *topic_filter* too. Raises QuotaExceeded."""
     cost += footprint(topic_filter, session.terms.overhead)
     if not core.budget.has(cost):
-        raise QuotaExceeded("the byte budget of the broker is spent")
+        raise QuotaExceeded("not enough memory for the subscription (capacity.maximum_bytes)")
     return cost
 
 
@@ -139,7 +142,7 @@ async def check_subscriptions_again(core: Core, client: Client) -> None:
         try:
             await core.hooks.on_subscribe(client.info, request)
         except MqttError as refusal:
-            log.info("subscription %r of %r removed: %s", topic_filter, client.client_id, refusal)
+            log.info("filter %s of %s removed: %s", quote(topic_filter), quote(client.client_id), refusal)
             _remove(core, client, session, topic_filter)
 
 
@@ -151,15 +154,17 @@ def _check_subscribe(core: Core, client: Client, packet: Subscribe) -> None:
         check_topic_filter(request.topic_filter)
         shared = request.topic_filter.startswith("$share/")
         if shared and request.no_local:
-            raise ProtocolError("No Local on a Shared Subscription")
+            raise ProtocolError("a shared subscription cannot have the No Local option")
         if client.version is not Version.MQTT_5:
             continue  # could not be told what is available: refused filter by filter
         if shared and not limits.shared_subscription_available:
-            raise SharedSubscriptionsNotSupported(request.topic_filter)
+            raise SharedSubscriptionsNotSupported(SHARED_DISABLED)
         if has_wildcard(request.topic_filter) and not limits.wildcard_subscription_available:
-            raise WildcardSubscriptionsNotSupported(request.topic_filter)
+            raise WildcardSubscriptionsNotSupported(WILDCARDS_DISABLED)
     if "subscription_identifier" in packet.properties and not limits.subscription_identifier_available:
-        raise SubscriptionIdentifiersNotSupported("Subscription Identifier")
+        raise SubscriptionIdentifiersNotSupported(
+            "subscription identifiers are disabled (limits.subscription_identifier_available)"
+        )
 
 
 def _identifier_in_use(client: Client, session: Session, packet_id: int) -> MqttError | None:
@@ -179,7 +184,9 @@ def _check_transient(client: Client, refusal: MqttError) -> None:
 
 def _too_many(core: Core, filters: Sequence[object]) -> MqttError | None:
     most = core.config.limits.maximum_filters
-    return QuotaExceeded(f"more than {most} filters in one packet") if len(filters) > most else None
+    if len(filters) > most:
+        return QuotaExceeded(f"too many filters in one packet (limits.maximum_filters = {most})")
+    return None
 
 
 async def _allow(
@@ -194,7 +201,9 @@ async def _allow(
         request = await core.hooks.on_subscribe(client.info, request)
     share_name = _check_filter(core, client, request.topic_filter)
     if request.topic_filter not in filters and len(filters) >= limits.maximum_subscriptions:
-        raise QuotaExceeded(f"{limits.maximum_subscriptions} subscriptions in this session")
+        raise QuotaExceeded(
+            f"too many subscriptions (limits.maximum_subscriptions = {limits.maximum_subscriptions})"
+        )
     identifier = packet.properties.get("subscription_identifier")
     return Subscription(
         request.topic_filter,
@@ -213,16 +222,22 @@ def _check_filter(core: Core, client: Client, topic_filter: str) -> str:
     check_topic_filter(topic_filter)  # a hook may have changed it
     share_name, bare = split_share(topic_filter)
     if client.version is not Version.MQTT_5:
-        if share_name and not (
-            limits.shared_subscription_available and core.config.protocol.shared_subscriptions_3x
-        ):
-            raise SharedSubscriptionsNotSupported(topic_filter)
+        if share_name and not limits.shared_subscription_available:
+            raise SharedSubscriptionsNotSupported(SHARED_DISABLED)
+        if share_name and not core.config.protocol.shared_subscriptions_3x:
+            raise SharedSubscriptionsNotSupported(
+                "shared subscriptions are disabled for MQTT 3.x (protocol.shared_subscriptions_3x)"
+            )
         if has_wildcard(bare) and not limits.wildcard_subscription_available:
-            raise WildcardSubscriptionsNotSupported(topic_filter)
+            raise WildcardSubscriptionsNotSupported(WILDCARDS_DISABLED)
     if levels(bare) > limits.maximum_topic_levels:
-        raise TopicFilterInvalid(f"more than {limits.maximum_topic_levels} topic levels")
+        raise TopicFilterInvalid(
+            f"the filter has too many levels (limits.maximum_topic_levels = {limits.maximum_topic_levels})"
+        )
     if len(topic_filter.encode()) > limits.maximum_topic_bytes:
-        raise TopicFilterInvalid(f"longer than {limits.maximum_topic_bytes} bytes")
+        raise TopicFilterInvalid(
+            f"the filter is too long (limits.maximum_topic_bytes = {limits.maximum_topic_bytes})"
+        )
     return share_name
 
 
@@ -232,7 +247,7 @@ def _refused_code(core: Core, client: Client, request: SubscribeRequest, refusal
         return _code(refusal, SUBACK_FAILURES)
     if core.config.protocol.refused_filter_3_1 == "close":
         raise refusal
-    log.warning("filter %r of %r refused: %s", request.topic_filter, client.client_id, refusal)
+    log.warning("filter %s of %s refused: %s", quote(request.topic_filter), quote(client.client_id), refusal)
     return request.qos
 
 

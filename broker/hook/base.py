@@ -8,13 +8,14 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
 from broker.errors import StoreError
+from broker.hook.context import ContextOwner
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, Properties, SubscribeRequest
 
 
 @dataclass(slots=True, eq=False)
-class ClientInfo:
+class ClientInfo(ContextOwner):
     """What hooks see of one connection. *attributes* is theirs: it lives as long as the connection."""
 
     client_id: str
@@ -36,6 +37,7 @@ class ClientInfo:
     publish_sent: int = 0
     bytes_received: int = 0
     bytes_sent: int = 0
+    dropped: int = 0  # messages to or from this connection that have been dropped so far
     _user_properties: list[tuple[str, str]] | None = field(default=None, init=False, repr=False)
     _attributes: dict[str, Any] | None = field(default=None, init=False, repr=False)
 
@@ -153,7 +155,7 @@ class HookBase:
         mine = type(self)
         return frozenset(name for name in EVENTS if getattr(mine, name) is not getattr(HookBase, name))
 
-    async def on_connect(self, client: ClientInfo, packet: Connect) -> None:
+    async def on_connect(self, client: ClientInfo, packet: Connect) -> bool | None:
         """Authenticate and authorize. Fail fast: a MqttError refuses with CONNACK [MQTT5 3.1.4].
 
         Setting `packet.client_id` gives the client another ClientID, which CONNACK returns.
@@ -176,7 +178,7 @@ class HookBase:
         """Once per filter, in order. Transform chain; a MqttError refuses this filter in SUBACK."""
         return request
 
-    async def on_unsubscribe(self, client: ClientInfo, topic_filter: str) -> None:
+    async def on_unsubscribe(self, client: ClientInfo, topic_filter: str) -> bool | None:
         """Once per filter, in order. Fail fast: a MqttError refuses this filter in UNSUBACK (5.0)."""
 
     def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
@@ -187,14 +189,14 @@ class HookBase:
         """
         return True
 
-    async def on_publish(self, client: ClientInfo, message: Message) -> None:
+    async def on_publish(self, client: ClientInfo, message: Message) -> bool | None:
         """May this client publish this? Once per message. Fail fast: a MqttError refuses it."""
 
     async def on_publish_received(self, client: ClientInfo, message: Message) -> Message:
         """The message to use instead, after all allowed it. Transform chain, once per message."""
         return message
 
-    def on_accepted(self, client: ClientInfo, message: Message) -> None:
+    def on_accepted(self, client: ClientInfo, message: Message) -> bool | None:
         """Everybody allowed *message*: it is held, retained or routed next. Fail fast; never waits.
 
         AcknowledgeOnly: the client gets its acknowledgement, and nothing else happens.

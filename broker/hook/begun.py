@@ -1,23 +1,29 @@
-"""Coroutines of hooks that have begun: what does not wait needs no task."""
+"""Runs hook coroutines eagerly, so that one that never suspends needs no task and no timeout."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine, Generator
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
+from broker.hook.context import HookContext
+
 
 class Begun:
-    """A coroutine that waits for the first time, or, in place, has yet to begin: `await` goes on with it."""
+    """A coroutine that is suspended, or not started yet. Awaiting it runs the rest in *context*."""
 
-    __slots__ = ("_coroutine", "_waits_for")
+    __slots__ = ("_context", "_coroutine", "_waits_for")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], waits_for: Any) -> None:
+    def __init__(
+        self, coroutine: Coroutine[Any, Any, Any], waits_for: Any, context: HookContext | None = None
+    ) -> None:
+        self._context = copy_context() if context is None else context
         self._coroutine = coroutine
         self._waits_for = waits_for
 
     def close(self) -> None:
-        self._coroutine.close()
+        self._context.run(self._coroutine.close)
 
     def __await__(self) -> Generator[Any, Any, Any]:
         coroutine, waits_for = self._coroutine, self._waits_for
@@ -25,25 +31,25 @@ class Begun:
             try:
                 sent = yield waits_for
             except GeneratorExit:
-                coroutine.close()
+                self.close()
                 raise
             except BaseException as error:
                 step = partial(coroutine.throw, error)
             else:
                 step = partial(coroutine.send, sent)
             try:
-                waits_for = step()
+                waits_for = self._context.run(step)
             except StopIteration as done:
                 return done.value
 
 
 class Later:
-    """An answer that somebody waits for by `await`; or nobody any more, who calls `close`."""
+    """A pending result of the publish hooks. The owner must await it or call `close`."""
 
     __slots__ = ("_begun", "_rest")
 
     def __init__(self, begun: Begun, rest: Coroutine[Any, Any, Any]) -> None:
-        """*rest* waits for *begun*, and goes on with what comes of it."""
+        """*rest* awaits *begun* and then calls the remaining hooks."""
         self._begun = begun
         self._rest = rest
 
@@ -55,10 +61,10 @@ class Later:
         return self._rest.__await__()
 
 
-def first_step(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """What *coroutine* gives, or a Begun if it waits."""
+def first_step(coroutine: Coroutine[Any, Any, Any], context: HookContext) -> Any:
+    """Return the coroutine's result, or a Begun if it suspends. The caller has entered *context*."""
     try:
-        return Begun(coroutine, coroutine.send(None))
+        return Begun(coroutine, coroutine.send(None), context)
     except StopIteration as done:
         return done.value
 

@@ -5,21 +5,28 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextvars import copy_context
 from itertools import chain
 from types import CoroutineType
-from typing import Any, TypeVar
+from typing import Any, Final
 
 from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError, StoreError
 from broker.hook.base import EVENTS, AuthStep, BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
 from broker.hook.begun import Begun, Later, awaiting, first_step
+from broker.hook.cancellation import wait_for_hook
+from broker.hook.context import HookContext, HookContexts
 from broker.hook.sound import (
     Method,
     Verdicts,
     both,
+    check_notification_result,
+    check_verdict,
     expect,
     failed,
     fields_of,
+    is_refusal,
     is_unchanged,
     parts_of,
     refusal_of,
@@ -28,13 +35,15 @@ from broker.hook.sound import (
     sound_hold,
     sound_message,
     sound_step,
+    warn_once,
 )
+from broker.log_limiter import quote
 from broker.packet.message import Message
 from broker.packet.packets import Connect, SubscribeRequest
 
 log = logging.getLogger("broker.hook")
 
-T = TypeVar("T")
+EXPIRY_INTERVAL: Final = "message_expiry_interval"
 
 
 def overriders(hooks: Sequence[HookBase], event: str) -> tuple[Method, ...]:
@@ -53,9 +62,18 @@ class Hooks:
     longer than *timeout* seconds, refuse with 0x83. In notifying events they are logged.
     """
 
-    def __init__(self, hooks: Sequence[HookBase] = (), timeout: float = 10.0) -> None:
+    def __init__(
+        self,
+        hooks: Sequence[HookBase] = (),
+        timeout: float = 10.0,
+        clock: Callable[[], float] = time.monotonic,
+        max_expiry_seconds: int = 0,
+    ) -> None:
         self._hooks = tuple(hooks)
         self._timeout = timeout
+        self._clock = clock
+        self._max_expiry_seconds = max_expiry_seconds  # limits.message_expiry_interval; 0 means no limit
+        self._contexts = HookContexts()
         self.in_place = False  # the loop itself runs what calls us, and no task
         lists = {event: overriders(self._hooks, event) for event in EVENTS}
         self._on_connect = lists["on_connect"]
@@ -97,7 +115,7 @@ class Hooks:
         self._last_held: asyncio.Future[None] | None = None  # what the last acknowledgement waits for
         self._still_held = lists["still_held"]
         may_publish = lists["may_publish"]
-        self.verdicts = Verdicts(may_publish) if may_publish else None
+        self.verdicts = Verdicts(may_publish, self._contexts) if may_publish else None
         self._count(lists)
 
     def _count(self, lists: dict[str, tuple[Method, ...]]) -> None:
@@ -108,6 +126,7 @@ class Hooks:
         self.look = bool(self._hooks)  # whether anybody may look at a ClientInfo
         self.hears_disconnects = bool(self._on_disconnect)
         self.authenticates = bool(self._on_connect)
+        self.verifies_users = bool(self._on_connect or self._on_auth)
         self.accepts = bool(self._on_accepted)
         self.inspects_publish = bool(self._on_message or self._on_accepted)
         self.judges_publish = self.inspects_publish or self.verdicts is not None
@@ -133,6 +152,7 @@ class Hooks:
             for hook in self._hooks:
                 await _maybe_await(hook.init(broker))
                 started.append(hook)
+                self._contexts.initial = copy_context()
         except BaseException:
             await self._stop(started)
             raise
@@ -155,16 +175,30 @@ class Hooks:
         time-out and a check of all that it gave back, two plain functions 3.9; with this 2.1 and 1.1 (QoS 0;
         CPython 3.11, 2 cores).
         """
-        before, methods, in_place = fields_of(message), iter(self._on_message), self.in_place
-        given, changed = message, False
+        context = self._contexts.select(client)
+        result: Message | Awaitable[Message] = context.run(self._inspect_now, context, client, message)
+        return result
+
+    def _inspect_now(
+        self, context: HookContext, client: ClientInfo, message: Message
+    ) -> Message | Awaitable[Message]:
+        """Run the publish hooks until one suspends. This is a hot path, so `_begin` is inlined."""
+        before = fields_of(message)
+        methods = iter(self._on_message)
+        in_place = self.in_place
+        given = message
+        changed = False
+        deadline = message.expires_at
+        interval = None if deadline is None else message.properties.get(EXPIRY_INTERVAL)
         for method in methods:
             try:
                 result = method.call(client, message)
                 if in_place or type(result) is not CoroutineType:
-                    result = self._begun(result)
+                    if result is not None and result is not message:
+                        result = self._begun(result, context)
                 else:
                     try:
-                        result = Begun(result, result.send(None))
+                        result = Begun(result, result.send(None), context)
                     except StopIteration as done:
                         result = done.value
             except MqttError:
@@ -172,57 +206,84 @@ class Hooks:
             except (Exception, asyncio.CancelledError) as error:  # nobody cancels a plain call
                 raise refusal_of(method) from error
             if type(result) is Begun:
-                return Later(result, self._inspect_later(methods, method, result, client, message))
-            if method.transforms and not (result is message and is_unchanged(message, before)):
-                message, changed = sound_message(method, result), True
+                rest = self._inspect_later(methods, method, result, client, message, interval, deadline)
+                return Later(result, rest)
+            if not method.transforms:
+                if result is not None:
+                    check_verdict(method, result)
+            elif not (result is message and is_unchanged(message, before)):
+                message = sound_message(method, result)
+                changed = True
                 before = fields_of(message)
         if not self._transforms and not is_unchanged(message, before):
             changed = True  # who only allows or refuses should not do that; what it did counts
         if not changed:
             return message
-        message = settled(message)
+        message = self._update_expiry(settled(message), interval, deadline)
         return message.with_() if message is given else message
 
     async def _inspect_later(
-        self, methods: Iterator[Method], method: Method, begun: Begun, client: ClientInfo, message: Message
+        self,
+        methods: Iterator[Method],
+        method: Method,
+        begun: Begun,
+        client: ClientInfo,
+        message: Message,
+        interval: int | None,
+        deadline: float | None,
     ) -> Message:
         """The rest of `inspect_publish`: *method* has begun and waits."""
         result = await self._decide_begun(method, begun)
-        message = sound_message(method, result) if method.transforms else message
+        message = _apply_publish_result(method, result, message)
         for method in methods:
             result = await self._decide(method, client, message)
-            message = sound_message(method, result) if method.transforms else message
-        return settled(message)
+            message = _apply_publish_result(method, result, message)
+        return self._update_expiry(settled(message), interval, deadline)
+
+    def _update_expiry(self, message: Message, interval: int | None, deadline: float | None) -> Message:
+        """Return *message* with the deadline that its Message Expiry Interval asks for.
+
+        *interval* and *deadline* are the values from before the hooks ran. An `expires_at` set by a hook is
+        kept, and so is the publisher's deadline if a hook only left the property out.
+        """
+        wanted = message.properties.get(EXPIRY_INTERVAL)
+        if not isinstance(wanted, int):
+            return message
+        if message.expires_at is not None and (message.expires_at != deadline or wanted == interval):
+            return message
+        seconds = min(wanted, self._max_expiry_seconds or wanted)
+        properties = {**message.properties, EXPIRY_INTERVAL: seconds}
+        return message.with_(properties=properties, expires_at=self._clock() + seconds)
 
     # ---- fail fast
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> None:
         for method in self._on_connect:
-            await self._decide(method, client, packet)
+            check_verdict(method, await self._decide(method, client, packet))
 
     async def on_publish(self, client: ClientInfo, message: Message) -> None:
         """May it be published, without a word to `on_publish_received`: a will that is not due yet."""
         if self.verdicts is not None:
             self.verdicts.ask(client, message.topic_name)
         for method in self._on_publish:
-            await self._decide(method, client, message)
+            check_verdict(method, await self._decide(method, client, message))
 
     def on_accepted(self, client: ClientInfo, message: Message) -> None:
         """Those that were told before the one that refuses are told of that."""
         for method, before in zip(self._on_accepted, self._taken_back_before, strict=True):
             try:
-                _call_now(method, client, message)
+                check_verdict(method, self._call_now(method, client, message))
             except AcknowledgeOnly:
                 raise
             except (Exception, asyncio.CancelledError) as error:
-                _tell_now(before, client, message)
+                self._tell_now(before, client, message)
                 if isinstance(error, MqttError):
                     raise
                 raise refusal_of(method) from error
 
     async def on_unsubscribe(self, client: ClientInfo, topic_filter: str) -> None:
         for method in self._on_unsubscribe:
-            await self._decide(method, client, topic_filter)
+            check_verdict(method, await self._decide(method, client, topic_filter))
 
     # ---- transform chain
 
@@ -238,8 +299,11 @@ class Hooks:
         """None: a hook failed, and this delivery is to be dropped."""
         for method in self._on_publish_deliver:
             try:
-                changed = method.call(client_id, message)
-                message = message if changed is message else sound_message(method, changed)
+                changed = self._contexts.initial.copy().run(method.call, client_id, message)
+                if changed is not message:
+                    changed = sound_message(method, changed)
+                    interval = message.properties.get(EXPIRY_INTERVAL)
+                    message = self._update_expiry(changed, interval, message.expires_at)
             except (Exception, asyncio.CancelledError):  # nobody cancels a plain call
                 failed(method)
                 return None
@@ -251,7 +315,10 @@ class Hooks:
         """An exception counts as no."""
         for method in self._can_read:
             try:
-                if method.call(client_id, topic_name) is not True:
+                result = self._contexts.initial.copy().run(method.call, client_id, topic_name)
+                if result is not True:
+                    if not is_refusal(result):
+                        warn_once(method, result, "so the message is not delivered; return True or False")
                     return False
             except (Exception, asyncio.CancelledError):
                 failed(method)
@@ -266,7 +333,7 @@ class Hooks:
             step = await self._decide(provider, client, method, data)
             if step is not None:
                 return sound_step(provider, expect(AuthStep, provider, step))
-        raise BadAuthenticationMethod(f"no hook handles authentication method {method!r}")
+        raise BadAuthenticationMethod(f"no hook handles authentication method {quote(method)}")
 
     async def store_retained(self, message: Message) -> None:
         await self._decide(self._store_retained[0], message)
@@ -277,7 +344,9 @@ class Hooks:
             return ()
         provider = self._get_retained[0]
         try:
-            return [sound_message(provider, message) for message in await self._call(provider, topic_filter)]
+            found = await self._call(provider, topic_filter)
+            messages: list[Any] = self._contexts.initial.copy().run(list, found)  # it may be a generator
+            return [sound_message(provider, message) for message in messages]
         except Exception:
             failed(provider)
             return ()
@@ -300,17 +369,17 @@ class Hooks:
         await self._tell(self._on_session_ended, client_id)
 
     def on_dropped(self, client_id: str, message: Message | None, reason: str) -> None:
-        _tell_now(self._on_dropped, client_id, message, reason)
+        self._tell_now(self._on_dropped, client_id, message, reason)
 
     def on_taken_back(self, client: ClientInfo, message: Message) -> None:
-        _tell_now(self._on_taken_back, client, message)
+        self._tell_now(self._on_taken_back, client, message)
 
     def on_taken(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
         """Fail fast: a MqttError refuses *message*, and so does a failure."""
         held: Hold | None = None
         for method in self._on_taken:
             try:
-                found = method.call(client, message, dup, origin)
+                found = self._contexts.select(client).run(method.call, client, message, dup, origin)
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:
@@ -336,7 +405,7 @@ class Hooks:
             held = self._last_held = None
         for method in self._still_held:
             try:
-                found = sound_hold(method, Hold(method.call())).acknowledgement
+                found = sound_hold(method, Hold(self._call_now(method))).acknowledgement
             except Exception:
                 failed(method)
             else:
@@ -344,43 +413,43 @@ class Hooks:
         return held
 
     def on_taken_run(self, client: ClientInfo, packets: bytes, count: int) -> None:
-        _tell_now(self._on_taken_run, client, packets, count)
+        self._tell_now(self._on_taken_run, client, packets, count)
 
     def on_delivered(self, client_id: str, message: Message, qos: int) -> None:
-        _tell_now(self._on_delivered, client_id, message, qos)
+        self._tell_now(self._on_delivered, client_id, message, qos)
 
     def on_acknowledged(self, client_id: str, message: Message, qos: int, reason: int) -> None:
-        _tell_now(self._on_acknowledged, client_id, message, qos, reason)
+        self._tell_now(self._on_acknowledged, client_id, message, qos, reason)
 
     def on_connack(self, client: ClientInfo, reason: int, session_present: bool) -> None:
-        _tell_now(self._on_connack, client, reason, session_present)
+        self._tell_now(self._on_connack, client, reason, session_present)
 
     def on_session(self, client_id: str, state: SessionState, waiting: int) -> None:
-        _tell_now(self._on_session, client_id, state, waiting)
+        self._tell_now(self._on_session, client_id, state, waiting)
 
     def on_subscribed(
         self, client: ClientInfo, request: SubscribeRequest, reason: int, identifier: int
     ) -> None:
-        _tell_now(self._on_subscribed, client, request, reason, identifier)
+        self._tell_now(self._on_subscribed, client, request, reason, identifier)
 
     def on_unsubscribed(self, client: ClientInfo, topic_filter: str, reason: int) -> None:
-        _tell_now(self._on_unsubscribed, client, topic_filter, reason)
+        self._tell_now(self._on_unsubscribed, client, topic_filter, reason)
 
     def sys_values(self) -> dict[str, int | str]:
         """Of all hooks; those of one that fails are left out."""
         values: dict[str, int | str] = {}
         for method in self._sys_values:
             try:
-                values |= {str(name): value for name, value in method.call().items()}
+                values |= {str(name): value for name, value in self._call_now(method).items()}
             except (Exception, asyncio.CancelledError):
                 failed(method)
         return values
 
     def on_store_failed(self, failure: StoreError) -> None:
-        _tell_now(self._on_store_failed, failure)
+        self._tell_now(self._on_store_failed, failure)
 
     def on_store_recovered(self) -> None:
-        _tell_now(self._on_store_recovered)
+        self._tell_now(self._on_store_recovered)
 
     # ---- how a method is called
 
@@ -390,12 +459,13 @@ class Hooks:
         What does not wait needs no time-out, and of all that is cancelled nobody but itself can have asked.
         A coroutine may use what needs a task (asyncio.timeout, say): in place it begins a turn later, in one.
         """
+        context = self._contexts.select(args[0] if args else None)
         try:
-            return self._begun(method.call(*args))
+            return context.run(self._begun, context.run(method.call, *args), context)
         except asyncio.CancelledError as error:
-            raise RuntimeError("the hook was cancelled from inside") from error
+            raise RuntimeError("the hook raised CancelledError, but its task was not cancelled") from error
 
-    def _begun(self, result: Any) -> Any:
+    def _begun(self, result: Any, context: HookContext) -> Any:
         """What a method gave, or what came of its coroutine; see `_begin`."""
         if result is None or isinstance(result, Message):
             return result
@@ -403,7 +473,7 @@ class Hooks:
             if not inspect.isawaitable(result):
                 return result
             result = awaiting(result)
-        return Begun(result, None) if self.in_place else first_step(result)
+        return Begun(result, None, context) if self.in_place else first_step(result, context)
 
     async def _wait(self, begun: Begun) -> Any:
         """The result of *begun*, if that does not take longer than the time-out.
@@ -417,22 +487,7 @@ class Hooks:
             except BaseException:
                 begun.close()
                 raise
-        task = asyncio.current_task()
-        before = task.cancelling() if task is not None else 0
-        try:
-            async with asyncio.timeout(self._timeout):
-                result = await begun
-        except asyncio.CancelledError as error:
-            if task is None or task.cancelling() > before:
-                raise
-            raise RuntimeError("the hook was cancelled from inside") from error
-        except Exception as error:
-            if task is not None and task.cancelling() > before:
-                raise asyncio.CancelledError from error
-            raise
-        if task is not None and task.cancelling() > before:
-            raise asyncio.CancelledError
-        return result
+        return await wait_for_hook(begun, self._timeout)
 
     async def _call(self, method: Method, *args: Any) -> Any:
         result = self._begin(method, *args)
@@ -457,23 +512,31 @@ class Hooks:
     async def _tell(self, methods: tuple[Method, ...], *args: Any) -> None:
         for method in methods:
             try:
-                await self._call(method, *args)
+                check_notification_result(method, await self._call(method, *args))
             except Exception:
                 failed(method)
 
+    def _call_now(self, method: Method, *args: Any) -> Any:
+        result = self._contexts.select(args[0] if args else None).run(method.call, *args)
+        if isinstance(result, CoroutineType):
+            result.close()
+            raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
+        return result
 
-def _call_now(method: Method, *args: Any) -> None:
-    if inspect.iscoroutine(result := method.call(*args)):
-        result.close()
-        raise TypeError(f"{method.event} is told by a plain call, and waits for nothing")
+    def _tell_now(self, methods: tuple[Method, ...], *args: Any) -> None:
+        for method in methods:
+            try:
+                check_notification_result(method, self._call_now(method, *args))
+            except (Exception, asyncio.CancelledError):
+                failed(method)
 
 
-def _tell_now(methods: tuple[Method, ...], *args: Any) -> None:
-    for method in methods:
-        try:
-            _call_now(method, *args)
-        except (Exception, asyncio.CancelledError):
-            failed(method)
+def _apply_publish_result(method: Method, result: Any, message: Message) -> Message:
+    """Return the message for the next hook. Raise MqttError if *result* refuses it."""
+    if method.transforms:
+        return sound_message(method, result)
+    check_verdict(method, result)
+    return message
 
 
 async def _maybe_await(result: Any) -> None:

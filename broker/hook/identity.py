@@ -91,8 +91,9 @@ class Waiting:
     """What an Outbound knows of bytes that wait, for the socket, a commit or a feed; the others have IDLE."""
 
     __slots__ = (
-        "blocked", "blocked_bytes", "blocked_since", "control_bytes", "corked", "feed", "full", "gate",
-        "gated_bytes", "held", "pending_counted", "pending_seen", "unblocked", "waker", "writing",
+        "blocked", "blocked_bytes", "blocked_since", "completed_seen", "control_bytes", "corked", "feed",
+        "full", "gate", "gated_bytes", "held", "pending_counted", "pending_seen", "unblocked", "waker",
+        "withheld", "writing",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -111,11 +112,13 @@ class Waiting:
         self.waker: asyncio.Future[None] | None = None
         self.unblocked: asyncio.Future[None] | None = None
         self.feed: dict[str, list[Iterator[int]]] | None = None
+        self.withheld: bytearray | None = None  # acknowledgements delayed to slow the client down
+        self.completed_seen = 0
 
     @property
     def is_over(self) -> bool:
         """Whether nothing of it is needed any more."""
-        if self.writing or self.held or self.feed:
+        if self.writing or self.held or self.feed or self.withheld is not None:
             return False
         waits = self.blocked or self.full or self.corked or self.gate
         counted = self.blocked_bytes or self.gated_bytes or self.pending_counted
@@ -208,6 +211,11 @@ class Identified:
             self._info.user_name = user_name
 
     @property
+    def dropped(self) -> int:
+        """The number of messages to or from this connection that have been dropped."""
+        return 0 if self.extra.dropped is None else self.extra.dropped.total()
+
+    @property
     def info(self) -> ClientInfo:
         """What hooks see of it, made for the first who asks: 150 bytes that most connections do without."""
         return self.look(self.peer) if self._info is None else self._info
@@ -217,7 +225,7 @@ class Identified:
         self._info = ClientInfo(
             self._client_id, self.version, self._user_name, None, self.asked.clean_start,
             self.asked.keep_alive, peer.address, peer.transport, peer.listener, peer.local, peer.certificate,
-            authenticated=self.phase is Phase.CONNECTED,
+            authenticated=self.phase is Phase.CONNECTED, dropped=self.dropped,
         )  # fmt: skip
         return self._info
 

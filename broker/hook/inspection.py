@@ -27,7 +27,10 @@ SYNONYMS = {
     ),
     "on_subscribe": ("may_subscribe", "can_subscribe", "authorize_subscribe"),
     "on_publish": ("on_message", "on_message_received"),
-    "may_publish": ("can_write", "may_write", "check_acl", "acl_check", "on_acl_check", "authorize_publish"),
+    "may_publish": (
+        "can_publish", "can_write", "may_write", "check_acl", "acl_check", "on_acl_check",
+        "authorize_publish",
+    ),
     "init": ("on_start", "on_started", "on_init"),
     "stop": ("on_stop", "on_stopped", "on_shutdown"),
 }  # fmt: skip

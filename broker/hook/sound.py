@@ -10,10 +10,12 @@ import inspect
 import logging
 from collections.abc import Callable
 from math import isfinite
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
-from broker.errors import ImplementationSpecificError, MqttError, NotAuthorized
+from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
 from broker.hook.base import AuthStep, ClientInfo, Hold
+from broker.hook.context import HookContexts
+from broker.log_limiter import quote
 from broker.packet.message import ENCODED_TOPICS, Message
 from broker.packet.properties import Place, property_block
 from broker.topic.name import check_topic_name
@@ -28,13 +30,17 @@ LONGEST: Final = 256  # bytes of such a name
 NONE: Final[set[bytes]] = set()  # nobody changes it
 
 
-class Method(NamedTuple):
-    """One hook's override of one event."""
+class Method:
+    """One hook's handler for one event."""
 
-    hook: str
-    event: str
-    call: Callable[..., Any]
-    transforms: bool = False  # what it gives takes the place of the message
+    __slots__ = ("call", "event", "hook", "transforms", "warned")
+
+    def __init__(self, hook: str, event: str, call: Callable[..., Any], transforms: bool = False) -> None:
+        self.hook = hook
+        self.event = event
+        self.call = call
+        self.transforms = transforms  # its result replaces the message
+        self.warned = False  # an unexpected result has been logged
 
 
 def failed(method: Method) -> None:
@@ -48,14 +54,68 @@ def refusal_of(method: Method) -> ImplementationSpecificError:
 
 
 def rubbish(method: Method, value: Any, wanted: str) -> ImplementationSpecificError:
-    log.error("hook %s: %s returned %.200r, which is no sound %s", method.hook, method.event, value, wanted)
-    return ImplementationSpecificError(f"hook {method.hook} returned no sound {wanted}")
+    """Log an invalid result and return the error that refuses the request."""
+    log.error("%s.%s returned %.200r; expected a valid %s", method.hook, method.event, value, wanted)
+    return ImplementationSpecificError(f"{method.hook}.{method.event} did not return a valid {wanted}")
+
+
+def warn_once(method: Method, value: Any, advice: str) -> None:
+    """Log the first unexpected result of *method*. Most values are shown by type: they may hold secrets."""
+    if method.warned:
+        return
+    method.warned = True
+    shown = repr(value) if value is None or value is False else f"a value of type {type(value).__name__}"
+    log.warning("%s.%s returned %s, %s", method.hook, method.event, shown, advice)
+
+
+def is_refusal(value: Any) -> bool:
+    """Return True for False, an exception, an exception class or a ReasonCode that reports a failure."""
+    if isinstance(value, ReasonCode):
+        return value >= ReasonCode.UNSPECIFIED_ERROR
+    kind = value if isinstance(value, type) else type(value)
+    if kind.__name__ in ("bool", "bool_"):  # by name, to include the result of a NumPy comparison
+        return not value
+    return issubclass(kind, BaseException)
+
+
+def raise_if_refusal(method: Method, value: Any) -> None:
+    """Raise the MqttError that *value* stands for, if it is a refusal."""
+    if not is_refusal(value):
+        return
+    if isinstance(value, MqttError):
+        raise value.with_traceback(None)  # the hook may return the same object every time
+    text = f"{method.hook}.{method.event} returned {value!r}"
+    if isinstance(value, ReasonCode):
+        raise MqttError(text, value)
+    if value is AcknowledgeOnly:
+        raise AcknowledgeOnly(text)
+    if isinstance(value, type) and issubclass(value, MqttError):
+        raise MqttError(text, value.reason)
+    raise NotAuthorized(text)
+
+
+def check_verdict(method: Method, value: Any) -> None:
+    """Check the result of a handler that can only allow or refuse. Raise MqttError if it refuses."""
+    if value is None or value is True:
+        return
+    if isinstance(value, Message):
+        warn_once(method, value, "which is ignored; to change a message, return it from on_publish_received")
+        return
+    raise_if_refusal(method, value)
+    warn_once(method, value, "which is ignored, so the request is allowed; return False to refuse it")
+
+
+def check_notification_result(method: Method, value: Any) -> None:
+    """Warn if the handler of a notification tries to refuse."""
+    if value is not None and is_refusal(value):
+        warn_once(method, value, "which is ignored: this event is a notification and cannot refuse")
 
 
 def expect(kind: type[T], method: Method, value: Any) -> T:
     """A hook that forgets to return its value must not become an empty message."""
     if isinstance(value, kind):
         return value
+    raise_if_refusal(method, value)
     raise rubbish(method, value, kind.__name__)
 
 
@@ -168,11 +228,12 @@ class Verdicts:
     two bytes of length. What is forgotten is taken out of the sets, so that whoever holds one sees it.
     """
 
-    __slots__ = ("_allowed", "_count", "_forgotten", "_methods")
+    __slots__ = ("_allowed", "_contexts", "_count", "_forgotten", "_methods")
 
-    def __init__(self, methods: tuple[Method, ...]) -> None:
+    def __init__(self, methods: tuple[Method, ...], contexts: HookContexts) -> None:
         """*methods* are the `may_publish` of all hooks that have one."""
         self._methods = methods
+        self._contexts = contexts
         self._allowed: dict[ClientInfo, set[bytes]] = {}  # none of them is empty
         self._count = 0  # of names
         self._forgotten = 0  # how often something was
@@ -200,17 +261,18 @@ class Verdicts:
         """The same, asked of all hooks whatever was said before, and not remembered."""
         for method in self._methods:
             try:
-                found = method.call(client, topic_name)
+                found = self._contexts.select(client).run(method.call, client, topic_name)
                 if inspect.iscoroutine(found):
                     found.close()
-                    raise TypeError(f"{method.event} is asked by a plain call, and waits for nothing")
+                    raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:  # nobody cancels a plain call
                 raise refusal_of(method) from error
             if found is False:
-                raise NotAuthorized(f"{client.client_id} may not publish to {topic_name}")
+                raise NotAuthorized(f"{method.hook}.may_publish returned False for {quote(topic_name)}")
             if found is not True:
+                raise_if_refusal(method, found)
                 raise rubbish(method, found, "bool")
 
     def _remember(self, client: ClientInfo, topic: bytes) -> None:
