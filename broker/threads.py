@@ -44,6 +44,8 @@ def runs_in_other_thread(loop: asyncio.AbstractEventLoop) -> bool:
 
 async def await_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Run *work* in another thread's *loop*. Raise BrokerError if that loop stops first."""
+    if not loop.is_running() and not loop.is_closed():
+        await asyncio.sleep(LOOP_CHECK_SECONDS)  # its thread may be about to call run_forever()
     future = _submit(loop, work)
     waiter = asyncio.wrap_future(future)
     try:
@@ -67,11 +69,11 @@ def block_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) ->
 
 
 def _submit(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-    try:
-        return asyncio.run_coroutine_threadsafe(work, loop)
-    except RuntimeError:
-        work.close()
-        raise BrokerError(LOOP_STOPPED) from None
+    if loop.is_running():
+        with contextlib.suppress(RuntimeError):  # the loop has just been closed
+            return asyncio.run_coroutine_threadsafe(work, loop)
+    work.close()
+    raise BrokerError(LOOP_STOPPED)
 
 
 def _result(future: concurrent.futures.Future[T]) -> T:
