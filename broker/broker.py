@@ -34,6 +34,7 @@ from broker.handle.deadlines import check_deadlines
 from broker.handle.disconnect import after_restart, due_work, end_session, finish
 from broker.handle.publish import check_store, set_expiry
 from broker.hook.base import Hold, HookBase, Notes
+from broker.hook.cancellation import cancel_task
 from broker.hook.stats import Stats, sys_values
 from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
@@ -291,7 +292,7 @@ class Broker:
         await self._drain()
         late = tuple(self._background)  # begun meanwhile by the program
         for task in late:
-            task.cancel()
+            cancel_task(task)
         await asyncio.gather(*late, return_exceptions=True)
 
     def _close_locals(self) -> None:
@@ -325,7 +326,7 @@ class Broker:
             await _until(waiting, ends)
         finally:
             for task in waiting - self._connections.tasks():
-                task.cancel()
+                cancel_task(task)
             self._connections.give_up("the grace time is over")
         await asyncio.gather(*waiting, *self._connections.tasks(), return_exceptions=True)
 
