@@ -10,13 +10,11 @@ at once.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import os
 import sys
 
-from broker import Broker, ClientInfo, Config, HookBase, Message, NotAuthorized
-from broker.__main__ import arguments, loop_factory, on_signal, settings
+from broker import ClientInfo, HookBase, Message, NotAuthorized
+from broker.__main__ import main as pybroker
 
 log = logging.getLogger("hooked")
 
@@ -70,20 +68,11 @@ PAIRS: dict[str, tuple[type[HookBase], type[HookBase]]] = {
 }
 
 
-async def serve(config: Config, pair: str) -> None:
-    async with Broker(config, hooks=[hook() for hook in PAIRS[pair]]) as broker:
-        on_signal(broker.request_stop)
-        await broker.serve()
-
-
 def main() -> None:
-    logging.basicConfig(level=logging.INFO)
     pair, *flags = sys.argv[1:] or [""]
     if pair not in PAIRS:
         sys.exit(f"the first word says which pair of hooks, {' or '.join(PAIRS)}; it is {pair!r}")
-    config = settings(arguments().parse(flags), os.environ)
-    with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
-        runner.run(serve(config, pair))
+    sys.exit(pybroker([*flags, *(f"--hook=__main__:{hook.__name__}" for hook in PAIRS[pair])]))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 BROKER = Path(__file__).parent.parent / "broker"
-OPTIONAL = {"__main__.py": {"uvloop"}}
+OPTIONAL = {"cli/serve.py": {"uvloop"}}
 
 
 def packages(tree: ast.AST) -> set[str]:

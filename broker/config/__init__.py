@@ -1,87 +1,13 @@
-"""Broker settings: their definitions, and loading them."""
+"""Broker settings. Each section has a module; root.py combines them and loading.py reads their values."""
 
-from broker.config.dedup import Dedup
-from broker.config.limits import Capacity, Limits
-from broker.config.loading import CONFIG_VARIABLE, PREFIX, Given, load
-from broker.config.log import Format, Level, Log
-from broker.config.message_log import MessageLog
-from broker.config.network import Listen, Origins, Tls, Transport, WebSocket
-from broker.config.protocol import Prefixes, Protocol, Template
-from broker.config.root import Config, every_setting, sections
-from broker.config.schema import (
-    BYTES,
-    DAY,
-    MIB,
-    NOUNS,
-    SECONDS,
-    SWITCH,
-    BadSetting,
-    Between,
-    Count,
-    Interval,
-    Like,
-    Positive,
-    PositiveUInt16,
-    Section,
-    Setting,
-    Size,
-    Timeout,
-    UInt16,
-    UInt32,
-    settings_of,
-    shown,
-)
-from broker.config.store import FilterLevels, Store
-from broker.errors import ConfigError
+# The star imports export a new section as soon as root.py imports it.
+# ruff: noqa: F403
+from broker.config.loading import *
+from broker.config.log import *
+from broker.config.network import *
+from broker.config.protocol import *
+from broker.config.root import *
+from broker.config.schema import *
+from broker.config.store import *
 
 VERSION = "0.1.0"
-
-__all__ = [
-    "BYTES",
-    "CONFIG_VARIABLE",
-    "DAY",
-    "MIB",
-    "NOUNS",
-    "PREFIX",
-    "SECONDS",
-    "SWITCH",
-    "VERSION",
-    "BadSetting",
-    "Between",
-    "Capacity",
-    "Config",
-    "ConfigError",
-    "Count",
-    "Dedup",
-    "FilterLevels",
-    "Format",
-    "Given",
-    "Interval",
-    "Level",
-    "Like",
-    "Limits",
-    "Listen",
-    "Log",
-    "MessageLog",
-    "Origins",
-    "Positive",
-    "PositiveUInt16",
-    "Prefixes",
-    "Protocol",
-    "Section",
-    "Setting",
-    "Size",
-    "Store",
-    "Template",
-    "Timeout",
-    "Tls",
-    "Transport",
-    "UInt16",
-    "UInt32",
-    "WebSocket",
-    "every_setting",
-    "load",
-    "sections",
-    "settings_of",
-    "shown",
-]

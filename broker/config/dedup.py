@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from broker.config.schema import (
-    Between,
-    Section,
-)
+from broker.config.schema import Between, Section
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dedup(Section):
-    """What producers send again is acknowledged and not routed again (hook/dedup.py)."""
+    """Acknowledges a message that a producer sends again without routing it twice. See
+    [hooks.md](hooks.md)."""
 
     enabled: bool = False
-    maximum_producers: Annotated[int, Between(1, 1_000_000)] = 10_000  # remembered at one time
+    """Detect duplicates by the `producer` user property. Messages then bypass the fast lane."""
+    maximum_producers: Annotated[int, Between(1, 1_000_000)] = 10_000
+    """Number of producers to track. Above it the oldest is forgotten, and its duplicates are routed again."""

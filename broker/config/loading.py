@@ -1,22 +1,49 @@
-"""Builds a Config from a file, variables and flags."""
+"""Build a Config from a file, environment variables and flags."""
 
 from __future__ import annotations
 
 import difflib
+import logging
 import os
-import tomllib
-from collections.abc import Collection, Iterable, Mapping
-from typing import Any, NamedTuple
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import MISSING
+from typing import Any, NamedTuple, TypeVar
 
+from broker.config.file import read_toml
+from broker.config.paths import resolve_path
 from broker.config.root import Config, every_setting, sections
-from broker.config.schema import (
-    BadSetting,
-    settings_of,
-)
+from broker.config.schema import BadSetting, Section, Setting, key_prefix, settings_below, settings_of
 from broker.errors import ConfigError
 
+_log = logging.getLogger("broker.config")
+
 PREFIX = "PYBROKER_"
-CONFIG_VARIABLE = "PYBROKER_CONFIG"  # names the file, and is no setting
+CONFIG_VARIABLE = "PYBROKER_CONFIG"
+
+# Variables that are not settings: our own, and those that Kubernetes sets for a Service named pybroker*.
+_OTHER_VARIABLE = re.compile(
+    r"PYBROKER_(CONFIG=|COMPILE=|(\w+_)?(SERVICE_(HOST=|PORT)|PORT_\d+_(TCP|UDP|SCTP)|PORT=\w+://))"
+)
+# Names that people try because other servers use them.
+_SYNONYMS = {
+    **dict.fromkeys(("port", "host", "hostname", "bind", "bind_address", "address", "listener"), "listen"),
+    "allow_anonymous": "protocol.anonymous",
+    "persistence": "store.path",
+    "certfile": "tls.certificate",
+    "keyfile": "tls.key",
+    "cafile": "tls.client_ca",
+}
+
+SectionT = TypeVar("SectionT", bound=Section)
+
+
+class Given(NamedTuple):
+    """A value, the file, variable or flag that supplied it, and the folder its paths are relative to."""
+
+    value: Any
+    source: str
+    folder: str = ""
 
 
 def load(
@@ -25,95 +52,182 @@ def load(
     sets: Iterable[str] = (),
     listen: Iterable[str] = (),
 ) -> Config:
-    """The settings that hold: flags over environment over file over defaults.
+    """Return the effective settings. Flags override variables, which override the file.
 
-    *path* is a TOML file, or None for the one that `PYBROKER_CONFIG` names, if any. *environ*
-    defaults to the process's. *sets* are texts `section.key=value`; *listen* replaces the addresses.
-    Raises ConfigError, which names the key and its source, for anything unknown or not allowed.
+    *path* is a TOML file and defaults to `PYBROKER_CONFIG`. *environ* defaults to `os.environ`.
+    *sets* holds `section.key=value` strings. *listen*, if not empty, replaces the listen addresses.
+    Raises ConfigError, which names the setting and its source.
     """
     environ = os.environ if environ is None else environ
     path = path or environ.get(CONFIG_VARIABLE)
     given = _from_file(os.fspath(path)) if path else {}
-    given |= _from_environ(environ)
+    given |= _from_environ(environ, given)
     given |= _from_sets(sets)
     if addresses := tuple(listen):
         given["listen"] = Given(addresses, "--listen")
-    return _build(given)
+    return _build(Config, "", given, "default")
 
 
-class Given(NamedTuple):
-    """A value that someone set, and where."""
+def from_table(
+    section: type[SectionT], table: Mapping[str, Any], source: str, folder: str = "", prefix: str = ""
+) -> SectionT:
+    """Build *section* from a parsed TOML table. *source* and *prefix* appear in errors."""
+    return _build(section, prefix, _read_table(section, table, source, folder, prefix), source)
 
-    value: Any
-    source: str
+
+def variable_name(key: str) -> str:
+    """Return the environment variable for a setting."""
+    return PREFIX + key.replace(".", "_").upper()
 
 
 def _from_file(path: str) -> dict[str, Given]:
     try:
-        with open(path, "rb") as file:
-            document = tomllib.load(file)
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
-    except ValueError as error:  # bad TOML, or bytes that are no UTF-8
-        raise ConfigError(f"{path}: {error}") from None
-    given: dict[str, Given] = {}
-    for name, value in document.items():
-        if name not in sections():
-            given[_known(name, path)] = Given(value, path)
-        elif isinstance(value, dict):
-            given |= {_known(f"{name}.{key}", path): Given(item, path) for key, item in value.items()}
-        else:
-            raise ConfigError(f"{path}: {name} is a section: write [{name}] and its keys below it")
+        path = resolve_path(path)
+    except ValueError as error:
+        raise ConfigError(f"configuration file {path!r} must be {error}") from None
+    is_stream = not os.path.isfile(path) or path.startswith(("/dev/stdin", "/dev/fd/"))
+    folder = "" if is_stream else os.path.realpath(os.path.dirname(path))
+    return _read_table(Config, read_toml(path), path, folder, "")
+
+
+def _read_table(
+    section: type[Section], table: Mapping[str, Any], source: str, folder: str, prefix: str
+) -> dict[str, Given]:
+    settings = settings_below(section, prefix)
+    given = {}
+    for key, value in _flatten(table, prefix, settings, source):
+        if key in given:
+            raise ConfigError(f"{source}: {key} is set twice")
+        given[key] = Given(settings[key].convert(value), source, folder)
     return given
 
 
-def _from_environ(environ: Mapping[str, str]) -> dict[str, Given]:
-    variables = {PREFIX + key.replace(".", "_").upper(): setting for key, setting in every_setting().items()}
+def _flatten(
+    table: Mapping[str, Any], prefix: str, keys: Collection[str], source: str
+) -> Iterator[tuple[str, Any]]:
+    for name, value in table.items():
+        key = prefix + _normalize_key(name)
+        if key in keys:
+            yield key, value
+        elif not _is_section(key, keys):
+            raise _unknown_key(key, keys, source)
+        elif isinstance(value, Mapping):
+            yield from _flatten(value, f"{key}.", keys, source)
+        else:
+            raise ConfigError(f"{source}: {key} is a section: write [{key}] and its keys below it")
+
+
+def _from_environ(environ: Mapping[str, str], from_file: Mapping[str, Given]) -> dict[str, Given]:
+    variables = {variable_name(key): setting for key, setting in every_setting().items()}
     given = {}
     for name, text in environ.items():
-        if not name.startswith(PREFIX) or name == CONFIG_VARIABLE:
-            continue
-        if name not in variables:
-            raise ConfigError(f"{name}: no such variable; the nearest is {_nearest(name, variables)}")
-        given[variables[name].key] = Given(variables[name].parse(text), name)
+        setting = variables.get(name)
+        if setting is None:
+            if name.startswith(PREFIX) and text and not _OTHER_VARIABLE.match(f"{name}={text}"):
+                _report_unknown_variable(name)
+        elif text.strip():
+            given[setting.key] = Given(setting.parse(text), name)
+        elif _cleared_by_empty_variable(setting):
+            if from_file[setting.key].value if setting.key in from_file else setting.default:
+                _log.warning("%s is empty, which clears %s", name, setting.key)
+            given[setting.key] = Given(setting.parse(""), name)
     return given
+
+
+def _cleared_by_empty_variable(setting: Setting) -> bool:
+    """Return True if "" is a value of *setting*. Otherwise an empty variable counts as unset."""
+    if setting.key == "hooks":  # an unfilled template must not switch authentication off
+        return False
+    try:
+        setting.accept(setting.parse(""))
+    except BadSetting:
+        return False
+    return True
+
+
+def _report_unknown_variable(name: str) -> None:
+    """Raise ConfigError for a misspelled setting. Only warn about a variable with some other purpose."""
+    word = name.removeprefix(PREFIX).lower()
+    nearest = _nearest(word, every_setting())
+    if (
+        nearest.endswith(f".{word}")
+        or word.startswith(tuple(f"{section}_" for section in sections()))
+        or difflib.get_close_matches(word, [nearest], cutoff=0.8)
+    ):
+        raise ConfigError(f"unknown variable {name}; did you mean {variable_name(nearest)}?")
+    advice = f"; did you mean {variable_name(nearest)}?" if word in _SYNONYMS else ""
+    _log.warning("ignoring unknown variable %s%s", name, advice)
 
 
 def _from_sets(sets: Iterable[str]) -> dict[str, Given]:
+    settings = every_setting()
     given = {}
     for text in sets:
-        key, equals, value = text.partition("=")
-        if not equals:
+        name, equals, value = text.partition("=")
+        key = _normalize_key(name)
+        if not equals or not key:
             raise ConfigError(f"--set {text}: write it as section.key=value")
-        key = _known(key.strip(), "--set")
-        given[key] = Given(every_setting()[key].parse(value.strip()), "--set")
+        if _is_section(key, settings):
+            raise ConfigError(f"--set: {key} is a section: write {key}.key=value")
+        if key not in settings:
+            raise _unknown_key(key, settings, "--set")
+        given[key] = Given(settings[key].parse(value.strip()), "--set")
     return given
 
 
-def _build(given: dict[str, Given]) -> Config:
+def _build(section: type[SectionT], prefix: str, given: Mapping[str, Given], source: str) -> SectionT:
+    """Construct *section* from the values below *prefix*. Errors about absent values name *source*."""
+    arguments = {}
+    for name, setting in settings_of(section).items():
+        key = prefix + name
+        if issubclass(setting.type, Section):
+            arguments[name] = _build(setting.type, f"{key}.", given, source)
+        elif key in given:
+            arguments[name] = _accept(setting, key, given[key])
+        elif setting.default is MISSING:
+            raise ConfigError(f"{source}: {key} is required")
     try:
-        made = {name: section(**_picked(section, given)) for name, section in sections().items()}
-        return Config(**_picked(Config, given) | made)
+        return section(**arguments)
     except BadSetting as error:
-        source = given[error.key].source if error.key in given else "default"
-        raise BadSetting(error.key, error.value, error.allowed, source) from None
+        key = prefix + error.key.removeprefix(key_prefix(section))
+        source = given[key].source if key in given else source
+        raise BadSetting(key, error.value, error.allowed, source) from None
 
 
-def _picked(section: Any, given: dict[str, Given]) -> dict[str, Any]:
-    settings = settings_of(section).items()
-    return {name: given[setting.key].value for name, setting in settings if setting.key in given}
+def _accept(setting: Setting, key: str, given: Given) -> Any:
+    value = given.value
+    if setting.table:
+        if not isinstance(value, list) or not all(isinstance(entry, Mapping) for entry in value):
+            raise ConfigError(f"{given.source}: {key} must be a list of tables: write [[{key}]] above each")
+        return tuple(
+            from_table(setting.table, entry, given.source, given.folder, f"{key}[{index}].")
+            for index, entry in enumerate(value)
+        )
+    try:
+        return setting.accept(value, given.folder)
+    except BadSetting as error:
+        raise BadSetting(key, error.value, error.allowed, given.source) from None
 
 
-def _known(key: str, source: str) -> str:
-    if key in every_setting():
-        return key
-    if key in sections():
-        raise ConfigError(f"{source}: {key} is a section: write {key}.key=value")
-    nearest = _nearest(key, every_setting()) if "." in key else _nearest(key, [*every_setting(), *sections()])
-    raise ConfigError(f"{source}: {key} is no setting; the nearest is {nearest}")
+def _normalize_key(name: str) -> str:
+    return name.strip().lower().replace("-", "_")
 
 
-def _nearest(name: str, names: Collection[str]) -> str:
-    """The right name in another section before one that is spelled alike."""
-    elsewhere = [known for known in names if known.rpartition(".")[2] == name.rpartition(".")[2]]
-    return (elsewhere or difflib.get_close_matches(name, names, 1, cutoff=0.0))[0]
+def _is_section(name: str, keys: Collection[str]) -> bool:
+    return any(key.startswith(f"{name}.") for key in keys)
+
+
+def _unknown_key(key: str, keys: Collection[str], source: str) -> ConfigError:
+    key = repr(key[:200])[1:-1]
+    nearest = _nearest(key, keys if "." in key else [*keys, *sections()])
+    advice = " In a file, it goes above the first [section]." if "." in key and "." not in nearest else ""
+    return ConfigError(f"{source}: unknown setting {key}; did you mean {nearest}?{advice}")
+
+
+def _nearest(name: str, keys: Collection[str]) -> str:
+    """Suggest a key: a synonym, the same name in another section, or the closest spelling."""
+    leaf = name.rpartition(".")[2]
+    if _SYNONYMS.get(leaf, "") in keys:
+        return _SYNONYMS[leaf]
+    same_leaf = [key for key in keys if key.rpartition(".")[2] == leaf]
+    return difflib.get_close_matches(name, same_leaf or keys, 1, cutoff=0.0)[0]

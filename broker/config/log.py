@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from broker.config.schema import (
-    Section,
-)
+from broker.config.schema import Section
 
 Level = Literal["debug", "info", "warning", "error"]
 Format = Literal["text", "json"]
@@ -15,7 +13,9 @@ Format = Literal["text", "json"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Log(Section):
-    """The daemon's logging; an embedded broker leaves logging to its program."""
+    """The daemon's log on standard error. An embedded broker uses its program's logging setup."""
 
     level: Level = "info"
+    """Lowest severity to log."""
     format: Format = "text"
+    """Write each record as a line of text or as a JSON object."""

@@ -5,37 +5,55 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 
-from broker.config.schema import (
-    MIB,
-    Count,
-    Like,
-    Positive,
-    Section,
-    Timeout,
-)
+from broker.config.schema import BYTES, MIB, SECONDS, Count, FilePath, Like, Positive, Section, Size, Timeout
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessageLog(Section):
-    """Every message, and what became of it, as files that others read (docs/message-log.md)."""
+    """Writes accepted messages and delivery events to files. See [message-log.md](message-log.md)."""
 
     NAME: ClassVar[str] = "message_log"
-    path: str = ""  # a folder; empty: no log
-    node: Annotated[str, Like("[A-Za-z0-9_-]{1,64}", "1 to 64 of A-Z a-z 0-9 _ -")] = "broker"
-    fsync: Literal["none", "interval", "ack"] = "interval"  # ack: PUBACK and PUBREC wait for it
-    fsync_interval: Timeout = 0.2  # seconds
-    compress: bool = True  # segments, when they are closed
-    segment_bytes: Positive = 64 * MIB
+    path: FilePath = ""
+    """Folder of the log. Empty disables the log."""
+    node: Annotated[str, Like("[A-Za-z0-9_-]{1,64}", "1 to 64 letters, digits, underscores or hyphens")] = (
+        "broker"
+    )
+    """Name of this broker in file names. Brokers that share a folder need different names."""
+    fsync: Literal["none", "interval", "ack"] = "interval"
+    """When records are synced to disk: when a segment closes (`none`), every `fsync_interval`, or before the
+    message's PUBACK or PUBREC is sent (`ack`)."""
+    fsync_interval: Timeout = 0.2
+    """Time between syncs. A power loss can lose the records of this period."""
+    compress: bool = True
+    """Compress closed segments with gzip."""
+    segment_bytes: Size = 64 * MIB
+    """Close a segment when it reaches this size."""
     segment_seconds: Timeout = 60.0
-    overflow: Literal["drop", "block"] = "drop"  # when this many records or bytes wait for the disk:
+    """Close a segment after this time. Segments also close at the end of each hour."""
+    overflow: Literal["drop", "block"] = "drop"
+    """What to do when the write queue is full: drop records and write a gap marker that counts them, or stop
+    reading from publishers."""
     maximum_records: Positive = 100_000
-    maximum_bytes: Positive = 64 * MIB
-    topics: tuple[str, ...] = ("#",)  # filters of what is logged; # alone: all there is
-    topics_out: tuple[str, ...] = ()  # and of what of that is not
-    max_payload: Count = 0  # bytes kept of a payload; 0: all
-    also: Annotated[tuple[str, ...], Like("wills|program|sys", "words: wills, program, sys")] = ()
-    deliveries: Literal["none", "dropped", "acked", "all"] = "dropped"  # events of single messages
-    sample: Positive = 1  # of acked and all: those of every message whose offset this divides
-    retention_seconds: Count = 0  # 0: for ever
-    retention_bytes: Count = 0  # of closed segments; 0: no limit
-    retention_hard: Count = 0  # seconds, after which not even a consumer is waited for; 0: for ever
+    """Maximum number of records in the write queue."""
+    maximum_bytes: Size = 64 * MIB
+    """Maximum size of the write queue."""
+    topics: tuple[str, ...] = ("#",)
+    """Topic filters to log. `#` alone logs everything, including `$` topics."""
+    topics_out: tuple[str, ...] = ()
+    """Topic filters to exclude from the log."""
+    max_payload: Annotated[Count, BYTES] = 0
+    """Truncate logged payloads to this size. 0 keeps them whole."""
+    also: tuple[Literal["wills", "program", "sys"], ...] = ()
+    """Also log wills, messages published by the embedding program, or `$SYS` messages."""
+    deliveries: Literal["none", "dropped", "acked", "all"] = "dropped"
+    """Delivery events to log. `dropped` logs drops, `acked` adds acknowledgements, and `all` adds sends."""
+    sample: Positive = 1
+    """With `acked` or `all`, log all events only for messages whose offset is a multiple of this number."""
+    retention_seconds: Annotated[Count, SECONDS] = 0
+    """Delete closed segments this long after their hour, once consumers have read them. 0 keeps them
+    forever."""
+    retention_bytes: Annotated[Count, BYTES] = 0
+    """Delete the oldest closed segments above this total size, once consumers have read them. 0 means no
+    limit."""
+    retention_hard: Annotated[Count, SECONDS] = 0
+    """Delete segments after this time even if a consumer has not read them. 0 waits for consumers forever."""

@@ -5,41 +5,66 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from broker.config.schema import (
-    Like,
-    Section,
-)
+from broker.config.schema import Like, Section
 
 Prefixes = Annotated[
     tuple[str, ...],
-    Like(r"\$(?!SYS/|share/)[^+#\0]+/", 'prefixes like "$app/", and not "$SYS/" or "$share/"'),
+    Like(r"\$(?!SYS/|share/)[^+#\0]+/", 'prefixes like "$app/", but not "$SYS/" or "$share/"'),
 ]
-Template = Annotated[str, Like(r"([^{}\0]|\{client_id\})*", "a text with no placeholder but {client_id}")]
+Template = Annotated[str, Like(r"([^{}\0]|\{client_id\})*", "a string whose only placeholder is {client_id}")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Protocol(Section):
-    """Choices that the standards leave open, and versions served."""
+    """MQTT versions, and behavior that the standards leave open. [choices.md](choices.md) gives the
+    reasons."""
 
     mqtt_3_1: bool = True
+    """Accept MQTT 3.1 clients."""
     mqtt_3_1_1: bool = True
+    """Accept MQTT 3.1.1 clients."""
     mqtt_5: bool = True
-    bridge_bit: bool = True  # accept bit 0x80 of a 3.x Protocol Level
-    anonymous: Literal["loopback", "everywhere", "never"] = "loopback"  # where no hook authenticates
-    takeover: Literal["same_user", "any"] = "same_user"  # who may take a ClientID that is connected
-    re_authentication: Literal["same_user", "any"] = "same_user"  # whose name it may end with
-    re_check_subscriptions: bool = False  # ask on_subscribe again for each after re-authentication
-    silent_refusal: bool = False  # close without CONNACK on bad credentials
-    disallowed_code_points: Literal["reject", "accept"] = "reject"  # control characters and non-characters
-    dollar_topics: Prefixes = ()  # prefixes like "$app/" that clients may publish to
-    authorize_will: Literal["publish", "connect"] = "publish"  # connect: ask on_publish at CONNECT as well
-    refused_filter_3_1: Literal["grant", "close"] = "grant"  # MQTT 3.1 has no refusal in SUBACK
-    shared_subscriptions_3x: bool = True  # `$share/` for 3.x clients
-    overlap: Literal["merge", "per_subscription"] = "merge"  # or one copy for each subscription
-    validate_payload_format: bool = False  # check that UTF-8 payloads are
+    """Accept MQTT 5.0 clients."""
+    bridge_bit: bool = True
+    """Accept bit 0x80 in a 3.x Protocol Level, which bridges set to identify themselves."""
+    anonymous: Literal["loopback", "everywhere", "never"] = "loopback"
+    """Where clients may connect from when no hook authenticates them. `never` also refuses clients without
+    credentials when there is such a hook."""
+    takeover: Literal["same_user", "any"] = "same_user"
+    """Which clients may take over a client ID or its session. `same_user` applies only when a hook or a
+    client certificate verifies user names."""
+    re_authentication: Literal["same_user", "any"] = "same_user"
+    """Whether re-authentication may change the user name."""
+    re_check_subscriptions: bool = False
+    """Call `on_subscribe` again for each subscription after re-authentication."""
+    silent_refusal: bool = False
+    """Close the connection without a CONNACK when credentials are wrong."""
+    disallowed_code_points: Literal["reject", "accept"] = "reject"
+    """How to treat control characters and Unicode noncharacters in strings."""
+    dollar_topics: Prefixes = ()
+    """Prefixes of the `$` topics that clients may publish to. Bridges may always publish to
+    `$SYS/broker/connection/+/state`."""
+    authorize_will: Literal["publish", "connect"] = "publish"
+    """When `may_publish` and `on_publish` check a will: only when it is published, or also at CONNECT."""
+    refused_filter_3_1: Literal["grant", "close"] = "grant"
+    """How to refuse an MQTT 3.1 subscription, since its SUBACK has no failure code: report success and
+    deliver nothing, or close the connection."""
+    shared_subscriptions_3x: bool = True
+    """Let 3.x clients use `$share/` subscriptions."""
+    overlap: Literal["merge", "per_subscription"] = "merge"
+    """Whether a client with overlapping subscriptions gets one copy of a message or one per subscription."""
+    validate_payload_format: bool = False
+    """Check that payloads marked as UTF-8 are valid UTF-8."""
     refused_publish_3x: Literal["acknowledge", "close"] = "acknowledge"
+    """How to answer an unauthorized PUBLISH from a 3.x client. The message is discarded either way."""
     refused_publish_qos_0: Literal["drop", "disconnect"] = "drop"
-    shared_choice: Literal["round_robin", "sticky", "hash"] = "round_robin"  # hash: by the publisher
-    shared_unacknowledged: Literal["wait", "move"] = "wait"  # sent QoS 1 of a shared member that went away
+    """How to answer a refused QoS 0 PUBLISH from a 5.0 client."""
+    shared_choice: Literal["round_robin", "sticky", "hash"] = "round_robin"
+    """How a shared subscription picks the member that gets a message. `hash` picks by publisher."""
+    shared_unacknowledged: Literal["wait", "move"] = "wait"
+    """Whether unacknowledged QoS 1 messages wait for a disconnected member of a shared subscription or move
+    to another member."""
     reason_strings: bool = True
-    response_information: Template = ""  # a template with {client_id}; empty: none
+    """Send a Reason String with failure codes."""
+    response_information: Template = ""
+    """Response Information for clients that request it. Empty sends none."""

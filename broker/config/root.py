@@ -1,32 +1,58 @@
-"""Config, which holds every section."""
+"""Config, which holds every section.
+
+To add a section, define it in a module of its own (see schema.py), import it here and give Config a field
+for it. Its variables, `--set` keys, reference and export from `broker.config` follow from that.
+"""
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any
+from operator import attrgetter
+from typing import Annotated, Any, ClassVar
 
-from broker.config.dedup import Dedup
-from broker.config.limits import Capacity, Limits
-from broker.config.log import Log
-from broker.config.message_log import MessageLog
-from broker.config.network import Listen, Tls, Transport, WebSocket
-from broker.config.protocol import Protocol
-from broker.config.schema import (
-    BadSetting,
-    Section,
-    Setting,
-    settings_of,
-)
-from broker.config.store import Store
+from broker.config.dedup import Dedup as Dedup
+from broker.config.limits import Capacity as Capacity
+from broker.config.limits import Limits as Limits
+from broker.config.log import Log as Log
+from broker.config.message_log import MessageLog as MessageLog
+from broker.config.network import Listen as Listen
+from broker.config.network import Tls as Tls
+from broker.config.network import Transport as Transport
+from broker.config.network import WebSocket as WebSocket
+from broker.config.protocol import Protocol as Protocol
+from broker.config.schema import BadSetting, Like, Resolver, Section, Setting, settings_below, settings_of
+from broker.config.store import Store as Store
+
+
+def _resolve_hook(reference: str, folder: str) -> str:
+    module, _, name = reference.rpartition(":")
+    if not module.endswith(".py"):
+        return reference
+    return f"{os.path.join(folder, os.path.expanduser(module))}:{name}"
+
+
+HookReferences = Annotated[
+    tuple[str, ...],
+    Like(r"(\w[\w.-]*|.+\.py):\w[\w.]*", 'names like "module:Class" or "file.py:Class"'),
+    Resolver(_resolve_hook),
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config(Section):
     """All settings of one broker."""
 
+    NAME: ClassVar[str] = ""
+
     listen: Listen = ("tcp://127.0.0.1:1883",)
-    uvloop: bool = False  # the daemon runs on uvloop, which must be installed
+    """Addresses to listen on. See [transports.md](transports.md)."""
+    hooks: HookReferences = ()
+    """Hooks to load, in the order in which they are called. See [hooks.md](hooks.md)."""
+    uvloop: bool = False
+    """Run the daemon on uvloop, which must be installed."""
+
     limits: Limits = field(default_factory=Limits)
     capacity: Capacity = field(default_factory=Capacity)
     protocol: Protocol = field(default_factory=Protocol)
@@ -38,33 +64,30 @@ class Config(Section):
     message_log: MessageLog = field(default_factory=MessageLog)
     log: Log = field(default_factory=Log)
 
-    def __post_init__(self) -> None:
-        Section.__post_init__(self)
-        _check_together(self)
+    def validate(self) -> None:
+        if any(url.startswith(("tls:", "wss:")) for url in self.listen) and not self.tls.certificate:
+            raise BadSetting("listen", self.listen, "unencrypted, or tls.certificate must be set")
+        if self.tls.client_certificates != "none" and not self.tls.client_ca:
+            value = self.tls.client_certificates
+            raise BadSetting("tls.client_certificates", value, '"none", or tls.client_ca must be set')
+        if not (self.protocol.mqtt_3_1 or self.protocol.mqtt_3_1_1 or self.protocol.mqtt_5):
+            raise BadSetting("protocol.mqtt_5", False, "true when the other MQTT versions are disabled")
 
 
 @cache
 def sections() -> dict[str, Any]:
-    """The sections of a file by name."""
-    return {name: kind.type for name, kind in settings_of(Config).items() if issubclass(kind.type, Section)}
+    """Return the top-level Section classes by name."""
+    return {name: each.type for name, each in settings_of(Config).items() if issubclass(each.type, Section)}
 
 
 @cache
 def every_setting() -> dict[str, Setting]:
-    """All settings by the key that a file and `--set` use."""
-    single = {key: setting for key, setting in settings_of(Config).items() if key not in sections()}
-    inner = (setting for section in sections().values() for setting in settings_of(section).values())
-    return single | {setting.key: setting for setting in inner}
+    """Return all settings by their dotted key."""
+    return settings_below(Config)
 
 
-def _check_together(config: Config) -> None:
-    """What one value alone cannot tell. Raises BadSetting."""
-    encrypted = any(url.startswith(("tls:", "wss:")) for url in config.listen)
-    if encrypted and not config.tls.certificate:
-        raise BadSetting("listen", config.listen, "without tls:// and wss://, or tls.certificate must be set")
-    if config.tls.client_certificates != "none" and not config.tls.client_ca:
-        value = config.tls.client_certificates
-        raise BadSetting("tls.client_certificates", value, '"none", or tls.client_ca must be set')
-    served = config.protocol
-    if not (served.mqtt_3_1 or served.mqtt_3_1_1 or served.mqtt_5):
-        raise BadSetting("protocol.mqtt_5", False, "true, or mqtt_3_1_1 or mqtt_3_1: no version is served")
+def changed_settings(config: Config) -> dict[str, Any]:
+    """Return the values in *config* that differ from the defaults, by dotted key."""
+    default = Config()
+    values = {key: attrgetter(key)(config) for key in every_setting()}
+    return {key: value for key, value in values.items() if value != attrgetter(key)(default)}

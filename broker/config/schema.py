@@ -1,24 +1,42 @@
-"""The types and rules that settings are declared with."""
+"""The types that settings are declared with, and their validation.
+
+A section is a frozen dataclass derived from `Section`. Each field is a setting:
+
+- Its type is bool, int, float, str, a Literal of strings, a tuple of strings, another section, or a
+  tuple of sections (a list of tables in TOML, whose fields may lack defaults).
+- `Annotated` adds a rule (`Between`, `Like`), a unit (`BYTES`, `SECONDS`) or a `Resolver`.
+- The docstring below the field is its description in the reference.
+- `field(repr=False)` marks a secret, which errors and `pybroker check` do not print.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import re
-from dataclasses import fields
+import tomllib
+from collections.abc import Callable
+from dataclasses import MISSING, Field, fields
 from functools import cache
 from math import inf
 from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin, get_type_hints
 
+from broker.config.paths import prefer_existing, resolve_path
+from broker.config.units import BYTES as BYTES
+from broker.config.units import SECONDS as SECONDS
+from broker.config.units import Unit
 from broker.errors import ConfigError
 
 MIB = 1 << 20
 DAY = 24 * 3600
-BYTES = "bytes"
-SECONDS = "seconds"
+
+NOUNS = {bool: "true or false", int: "a whole number", float: "a number", str: "a string", tuple: "a list of"}
+SWITCH = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+HIDDEN = "<hidden>"
 
 
 class Between(NamedTuple):
-    """A number that is *low*, *high* or in between."""
+    """Requires a number from *low* to *high*, inclusive."""
 
     low: float
     high: float = inf
@@ -31,7 +49,7 @@ class Between(NamedTuple):
 
 
 class Like(NamedTuple):
-    """A text, or each of several, that matches *pattern*; *words* says the same to a person."""
+    """Requires a string, or each string of a list, to match *pattern*. *words* describes the pattern."""
 
     pattern: str
     words: str
@@ -44,102 +62,273 @@ class Like(NamedTuple):
         return self.words
 
 
+class Resolver(NamedTuple):
+    """Rewrites a string, or each string of a list, to its canonical form.
+
+    *resolve* gets the string and the folder of the file it came from, or "". It must leave its own
+    results unchanged. It may raise ValueError with text that completes "must be ...".
+    """
+
+    resolve: Callable[[str, str], str]
+
+
+PATH = Resolver(resolve_path)
+
 UInt16 = Annotated[int, Between(0, 65535)]
 UInt32 = Annotated[int, Between(0, 4294967295)]
 PositiveUInt16 = Annotated[int, Between(1, 65535)]
 Count = Annotated[int, Between(0)]
 Positive = Annotated[int, Between(1)]
 Size = Annotated[int, Between(1), BYTES]
-Timeout = Annotated[float, Between(0.001, DAY)]
-Interval = Annotated[float, Between(0, DAY)]
+Timeout = Annotated[float, Between(0.001, DAY), SECONDS]
+Interval = Annotated[float, Between(0, DAY), SECONDS]
+FilePath = Annotated[str, PATH]
+
+
+class BadSetting(ConfigError):
+    """An invalid value. *source* is the file, variable or flag that supplied it."""
+
+    def __init__(self, key: str, value: Any, allowed: str, source: str = "argument") -> None:
+        super().__init__(f"{source}: {key} = {shown(value)}: must be {allowed}")
+        self.key = key
+        self.value = value
+        self.allowed = allowed
 
 
 class Section:
-    """The manners of every section: each value is checked once, at construction.
-
-    Raises ConfigError. A list is taken for a tuple.
-    """
+    """Base class of all sections. Construction validates every value and raises ConfigError."""
 
     __slots__ = ()
 
     def __post_init__(self) -> None:
-        section: Any = type(self)
-        for name, setting in settings_of(section).items():
-            value = getattr(self, name)
-            held = setting.accept(value)
-            if held is not value:
-                object.__setattr__(self, name, held)
+        for name, setting in settings_of(type(self)).items():
+            object.__setattr__(self, name, setting.accept(getattr(self, name)))
+        self.validate()
 
-
-class BadSetting(ConfigError):
-    """A value that is not allowed, before its source is known and after."""
-
-    def __init__(self, key: str, value: Any, allowed: str, source: str = "argument") -> None:
-        super().__init__(f"{source}: {key} = {shown(value)}: must be {allowed}")
-        self.key, self.value, self.allowed = key, value, allowed
-
-
-NOUNS = {bool: "true or false", int: "a whole number", float: "a number", str: "a text", tuple: "a list of"}
-SWITCH = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+    def validate(self) -> None:
+        """Override to raise BadSetting for values that conflict with each other."""
 
 
 class Setting(NamedTuple):
-    """What one key may hold, read from the annotation of its field."""
+    """The definition of one setting, derived from its dataclass field."""
 
     key: str
     type: type
     rule: Between | Like | None
+    unit: Unit | None = None
+    resolver: Resolver | None = None
+    choices: tuple[str, ...] = ()
+    table: Any = None  # the Section class of each entry, for a list of tables
+    default: Any = MISSING
+    secret: bool = False
 
-    def accept(self, value: Any) -> Any:
-        """*value* as it is held; raises BadSetting. A bool is no number and a number no bool."""
+    def accept(self, value: Any, folder: str = "") -> Any:
+        """Validate *value* and return it as it is stored. Raises BadSetting.
+
+        Relative paths are resolved against *folder*.
+        """
         if type(value) is list and self.type is tuple:
             value = tuple(value)
-        wanted = (int, float) if self.type is float else self.type
-        if not isinstance(value, wanted) or (isinstance(value, bool) and self.type is not bool):
-            raise BadSetting(self.key, value, self.allowed())
-        if self.rule is not None and not self.rule.allows(value):
-            raise BadSetting(self.key, value, self.allowed())
+        if isinstance(value, tuple) and self.resolver:
+            value = tuple(self._resolve(item, folder) for item in value)
+        else:
+            value = self._resolve(value, folder)
+        if not self._allows(value):
+            raise self.error(value, self.allowed() + self._advice(value))
         return value
 
     def parse(self, text: str) -> Any:
-        """*text* of a flag or variable as a value; a text that is none is left for `accept`."""
-        if self.type is tuple:
-            return tuple(filter(None, map(str.strip, text.split(","))))
-        if self.type is bool:
-            return SWITCH.get(text.lower(), text)
-        try:
-            return self.type(text)
-        except ValueError:
-            return text
+        """Convert the text of a flag or variable, which may be in TOML syntax. `accept` validates it."""
+        literal = _toml_literal(text)
+        if isinstance(literal, str):
+            if self.type is tuple:
+                return self.convert([literal] if literal else [])
+            return self.convert(prefer_existing(text, literal) if self.resolver is PATH else literal)
+        if self.type is tuple and literal is not None:
+            return self.convert(literal)
+        return self.convert(text)
+
+    def convert(self, value: Any) -> Any:
+        """Convert a value as a person wrote it to this setting's type, or return it unchanged."""
+        if self.table:
+            return value
+        if self.type is not tuple:
+            return self._convert_scalar(value)
+        if isinstance(value, str):
+            if re.fullmatch(r"""\[(\s*["'].*|.*\])""", value.strip()):
+                return value  # a malformed TOML list, or one whose quotes the shell removed
+            value = [_unquote(item.strip()) for item in value.split(",") if item.strip()]
+        elif type(value) is int:
+            value = [value]
+        return tuple(map(self._convert_scalar, value)) if isinstance(value, list) else value
 
     def allowed(self) -> str:
-        noun = NOUNS.get(self.type, f"a {self.type.__name__}")
-        if self.type in (int, float, tuple) and self.rule is not None:
-            return f"{noun} {self.rule}"
-        return noun if self.rule is None else str(self.rule)
+        """Describe the valid values, to complete "must be ..."."""
+        if self.table:
+            return "a list of tables"
+        if issubclass(self.type, Section):
+            return f"a broker.config.{self.type.__name__} section"
+        noun = "a path" if self.resolver is PATH and self.type is str else NOUNS[self.type]
+        if self.rule is None:
+            return noun
+        return str(self.rule) if self.type is str else f"{noun} {self.rule}"
+
+    def error(self, value: Any, allowed: str, source: str = "argument") -> BadSetting:
+        """Return the error for *value*, without revealing a secret."""
+        return BadSetting(self.key, HIDDEN if self.secret or self.table else value, allowed, source)
+
+    def format(self, value: Any) -> str:
+        """Return *value* in TOML syntax, without revealing a secret."""
+        return to_toml(HIDDEN if self.secret and value else value)
+
+    def _resolve(self, value: Any, folder: str) -> Any:
+        if self.resolver is None or not isinstance(value, str | os.PathLike):
+            return value
+        try:
+            return self.resolver.resolve(os.fsdecode(value), folder)
+        except ValueError as error:
+            raise self.error(value, str(error)) from None
+
+    def _allows(self, value: Any) -> bool:
+        if isinstance(value, bool) and self.type is not bool:
+            return False
+        if self.table:
+            return isinstance(value, tuple) and all(isinstance(item, self.table) for item in value)
+        expected = (int, float) if self.type is float else self.type
+        return isinstance(value, expected) and (self.rule is None or self.rule.allows(value))
+
+    def _advice(self, value: Any) -> str:
+        if self.unit:
+            return f" ({self.unit.name}; files, flags and variables also take {self.unit.examples})"
+        if self.type is tuple and isinstance(value, str) and not self.table:
+            return '; write a list as ["a", "b"], inside single quotes in a shell'
+        name = self.type.__name__
+        if issubclass(self.type, Section) and type(value).__name__ == name:
+            return f"; broker.{name} is the hook of the same name, which goes in Broker(hooks=[...])"
+        return ""
+
+    def _convert_scalar(self, value: Any) -> Any:
+        if type(value) not in (str, int, float):
+            return value
+        word = str(value).strip().lower()
+        if self.type is bool:
+            return SWITCH.get(word, value)
+        if self.choices:
+            matches = (each for each in self.choices if each.lower() in (word, word.replace("-", "_")))
+            return next(matches, value)
+        if self.type in (int, float):
+            return self._convert_number(value)
+        return str(value) if type(value) is int else value
+
+    def _convert_number(self, value: Any) -> Any:
+        if isinstance(value, str):
+            quantity = self.unit.parse(value.strip()) if self.unit else None
+            if quantity is not None:
+                value = int(quantity) if self.unit is BYTES and quantity >= 1 else quantity
+            elif not (self.type is int and re.fullmatch(r"\s*\d+\.000\s*", value)):  # 1.000 may mean 1000
+                value = _number(value, self.type)
+            if self.type is int and isinstance(value, float) and value.is_integer():
+                return int(value)
+        return value
+
+
+def _number(text: str, preferred: type) -> Any:
+    for number_type in (preferred, float):
+        try:
+            return number_type(text)
+        except ValueError:
+            continue
+    return text
+
+
+def _toml_literal(text: str) -> Any:
+    """Return the quoted string or the list that *text* spells, or None."""
+    text = text.strip()
+    if len(text) < 2 or text[0] + text[-1] not in ('""', "''", "[]"):
+        return None
+    try:
+        return tomllib.loads(f"value = {text}")["value"]
+    except (ValueError, RecursionError):
+        # A quoted Windows path is not valid TOML, because of its backslashes.
+        return text[1:-1] if re.fullmatch(r'"[^"]*"', text) else None
+
+
+def _unquote(text: str) -> str:
+    literal = _toml_literal(text)
+    return literal if isinstance(literal, str) else text
+
+
+def key_prefix(section: Any) -> str:
+    """Return the prefix of a section's keys in errors: its NAME, or else its lowercase class name."""
+    name: str = getattr(section, "NAME", section.__name__.lower())
+    return name and f"{name}."
+
+
+def settings_of(section: Any) -> dict[str, Setting]:
+    """Return the settings of one Section class by field name."""
+    return _read_definitions(section)
 
 
 @cache
-def settings_of(section: Any) -> dict[str, Setting]:
-    """The settings of one dataclass by field name."""
-    prefix = "" if section.__name__ == "Config" else getattr(section, "NAME", section.__name__.lower()) + "."
+def _read_definitions(section: Any) -> dict[str, Setting]:
     hints = get_type_hints(section, include_extras=True)
-    return {item.name: _setting(prefix + item.name, hints[item.name]) for item in fields(section)}
+    return {each.name: _define(key_prefix(section), each, hints[each.name]) for each in fields(section)}
 
 
-def _setting(key: str, hint: Any) -> Setting:
-    rule: Between | Like | None = None
-    if get_origin(hint) is Annotated:
-        hint, rule, *_ = get_args(hint)
-    if get_origin(hint) is Literal:
-        words = get_args(hint)
-        hint, rule = str, Like("|".join(map(re.escape, words)), "one of " + ", ".join(map(shown, words)))
-    if hint == tuple[str, ...] and rule is None:
-        rule = Like("(?s:.*)", "texts")
-    return Setting(key, get_origin(hint) or hint, rule)
+def settings_below(section: Any, prefix: str = "") -> dict[str, Setting]:
+    """Return the settings of *section* and its nested sections by dotted key."""
+    found: dict[str, Setting] = {}
+    for name, setting in settings_of(section).items():
+        if issubclass(setting.type, Section):
+            found |= settings_below(setting.type, f"{prefix}{name}.")
+        else:
+            found[prefix + name] = setting._replace(key=prefix + name)
+    return found
+
+
+def _define(prefix: str, field: Field[Any], hint: Any) -> Setting:
+    hint, *markers = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+    by_type = {type(marker): marker for marker in markers}
+    rule = by_type.get(Between) or by_type.get(Like)
+    is_list = get_origin(hint) is tuple
+    item = get_args(hint)[0] if is_list else hint
+    choices = get_args(item) if get_origin(item) is Literal else ()
+    if choices:
+        item = str
+        words = ("any of " if is_list else "one of ") + ", ".join(map(to_toml, choices))
+        rule = Like("|".join(map(re.escape, choices)), words)
+    is_section = isinstance(item, type) and issubclass(item, Section)
+    if not is_section and item not in ((str,) if is_list else (bool, int, float, str)):
+        raise TypeError(f"{prefix}{field.name}: unsupported setting type {hint}")
+    if is_list and item is str and rule is None:
+        rule = Like("(?s:.*)", "strings")
+    return Setting(
+        key=prefix + field.name,
+        type=tuple if is_list else item,
+        rule=rule,
+        unit=by_type.get(Unit),
+        resolver=by_type.get(Resolver),
+        choices=choices,
+        table=item if is_list and is_section else None,
+        default=field.default if field.default_factory is MISSING else field.default_factory(),
+        secret=not field.repr,
+    )
+
+
+def to_toml(value: Any) -> str:
+    """Return *value* in TOML syntax."""
+    if isinstance(value, Section):
+        section = type(value)
+        pairs = (
+            f"{name} = {each.format(getattr(value, name))}" for name, each in settings_of(section).items()
+        )
+        return "{" + ", ".join(pairs) + "}"
+    if isinstance(value, tuple):
+        return "[" + ", ".join(map(to_toml, value)) + "]"
+    return json.dumps(value, ensure_ascii=False, default=str, skipkeys=True)
 
 
 def shown(value: Any) -> str:
-    """*value* as a TOML file would write it, cut when it is long."""
-    text = json.dumps(value, ensure_ascii=False, default=str, skipkeys=True)
+    """Return *value* in TOML syntax, shortened to fit an error message."""
+    text = to_toml(value)
     return text if len(text) <= 200 else text[:200] + "..."

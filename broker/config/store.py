@@ -5,21 +5,25 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from broker.config.schema import (
-    Like,
-    Section,
-)
+from broker.config.schema import FilePath, Like, Section
 
 FilterLevels = Annotated[
     tuple[str, ...],
-    Like(r"(?s:.+)=(always|normal|never)", 'texts like "sensors/#=normal", with always, normal or never'),
+    Like(r"(?s:.+)=(always|normal|never)", 'rules like "sensors/#=normal", with always, normal or never'),
 ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Store(Section):
-    """Where sessions, their messages, retained messages and wills outlive the process."""
+    """Keeps sessions, their messages, retained messages and wills across restarts. See
+    [durability.md](durability.md)."""
 
-    path: str = ""  # a file; ":memory:": nowhere; empty: the daemon's own file, nowhere when embedded
-    fsync: Literal["always", "normal", "never"] = "always"  # what an acknowledged message survives
-    fsync_for: FilterLevels = ()  # texts "filter=level": another level for the topics that match
+    path: FilePath = ""
+    """SQLite file of the store, or `:memory:` to save nothing. If empty, the daemon uses `broker.db` in its
+    state folder and an embedded broker saves nothing."""
+    fsync: Literal["always", "normal", "never"] = "always"
+    """At every level, acknowledged messages survive a crash or `kill -9`. With `always` they also survive a
+    power loss. After a power loss, `normal` may lose the last few seconds and `never` may leave a damaged
+    file."""
+    fsync_for: FilterLevels = ()
+    """Overrides `fsync` for messages whose topic matches a filter. The first match applies."""

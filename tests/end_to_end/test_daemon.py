@@ -135,7 +135,7 @@ def test_an_unknown_key_is_status_2(tmp_path: Path, command: str) -> None:
     path = tmp_path / "broker.toml"
     path.write_text("[limits]\nrecieve_maximum = 10\n")
     with daemon(command, "--config", str(path)) as pybroker:
-        nearest = "limits.recieve_maximum is no setting; the nearest is limits.receive_maximum"
+        nearest = "unknown setting limits.recieve_maximum; did you mean limits.receive_maximum?"
         assert pybroker.end() == (2, "", f"pybroker: {path}: {nearest}\n")
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from broker.__main__ import FORMATTERS, configure
+from broker.cli.log_format import FORMATTERS, configure
 
 
 def record(message: str, *arguments: Any, **extra: Any) -> logging.LogRecord:

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.__main__ import changed
 from broker.config import (
     Capacity,
     Config,
@@ -20,6 +19,7 @@ from broker.config import (
     Protocol,
     Tls,
     WebSocket,
+    changed_settings,
     every_setting,
     load,
 )
@@ -67,17 +67,16 @@ def write(folder: Path, text: str) -> str:
         (Protocol, "response_information", "reply/{id}", "{client_id}"),
         (Tls, "minimum_version", "1.1", 'one of "1.2", "1.3"'),
         (Tls, "minimum_version", 1.2, 'one of "1.2", "1.3"'),
-        (Tls, "certificate", Path("a.pem"), "a text"),
+        (Tls, "certificate", 1, "a path"),
         (WebSocket, "origins", ("https://host/",), "no path"),
         (Log, "format", "xml", 'one of "text", "json"'),
         (Config, "listen", ("http://127.0.0.1:1883",), "tcp://host:port"),
-        (Config, "listen", ("127.0.0.1:1883",), "tcp://host:port"),
         (Config, "listen", "tcp://127.0.0.1:1883", "tcp://host:port"),
         (Config, "uvloop", "yes", "true or false"),
-        (Config, "limits", {"receive_maximum": 1}, "a Limits"),
+        (Config, "limits", {"receive_maximum": 1}, "broker.config.Limits"),
     ],
 )
-def test_a_value_that_is_not_allowed(section: type, key: str, value: Any, allowed: str) -> None:
+def test_invalid_argument(section: type, key: str, value: Any, allowed: str) -> None:
     prefix = "" if section is Config else section.__name__.lower() + "."
     with pytest.raises(ConfigError, match=rf"^argument: {prefix}{key} = ") as caught:
         section(**{key: value})
@@ -101,7 +100,7 @@ def test_a_value_that_is_not_allowed(section: type, key: str, value: Any, allowe
         (Config, "listen", ("tcp://[::1]:0", "ws://0.0.0.0:80/mqtt", "unix:/run/mqtt.sock")),
     ],
 )
-def test_a_value_that_is_allowed(section: type, key: str, value: Any) -> None:
+def test_valid_argument(section: type, key: str, value: Any) -> None:
     assert getattr(section(**{key: value}), key) == value
 
 
@@ -117,10 +116,10 @@ def test_a_list_is_held_as_a_tuple() -> None:
         ({"listen": ("tls://127.0.0.1:8883",)}, "argument: listen = .* tls.certificate must be set"),
         ({"listen": ("tcp://a:1", "wss://a:2")}, "tls.certificate must be set"),
         ({"tls": Tls(client_certificates="required")}, "tls.client_certificates = .*tls.client_ca must"),
-        ({"protocol": Protocol(mqtt_5=False, mqtt_3_1=False, mqtt_3_1_1=False)}, "no version is served"),
+        ({"protocol": Protocol(mqtt_5=False, mqtt_3_1=False, mqtt_3_1_1=False)}, "versions are disabled"),
     ],
 )
-def test_values_that_do_not_go_together(arguments: dict[str, Any], message: str) -> None:
+def test_conflicting_values(arguments: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         Config(**arguments)
 
@@ -154,17 +153,20 @@ def test_a_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[limits]\nrecieve_maximum = 1", "limits.recieve_maximum is no setting; .* limits.receive_maximum"),
-        ("[limit]\nreceive_maximum = 1", "limit is no setting; the nearest is limits"),
-        ("receive_maximum = 1", "receive_maximum is no setting; the nearest is limits.receive_maximum"),
-        ("[capacity]\nmaximum_qos = 1", "capacity.maximum_qos is no setting; .* limits.maximum_qos"),
-        ("listeners = []", "listeners is no setting; the nearest is listen"),
-        ("[limits.receive]\nmaximum = 1", "limits.receive is no setting; .* limits.receive_maximum"),
+        (
+            "[limits]\nrecieve_maximum = 1",
+            "unknown setting limits.recieve_maximum; .* limits.receive_maximum",
+        ),
+        ("[limit]\nreceive_maximum = 1", "unknown setting limit; did you mean limits"),
+        ("receive_maximum = 1", "unknown setting receive_maximum; did you mean limits.receive_maximum"),
+        ("[capacity]\nmaximum_qos = 1", "unknown setting capacity.maximum_qos; .* limits.maximum_qos"),
+        ("listeners = []", "unknown setting listeners; did you mean listen"),
+        ("[limits.receive]\nmaximum = 1", "unknown setting limits.receive; .* limits.receive_maximum"),
         ("limits = 1", r"limits is a section: write \[limits\]"),
         ("[listen]\nport = 1883", "listen = .*must be a list of addresses"),
         ("[limits]\nreceive_maximum = 0", "limits.receive_maximum = 0: must be a whole number from 1"),
         ("[limits]\nreceive_maximum = true", "limits.receive_maximum = true: must be a whole number"),
-        ("[limits]\nretain_available = 1", "limits.retain_available = 1: must be true or false"),
+        ("[limits]\nretain_available = 2", "limits.retain_available = 2: must be true or false"),
         ("[limits]\nconnect_timeout = inf", "limits.connect_timeout = Infinity: must be a number"),
         ("[log]\nlevel = 2026-01-31", 'log.level = "2026-01-31": must be one of "debug"'),
         ('listen = ["tls://0.0.0.0:8883"]', "listen = .*tls.certificate must be set"),
@@ -181,9 +183,9 @@ def test_an_error_in_a_file_names_it(tmp_path: Path, text: str, message: str) ->
     assert "\n" not in str(caught.value)
 
 
-def test_a_file_that_is_no_text(tmp_path: Path) -> None:
+def test_binary_file_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "broker.toml"
-    path.write_bytes(b"\xff\xfe")
+    path.write_bytes(b"\x89PNG")
     with pytest.raises(ConfigError, match=re.escape(str(path))):
         load(path, {})
 
@@ -216,7 +218,7 @@ def test_a_file_that_cannot_be_read(tmp_path: Path, name: str) -> None:
         ("tls.certificate", "/etc/a=b.pem", "/etc/a=b.pem"),
     ],
 )
-def test_a_text_is_read_by_the_type_of_its_key(key: str, text: str, value: Any) -> None:
+def test_text_is_converted_to_the_setting_type(key: str, text: str, value: Any) -> None:
     def read(config: Config) -> Any:
         section, _, name = key.rpartition(".")
         return getattr(getattr(config, section) if section else config, name)
@@ -233,16 +235,15 @@ def test_a_text_is_read_by_the_type_of_its_key(key: str, text: str, value: Any) 
         ("uvloop", "maybe", "true or false"),
         ("limits.receive_maximum", "ten", "a whole number from 1 to 65535"),
         ("limits.receive_maximum", "1.5", "a whole number from 1 to 65535"),
-        ("limits.receive_maximum", "", "a whole number from 1 to 65535"),
         ("limits.receive_maximum", "1K", "a whole number from 1 to 65535"),
         ("limits.connect_timeout", "nan", "a number from 0.001 to 86400"),
         ("limits.connect_timeout", "soon", "a number from 0.001 to 86400"),
-        ("limits.queue_full", "DROP_OLDEST", "one of "),
-        ("listen", "mqtt://a:1", "a list of addresses tcp://"),
-        ("listen", "tls://a:1", "without tls://"),
+        ("limits.queue_full", "oldest", "one of "),
+        ("listen", "http://a:1", "an address like tcp://"),
+        ("listen", "tls://a:1", "unencrypted"),
     ],
 )
-def test_a_bad_text_names_its_source(key: str, text: str, allowed: str) -> None:
+def test_invalid_value_names_its_source(key: str, text: str, allowed: str) -> None:
     variable = "PYBROKER_" + key.replace(".", "_").upper()
     for source, environ, sets in ((variable, {variable: text}, []), ("--set", {}, [f"{key}={text}"])):
         with pytest.raises(ConfigError) as caught:
@@ -254,21 +255,25 @@ def test_a_bad_text_names_its_source(key: str, text: str, allowed: str) -> None:
 @pytest.mark.parametrize(
     ("environ", "sets", "message"),
     [
-        ({"PYBROKER_LISTN": "x"}, [], "PYBROKER_LISTN: no such variable; the nearest is PYBROKER_LISTEN"),
-        ({"PYBROKER_LOG_LEVLE": ""}, [], "PYBROKER_LOG_LEVLE: no such variable; the nearest is PYBROKER_LOG"),
-        ({}, ["log.levle=info"], "--set: log.levle is no setting; the nearest is log.level"),
-        ({}, ["level=info"], "--set: level is no setting; the nearest is log.level"),
+        ({"PYBROKER_LISTN": "x"}, [], "unknown variable PYBROKER_LISTN; did you mean PYBROKER_LISTEN"),
+        (
+            {"PYBROKER_LOG_LEVLE": "info"},
+            [],
+            "unknown variable PYBROKER_LOG_LEVLE; did you mean PYBROKER_LOG",
+        ),
+        ({}, ["log.levle=info"], "--set: unknown setting log.levle; did you mean log.level"),
+        ({}, ["level=info"], "--set: unknown setting level; did you mean log.level"),
         ({}, ["log=info"], "--set: log is a section: write log.key=value"),
         ({}, ["log.level"], "--set log.level: write it as section.key=value"),
-        ({}, ["=1"], "--set:  is no setting"),
+        ({}, ["=1"], "--set =1: write it as"),
     ],
 )
-def test_an_unknown_name_gets_the_nearest(environ: dict[str, str], sets: list[str], message: str) -> None:
+def test_unknown_name_gets_a_suggestion(environ: dict[str, str], sets: list[str], message: str) -> None:
     with pytest.raises(ConfigError, match=f"^{re.escape(message)}"):
         load(None, environ, sets)
 
 
-def test_other_variables_are_not_ours() -> None:
+def test_unprefixed_variables_are_ignored() -> None:
     assert load(None, {"PATH": "/bin", "pybroker_listen": "x", "MY_PYBROKER_LISTEN": "x"}) == Config()
 
 
@@ -288,7 +293,7 @@ def test_listen_flags_replace_the_addresses(tmp_path: Path) -> None:
     assert load(path, environ, ["listen=tcp://c:1"]).listen == ("tcp://c:1",)
     assert load(path, environ, ["listen=tcp://c:1"], ["ws://d", "unix:e"]).listen == ("ws://d", "unix:e")
     with pytest.raises(ConfigError, match=r"^--listen: listen = "):
-        load(path, environ, (), ["d:1"])
+        load(path, environ, (), ["http://d:1"])
 
 
 def test_the_environment_names_the_file(tmp_path: Path) -> None:
@@ -298,16 +303,20 @@ def test_the_environment_names_the_file(tmp_path: Path) -> None:
     assert load(other, {"PYBROKER_CONFIG": path}).limits.maximum_qos == 0
 
 
-def test_the_environment_is_the_process_s_unless_given(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environ_defaults_to_os_environ(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYBROKER_LIMITS_MAXIMUM_QOS", "1")
     assert load().limits.maximum_qos == 1
     assert load(None, {}).limits.maximum_qos == 2
 
 
-def test_changed_names_what_differs() -> None:
-    assert changed(Config()) == {}
+def test_changed_settings() -> None:
+    assert changed_settings(Config()) == {}
     config = Config(listen=("tcp://a:1",), limits=Limits(maximum_qos=1), log=Log(format="json"))
-    assert changed(config) == {"listen": '["tcp://a:1"]', "limits.maximum_qos": "1", "log.format": '"json"'}
+    assert changed_settings(config) == {
+        "listen": ("tcp://a:1",),
+        "limits.maximum_qos": 1,
+        "log.format": "json",
+    }
 
 
 def test_a_long_value_is_cut_in_an_error() -> None:
@@ -323,10 +332,10 @@ def test_every_key_has_a_variable_of_its_own() -> None:
 
 
 @given(st.sampled_from(sorted(every_setting())), st.text(max_size=20))
-def test_any_text_is_a_setting_or_a_clean_refusal(key: str, text: str) -> None:
+def test_any_text_loads_or_raises_config_error(key: str, text: str) -> None:
     try:
         config = load(None, {}, [f"{key}={text}"])
     except ConfigError as error:
-        assert str(error).startswith(f"--set: {key} = ")
+        assert str(error).startswith(f"--set: {key}")
     else:
-        assert changed(config).keys() <= {key}
+        assert changed_settings(config).keys() <= {key}

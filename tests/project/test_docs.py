@@ -1,4 +1,4 @@
-"""The documents tell the truth where a program can tell: settings, links, code, no path of one machine."""
+"""Check the settings, links and code in the documentation."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from broker import Broker, Config, ConfigError
+from broker import Broker, ConfigError
 from broker import config as settings
-from broker.__main__ import changed, flat_settings
-from broker.config import Between, Setting, every_setting, load
+from broker.config import changed_settings, every_setting, load
+from broker.config.reference import describe, regenerate
 from broker.transport.listen import DEFAULT_PORTS, UNIX_PATH_MAXIMUM, parse_address
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *ROOT.glob("*/README.md")]
 CONFIGURATION = ROOT / "docs" / "configuration.md"
 TRANSPORTS = ROOT / "docs" / "transports.md"
@@ -32,58 +32,18 @@ def blocks(path: Path, language: str) -> list[str]:
 # ---- docs/configuration.md
 
 
-def rows() -> dict[str, tuple[str, str, str]]:
-    """Key -> (default, allowed, meaning), as the tables have them."""
-    cells = [
-        line.strip("| \n").split(" | ")
-        for line in CONFIGURATION.read_text().splitlines()
-        if line[:3] == "| `"
-    ]
-    assert all(len(row) == 4 for row in cells), "a row has four cells"
-    keys = [row[0].strip("`") for row in cells]
-    assert len(keys) == len(set(keys)), "a key stands there once"
-    return {key: (row[1], row[2], row[3]) for key, row in zip(keys, cells, strict=True)}
+def test_settings_reference_is_current() -> None:
+    text = CONFIGURATION.read_text()
+    assert text == regenerate(text), "run: python -m broker.config.reference docs/configuration.md"
 
 
-def allowed_words(setting: Setting) -> list[str]:
-    """What the cell must say of the values that may be."""
-    if isinstance(setting.rule, Between):
-        return [f"{border:.15g}" for border in setting.rule if border != float("inf")]
-    if setting.type is bool:
-        return ["true", "false"]
-    rule = str(setting.rule or "")
-    return re.findall(r'"([^"]+)"', rule) if rule.startswith("one of") else []
+def test_every_setting_has_a_description() -> None:
+    described = {entry.key: entry.description for group in describe() for entry in group.entries}
+    assert described.keys() >= {key for key, setting in every_setting().items() if not setting.table}
+    assert [key for key, description in described.items() if not description] == []
 
 
-def test_every_setting_stands_there_and_nothing_else() -> None:
-    assert set(rows()) == set(every_setting())
-
-
-@pytest.mark.parametrize("key", every_setting())
-def test_its_default_and_what_it_may_be(key: str) -> None:
-    default, allowed, meaning = rows()[key]
-    if key == "capacity.fast_lane" and not Config().capacity.fast_lane:
-        default = "`false`"  # tests/conftest.py has switched it off
-    assert default == f"`{settings.shown(flat_settings(Config())[key])}`"
-    for word in allowed_words(every_setting()[key]):
-        assert re.search(rf"(?<![\w.]){re.escape(word)}(?![\w.])", allowed), (
-            f"{allowed!r} does not say {word}"
-        )
-    assert len(meaning) > 10
-
-
-def test_each_section_has_a_heading_above_its_keys() -> None:
-    section, found = "", set()
-    for line in CONFIGURATION.read_text().splitlines():
-        if line.startswith("## "):
-            section = line[3:].strip("[]")
-        elif line.startswith("| `") and "." in line.split("`")[1]:
-            assert line.split("`")[1].startswith(section + "."), line
-            found.add(section)
-    assert found == set(settings.sections())
-
-
-def test_the_ways_to_give_one_are_these(tmp_path: Path) -> None:
+def test_flag_variable_and_error_examples(tmp_path: Path) -> None:
     text = CONFIGURATION.read_text()
     flag = re.search(r"`--set (limits\.\S+)`", text)
     variable = re.search(r"`(PYBROKER_LIMITS\w+)=(\d+)`", text)
@@ -104,11 +64,11 @@ TOML = [(path.name, block) for path in (CONFIGURATION, TRANSPORTS) for block in 
 
 
 @pytest.mark.parametrize(("name", "block"), TOML, ids=lambda each: each[:20])
-def test_the_files_that_are_shown_can_be_read(name: str, block: str, tmp_path: Path) -> None:
+def test_toml_examples_load(name: str, block: str, tmp_path: Path) -> None:
     file = tmp_path / "broker.toml"
     file.write_text(block)
     config = load(file, {})
-    assert changed(config).keys() == set(flat(tomllib.loads(block)))
+    assert changed_settings(config).keys() == set(flat(tomllib.loads(block)))
 
 
 def flat(document: dict[str, object]) -> Iterator[str]:
@@ -137,7 +97,7 @@ def anchors(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=ids)
-def test_links_lead_somewhere(path: Path) -> None:
+def test_links_resolve(path: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", path.read_text()):
         if re.match(r"[a-z]+:", target):
             continue
@@ -148,19 +108,19 @@ def test_links_lead_somewhere(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=ids)
-def test_python_in_it_is_python(path: Path) -> None:
+def test_python_examples_compile(path: Path) -> None:
     for block in blocks(path, "python"):
         compile(block, path.name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-def test_documents_name_only_what_a_broker_has() -> None:
+def test_documented_methods_exist() -> None:
     for path in DOCUMENTS:
         for name in re.findall(r"\bbroker\.(\w+)\(", path.read_text()):
             assert hasattr(Broker, name), f"{path.name}: broker.{name}()"
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=ids)
-def test_keys_that_a_document_names_are_settings(path: Path) -> None:
+def test_documented_settings_exist(path: Path) -> None:
     names = "|".join(settings.sections())
     for key in re.findall(rf"`(?:--set )?((?:{names})\.[a-z_0-9]+)(?:=[^`]*)?`", path.read_text()):
         assert key in every_setting() or key.endswith("_") or key.split(".")[1] in ("md", "py", "toml"), key
@@ -168,25 +128,27 @@ def test_keys_that_a_document_names_are_settings(path: Path) -> None:
 
 # ---- the whole tree
 
-MADE = {".git", ".venv", "node_modules", "__pycache__", "build", "dist", ".fuzz"}
+GENERATED = {".git", ".venv", "node_modules", "__pycache__", "build", "dist", ".fuzz"}
 # Split, so that this file does not find itself.
 MACHINE = re.compile(r"(?<![\w.\-~/])/(?:wo" r"rk|ro" r"ot|ho" r"me/\w+|Us" r"ers/\w+)/|/tm" r"p/")
 
 
 def tree() -> Iterator[Path]:
-    """The files of the project, without what its commands make."""
+    """Yield the project's files, skipping build output and caches."""
     waiting = [ROOT]
     while waiting:
         for path in waiting.pop().iterdir():
             made = (
-                path.name in MADE or path.name.endswith((".egg-info", "_cache")) or path.name == ".hypothesis"
+                path.name in GENERATED
+                or path.name.endswith((".egg-info", "_cache"))
+                or path.name == ".hypothesis"
             )
             if not made:
                 waiting += [path] if path.is_dir() and not path.is_symlink() else []
                 yield from [path] if path.is_file() else []
 
 
-def test_no_file_has_a_path_of_one_machine() -> None:
+def test_no_machine_specific_paths() -> None:
     seen = 0
     for path in tree():
         data = path.read_bytes()

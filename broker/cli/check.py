@@ -1,0 +1,51 @@
+"""Validate a configuration without starting the broker.
+
+Prints the listeners, the store and every changed setting. It loads hooks and
+certificates and checks addresses and paths, so run it as the broker's user.
+It is safe to run beside a running broker.
+
+examples:
+  pybroker check broker.toml
+  pybroker check --set limits.maximum_packet_size=10MB
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+
+from broker.cli.banner import describe_listener, describe_store
+from broker.cli.options import add_config_options, default_store_path, load_config
+from broker.cli.preflight import check_environment
+from broker.cli.serve import create_broker, loop_factory
+from broker.config import PATH, changed_settings, every_setting
+from broker.config.paths import IN_MEMORY
+from broker.errors import ConfigError
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("file", metavar="FILE", nargs="?", help="the same as --config FILE")
+    add_config_options(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    if args.file and args.config:
+        raise ConfigError(f"give one configuration file, not both {args.config} and {args.file}")
+    args.config = args.file or args.config
+    config = load_config(args)
+    with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
+        broker = runner.run(create_broker(config))
+    check_environment(config)
+    for url in config.listen:
+        print("would listen on", describe_listener(url, broker))
+    print(describe_store(config))
+    for key, value in changed_settings(config).items():
+        setting = every_setting()[key]
+        if key == "store.path" and value == default_store_path():
+            continue
+        if setting.resolver is PATH and isinstance(value, str) and value not in ("", IN_MEMORY):
+            value = os.path.abspath(value)
+        print(f"set: {key} = {setting.format(value)}")
+    print("the configuration is valid")
+    return 0

@@ -1,0 +1,137 @@
+"""The flags that select a configuration, shared by the commands that need one."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import sys
+from dataclasses import replace
+from typing import get_args
+
+from broker import system
+from broker.cli import log_format
+from broker.config import CONFIG_VARIABLE, BadSetting, Config, Format, Level, load
+from broker.errors import ConfigError
+
+
+def add_config_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    """Add the flags that `load_config` reads, and return them."""
+    default = Config()
+    add = parser.add_argument_group("configuration").add_argument
+    return [
+        add("-c", "--config", metavar="FILE", help=f"TOML file (default: ${CONFIG_VARIABLE}, if set)"),
+        add(
+            "--listen",
+            metavar="ADDRESS",
+            action="append",
+            default=[],
+            help="HOST:PORT, a tcp://, tls://, ws:// or wss:// URL, or unix:PATH; repeatable "
+            f"(default: {default.listen[0]})",
+        ),
+        add(
+            "-p",
+            "--port",
+            metavar="PORT",
+            dest="listen",
+            action="append",
+            type=_loopback_address,
+            help="short for --listen tcp://127.0.0.1:PORT",
+        ),
+        add(
+            "--set",
+            metavar="KEY=VALUE",
+            dest="sets",
+            action="append",
+            default=[],
+            help="change a setting, as listed by `pybroker settings`; repeatable",
+        ),
+        add(
+            "--hook",
+            metavar="MODULE:CLASS",
+            dest="hooks",
+            action="append",
+            default=[],
+            help="add a hook from a module or a .py file; repeatable",
+        ),
+        add(
+            "--log-format",
+            type=str.lower,
+            choices=get_args(Format),
+            help=f"format of the log on standard error (default: {default.log.format})",
+        ),
+        add(
+            "--log-level",
+            type=str.lower,
+            choices=get_args(Level),
+            help=f"lowest severity to log (default: {default.log.level})",
+        ),
+        add(
+            "-v",
+            "--verbose",
+            dest="log_level",
+            action="store_const",
+            const="debug",
+            help="log at debug level",
+        ),
+    ]
+
+
+def _loopback_address(port: str) -> str:
+    if not port.isdecimal() or int(port) > 65535:
+        raise argparse.ArgumentTypeError(f"expected a port from 0 to 65535, got {port!r}")
+    return f"tcp://127.0.0.1:{int(port)}"
+
+
+def default_store_path() -> str:
+    """Return the file that the daemon uses when `store.path` is empty."""
+    return os.path.join(system.state_folder(os.environ), "broker.db")
+
+
+def load_config(args: argparse.Namespace) -> Config:
+    """Return the daemon's settings, and set up logging and the import path for them. Raises ConfigError."""
+    # Warnings about the settings are held back until the log format is known.
+    logger = logging.getLogger("broker.config")
+    warnings: list[logging.LogRecord] = []
+
+    def hold(record: logging.LogRecord) -> bool:
+        warnings.append(record)
+        return False
+
+    logger.addFilter(hold)
+    try:
+        config = _read_settings(args)
+    finally:
+        logger.removeFilter(hold)
+    log_format.configure(config.log.level, config.log.format)
+    for record in warnings:
+        logger.handle(record)
+    if config.hooks:
+        _extend_import_path(config, args.config or os.environ.get(CONFIG_VARIABLE, ""))
+    return config
+
+
+def _read_settings(args: argparse.Namespace) -> Config:
+    environ = dict(os.environ)
+    if not environ.get("PYBROKER_LISTEN", "").strip():  # only an embedded broker can do without listeners
+        environ.pop("PYBROKER_LISTEN", None)
+    flags = {"log.format": args.log_format, "log.level": args.log_level}
+    sets = [*args.sets, *(f"{key}={value}" for key, value in flags.items() if value)]
+    config = load(args.config, environ, sets, args.listen)
+    if not config.listen:
+        raise ConfigError("listen is empty: the daemon needs an address, such as --listen 127.0.0.1:1883")
+    if not config.store.path:
+        config = replace(config, store=replace(config.store, path=default_store_path()))
+    try:
+        return replace(config, hooks=tuple(dict.fromkeys((*config.hooks, *args.hooks))))
+    except BadSetting as error:
+        raise BadSetting(error.key, error.value, error.allowed, "--hook") from None
+
+
+def _extend_import_path(config: Config, config_path: str) -> None:
+    """Let hooks import from their own folder, the configuration file's folder and the working directory."""
+    hook_files = [reference.rpartition(":")[0] for reference in config.hooks if ".py:" in reference]
+    folders = [os.path.dirname(file) for file in (*hook_files, os.path.expanduser(config_path))]
+    for folder in map(os.path.abspath, (*folders, os.curdir)):
+        if folder not in sys.path:
+            sys.path.append(folder)

@@ -1,0 +1,111 @@
+"""Find what would keep a broker from starting, without taking its ports or changing its files."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+from broker import Config, system
+from broker.config.paths import IN_MEMORY
+from broker.core import transport_options
+from broker.errors import BrokerError, ConfigError, MqttError, StoreError
+from broker.store import repair
+from broker.store.sqlite import check_format, is_empty
+from broker.topic.name import check_topic_filter
+from broker.transport.listen import Address, parse_address, uses_epoll
+
+
+def check_environment(config: Config) -> None:
+    """Raise the kind of BrokerError that `serve` would, so that both exit with the same status."""
+    transport_options(config)
+    uses_epoll(config.transport.engine)
+    _check_listeners(config.listen)
+    if config.store.path != IN_MEMORY:
+        _check_store(config.store.path)
+    if config.message_log.path and (problem := _folder_problem(config.message_log.path)):
+        raise ConfigError(f"message_log.path: {problem}")
+    for rule in config.store.fsync_for:
+        try:
+            check_topic_filter(rule.rpartition("=")[0])
+        except MqttError as error:
+            raise ConfigError(f"store.fsync_for: {rule!r}: {error}") from None
+
+
+def _check_listeners(urls: tuple[str, ...]) -> None:
+    earlier: list[tuple[str, Address, set[str]]] = []
+    for url in urls:
+        address = parse_address(url)
+        try:
+            places = {_socket_file(address)} if address.scheme == "unix" else _local_hosts(address)
+        except (OSError, UnicodeError) as error:
+            raise BrokerError(f"cannot listen on {url}: {error}") from None
+        if address.scheme != "unix" and address.port == 0:
+            continue
+        for other_url, other, other_places in earlier:
+            if address.port == other.port and (
+                _covers(places, other_places) or _covers(other_places, places)
+            ):
+                raise BrokerError(f"cannot listen on {url}: {other_url} uses the same address")
+        earlier.append((url, address, places))
+
+
+def _covers(hosts: set[str], others: set[str]) -> bool:
+    """Return True if *hosts* contains one of *others*, or the wildcard of its address family."""
+    return any(other in hosts or ("::" if ":" in other else "0.0.0.0") in hosts for other in others)
+
+
+def _local_hosts(address: Address) -> set[str]:
+    """Return the IP addresses of this machine that *address* names. Raise OSError if there are none."""
+    hosts = set()
+    failure = OSError("the host has no address")
+    found = socket.getaddrinfo(address.host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    for family, _, _, _, socket_address in found:
+        try:
+            with socket.socket(family) as probe:
+                probe.bind(socket_address)  # port 0, because a running broker may hold the real one
+            hosts.add(str(socket_address[0]))
+        except OSError as error:
+            failure = error
+    if not hosts:
+        raise failure
+    return hosts
+
+
+def _socket_file(address: Address) -> str:
+    path = Path(address.path).absolute()
+    if not system.has_unix_sockets():
+        raise ConfigError(f"cannot listen on {address}: this system has no Unix sockets")
+    if not path.parent.exists():
+        raise OSError(f"the folder {path.parent} does not exist")
+    if problem := _folder_problem(str(path.parent)):
+        raise OSError(problem)
+    if path.exists() and not path.is_socket():
+        raise OSError(f"{path} exists and is not a socket")
+    return os.path.realpath(path)
+
+
+def _check_store(path: str) -> None:
+    if os.path.isdir(path) or not os.path.basename(path):
+        example = os.path.join(path, "broker.db")
+        raise StoreError(f"store.path: {path} is a folder; name a file, such as {example}")
+    if problem := _folder_problem(os.path.dirname(os.path.realpath(path))):
+        raise StoreError(f"store.path: {problem}")
+    if not os.path.exists(path):
+        return
+    if not os.access(path, os.R_OK | os.W_OK):
+        raise StoreError(f"store.path: this user cannot write to {path}")
+    with repair.looking(path) as database:
+        if not is_empty(database):
+            check_format(database, path)
+
+
+def _folder_problem(folder: str) -> str | None:
+    """Return why *folder* cannot be created or written to, or None if it can."""
+    path = Path(folder).absolute()
+    existing = next((each for each in (path, *path.parents) if os.path.lexists(each)), path)
+    if not os.path.isdir(existing):
+        return f"{existing} is not a folder"
+    if not os.access(existing, os.W_OK | os.X_OK):
+        return f"this user cannot write to {existing}"
+    return None

@@ -1,0 +1,109 @@
+"""Run the broker (the default command).
+
+Ctrl-C or SIGTERM stops it cleanly. A second signal ends it immediately.
+
+examples:
+  pybroker serve -c broker.toml
+  pybroker serve -p 2883 --set store.path=:memory:
+  pybroker serve --listen 0.0.0.0:1883 --hook auth:Login
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import errno
+import logging
+import os
+import signal
+from collections.abc import Callable
+from dataclasses import replace
+
+from broker import Broker, Config, system
+from broker.cli.banner import describe_listener, describe_store, example_command
+from broker.cli.options import add_config_options, load_config
+from broker.errors import BrokerError, ConfigError, StoreError
+from broker.hook.loading import load_hooks
+
+log = logging.getLogger("broker")
+
+BIND_ADVICE = {
+    errno.EADDRINUSE: "; stop the program that uses it, or choose another address with --listen",
+    errno.EACCES: "; choose a port above 1023 or a writable path with --listen",
+    errno.EADDRNOTAVAIL: "; choose an address of this machine with --listen",
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_config_options(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    config = load_config(args)
+    system.raise_descriptor_limit()
+    with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
+        runner.run(_serve(config))
+    return 0
+
+
+def loop_factory(config: Config) -> Callable[[], asyncio.AbstractEventLoop] | None:
+    """Return uvloop's factory if it is configured, or None for the default loop. Raises ConfigError."""
+    if not config.uvloop:
+        return None
+    try:
+        import uvloop
+    except ImportError:
+        raise ConfigError("uvloop is enabled but not installed: pip install uvloop") from None
+    return uvloop.new_event_loop
+
+
+async def create_broker(config: Config) -> Broker:
+    """Construct the broker inside the event loop, which the constructors of hooks may need."""
+    try:
+        return Broker(replace(config, hooks=()), hooks=load_hooks(config.hooks))
+    except TypeError as error:  # a hook method has the wrong signature
+        raise ConfigError(str(error)) from error
+
+
+async def _serve(config: Config) -> None:
+    for number in system.reload_signals():
+        system.add_signal_handler(number, _ignore_reload)
+    broker = await create_broker(config)
+    _create_store_folder(config.store.path)
+    try:
+        await broker.start()
+    except OSError as error:
+        raise BrokerError(f"{error.strerror or error}{BIND_ADVICE.get(error.errno or 0, '')}") from error
+    _stop_on_signal(broker)
+    for url in broker.addresses:
+        print("listening on", describe_listener(url, broker))
+    print(describe_store(config))
+    print(example_command(broker.addresses), flush=True)
+    await broker.serve()
+
+
+def _create_store_folder(path: str) -> None:
+    folder = os.path.dirname(path) or os.curdir
+    try:
+        os.makedirs(folder, 0o700, exist_ok=True)
+    except OSError as error:
+        raise StoreError(
+            f"cannot create {folder}: {error.strerror}; choose another file with --set store.path=FILE"
+        ) from None
+
+
+def _ignore_reload(number: signal.Signals) -> None:
+    log.warning("%s ignored: restart the broker to apply new settings", number.name)
+
+
+def _stop_on_signal(broker: Broker) -> None:
+    def stop(number: signal.Signals) -> None:
+        # The second signal bypasses the event loop, so it works even if a hook blocks the loop.
+        for each in system.stop_signals():
+            system.remove_signal_handler(each)
+            signal.signal(each, lambda second, frame: os._exit(128 + second))
+        log.info("%s: stopping; a second signal exits immediately", number.name)
+        broker.request_stop()
+
+    for number in system.stop_signals():
+        system.add_signal_handler(number, stop)

@@ -1,0 +1,80 @@
+"""Read a TOML file, and explain why when it cannot be read."""
+
+from __future__ import annotations
+
+import codecs
+import re
+import tomllib
+from typing import Any
+
+from broker.errors import ConfigError
+
+MAX_FILE_BYTES = 16 << 20
+
+_MOSQUITTO_OPTION = re.compile(
+    r"^[ \t]*(listener|port|bind_address|allow_anonymous|password_file|acl_file|persistence\w*|pid_file"
+    r"|log_dest|log_type|include_dir|connection|per_listener_settings|plugin|cafile|certfile|max_\w+)"
+    r"[ \t]+[^=\s]",
+    re.MULTILINE,
+)
+
+
+def read_toml(path: str) -> dict[str, Any]:
+    """Return the document in *path*. Raises ConfigError."""
+    try:
+        with open(path, "rb") as file:
+            data = file.read(MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
+    if len(data) > MAX_FILE_BYTES:
+        raise ConfigError(f"{path}: too large for a configuration file (over {MAX_FILE_BYTES >> 20} MiB)")
+    text = _decode(data, path).replace("\r\n", "\n").replace("\r", "\n")
+    try:
+        return tomllib.loads(text, parse_float=_parse_float)
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{path}: {_explain(error, text, path)}") from None
+
+
+def _parse_float(text: str) -> str:
+    """Keep the spelling: the type of the setting decides what 1.3, 1e6 and 1.000 mean."""
+    return text
+
+
+def _decode(data: bytes, path: str) -> str:
+    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        encoding = "utf-32"
+    elif data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        encoding = "utf-16"
+    elif b"\0" in data[:2]:
+        encoding = "utf-16-le" if data[0] else "utf-16-be"
+    else:
+        encoding = "utf-8"
+    try:
+        return data.decode(encoding).lstrip("\ufeff")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        guess = " (it may be Windows-1252 or Latin-1)" if encoding == "utf-8" else ""
+        raise ConfigError(
+            f"{path}: line {line} is not valid {encoding.upper()}{guess}; save the file as UTF-8"
+        ) from None
+
+
+def _explain(error: Exception, text: str, path: str) -> str:
+    if not path.lower().endswith(".toml") or "=" not in text:
+        expected = "pybroker reads TOML (see `pybroker settings`)"
+        if _MOSQUITTO_OPTION.search(text):
+            return f"this looks like a mosquitto configuration file; {expected}"
+        if text.lstrip().startswith("{"):
+            return f"this looks like JSON; {expected}"
+        if re.search(r"^[\w-]+:\s", text, re.MULTILINE):
+            return f"this looks like YAML; {expected}"
+    position = re.search(r"at line (\d+)", str(error))
+    line = text.split("\n")[int(position[1]) - 1 if position else -1]
+    advice = ""
+    if odd := re.search("[\u00a0\u200b\ufeff\u2018\u2019\u201c\u201d]", line):
+        advice = f"; replace the character U+{ord(odd[0]):04X} with a plain space or quote"
+    elif "\\" in line:
+        advice = "; put a path with backslashes in single quotes"
+    elif re.match(r"[^=]*=\s*[^\s\"'\[{]", line) and "overwrite" not in str(error):
+        advice = '; strings and values with units need quotes, as in "30s", and true and false are lowercase'
+    return f"invalid TOML: {error}{advice}"

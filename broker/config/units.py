@@ -1,0 +1,82 @@
+"""Parse and format quantities such as "10MB" and "1h30m"."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from fractions import Fraction
+
+_TERM = re.compile(r"\s*(\d{1,30}(?:\.\d{1,30})?)\s*([A-Za-z]+)")
+
+
+@dataclass(frozen=True, eq=False)
+class Unit:
+    """The base unit of a numeric setting, and the suffixes that a value may have."""
+
+    name: str
+    examples: str
+    factors: dict[str, int | Fraction]  # by lowercase suffix
+    display_suffixes: tuple[str, ...]  # largest first
+
+    def parse(self, text: str) -> float | None:
+        """Return *text* in the base unit, or None if it is not a quantity of this kind."""
+        total = Fraction(0)
+        position = 0
+        while term := _TERM.match(text, position):
+            number, suffix = term.groups()
+            if suffix == "M" or suffix.lower() not in self.factors:  # "M" could be minutes or months
+                return None
+            total += Fraction(number) * self.factors[suffix.lower()]
+            position = term.end()
+        if not text or position < len(text):
+            return None
+        return int(total) if total.denominator == 1 else float(total)
+
+    def format(self, value: float) -> str | None:
+        """Return *value* with the largest suffix that divides it, or None if a bare number is best."""
+        for suffix in self.display_suffixes:
+            count = Fraction(str(value)) / self.factors[suffix.lower()]
+            if count and count.denominator == 1:
+                return f"{count}{suffix}"
+        return None
+
+
+def _aliases(factors: dict[str, int | Fraction]) -> dict[str, int | Fraction]:
+    return {name: factor for names, factor in factors.items() for name in names.split()}
+
+
+# A bare K, M or G is refused: Docker reads it as a power of 1024 and Kubernetes as a power of 1000.
+BYTES = Unit(
+    "bytes",
+    '"10MB" or "64KiB"',
+    _aliases(
+        {
+            "b byte bytes": 1,
+            "kb": 10**3,
+            "mb": 10**6,
+            "gb": 10**9,
+            "tb": 10**12,
+            "kib ki": 2**10,
+            "mib mi": 2**20,
+            "gib gi": 2**30,
+            "tib ti": 2**40,
+        }
+    ),
+    ("GiB", "MiB", "KiB"),
+)
+SECONDS = Unit(
+    "seconds",
+    '"30s", "5m" or "7d"',
+    _aliases(
+        {
+            "us": Fraction(1, 10**6),
+            "ms": Fraction(1, 10**3),
+            "s sec secs second seconds": 1,
+            "m min mins minute minutes": 60,
+            "h hr hrs hour hours": 3600,
+            "d day days": 86400,
+            "w week weeks": 7 * 86400,
+        }
+    ),
+    ("d", "h", "s", "ms", "us"),
+)
