@@ -58,7 +58,7 @@ class Server:
         family, name = self.where()
         sock = socket.socket(family, socket.SOCK_STREAM)
         sock.setblocking(False)
-        if family != socket.AF_UNIX:
+        if family in (socket.AF_INET, socket.AF_INET6):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if buffer:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer)
