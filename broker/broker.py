@@ -35,6 +35,7 @@ from broker.handle.disconnect import after_restart, due_work, end_session, finis
 from broker.handle.publish import check_store, set_expiry
 from broker.hook.base import Hold, HookBase, Notes
 from broker.hook.cancellation import cancel_task
+from broker.hook.loading import load_hooks
 from broker.hook.stats import Stats, sys_values
 from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
@@ -88,7 +89,8 @@ class Broker:
             check_callable(name, function)
         config = make_config(config, listen, store)
         self.config = config
-        self._core = assemble(config, make_hooks(hooks), clock, self._count_drop, self._sys_messages)
+        hooks = (*make_hooks(hooks), *load_hooks(config.hooks))
+        self._core = assemble(config, hooks, clock, self._count_drop, self._sys_messages)
         self._listeners: list[Listener] = []
         self._connections = Connections(self._core)
         self._housekeeping: asyncio.Task[None] | None = None
