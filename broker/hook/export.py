@@ -92,6 +92,9 @@ class MessageLog(HookBase):
         **settings: Any,
     ) -> None:
         if not isinstance(path, Settings):
+            given: object = path
+            if not isinstance(given, str | os.PathLike):
+                raise TypeError(f"path must be the path of a folder, got {type(given).__name__}")
             path = Settings(path=os.fspath(path), **settings)
         self.settings = path
         self._redact, self._wall, self._disk = redact, wall, disk
