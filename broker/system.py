@@ -115,7 +115,7 @@ def try_lock(descriptor: int) -> bool:
         os.lseek(descriptor, LOCKED_BYTE_OFFSET, os.SEEK_SET)
         try:
             _msvcrt.locking(descriptor, _msvcrt.LK_NBLCK, 1)
-        except PermissionError:
+        except OSError:  # Windows reports EACCES, but Wine sets no error number
             return False
     else:
         raise OSError(errno.ENOSYS, "file locks need the fcntl or msvcrt module, and this Python has neither")
