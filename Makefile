@@ -1,64 +1,97 @@
-# make run     a broker on tcp://127.0.0.1:1883; pass flags as in: make run ARGS="--listen tcp://0.0.0.0:1883"
-# make test    everything that must hold: ruff, mypy, all tests, and some of them on the compiled build
-#              without the fast lane; installs what they need
-# make check   the quick part of it: ruff and mypy
-# make wheel   a compiled wheel for this Python and machine, in dist/: see docs/compiled.md
-# make test-compiled   all tests on the compiled build
-# make test-readable   all tests without the fast lane
-# make clean   remove what the others made
+# make run           start a broker on tcp://127.0.0.1:1883; pass flags with ARGS="--listen ..."
+# make check         run ruff, mypy and the import contracts
+# make test          run the checks and the short tests of every feature, installing what they need
+# make test-full     run everything; docs/testing.md lists its parts
+# make constraints   pin the newest allowed versions in constraints.txt
+# make wheel         build a compiled wheel in dist/; see docs/compiled.md
+# make clean         remove what the other targets created
 
 PYTHON ?= python3
-# Three processes for two processors: many tests wait. loadgroup: those of spark/ run in one, on one JVM.
+TESTS ?= tests
+# Three processes suit two cores, because many tests wait. loadgroup keeps the Spark tests on one JVM.
 PYTEST_ARGS ?= -n 3 --dist loadgroup
 VENV := .venv
 BIN := $(VENV)/bin
-PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+LOWEST := build/lowest
+PYTEST := -m pytest $(TESTS) $(PYTEST_ARGS)
+NO_FAST_LANE := PYBROKER_CAPACITY_FAST_LANE=false
+PIP := -m pip --quiet --disable-pip-version-check
+# Unlike pip's -c option, these variables also reach the isolated build environment.
+pinned = PIP_CONSTRAINT=$(1) PIP_BUILD_CONSTRAINT=$(1)
+PINNED := $(call pinned,constraints.txt)
+RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group build \
+	--no-annotate --no-emit-package pybroker
+FULL := check test-matrix test-long test-compiled test-readable test-lowest
 
-# Of the tests those that show best whether compiling changed anything.
-COMPILED_TESTS := $(addprefix tests/,test_build.py packet topic session lane hook conformance)
-
-.PHONY: run test check compiled wheel test-compiled test-readable clean
+.PHONY: run test test-full $(FULL) test-env compiled constraints wheel clean
 .DEFAULT_GOAL := run
+.NOTPARALLEL:
 
 run: $(VENV)/.run
 	@exec $(BIN)/pybroker $(ARGS)
-
-test:
-	PYTHON=$(PYTHON) tests/install.sh
-	$(MAKE) --no-print-directory -j 2 check compiled
-	$(BIN)/python -m pytest tests $(PYTEST_ARGS)
-	PYBROKER_CAPACITY_FAST_LANE=false tests/compiled.sh $(PYTEST_ARGS) $(COMPILED_TESTS)
-
-test-compiled: compiled
-	tests/compiled.sh $(PYTEST_ARGS) tests
-
-test-readable: $(VENV)/.test
-	PYTHON=$(PYTHON) tests/install.sh
-	PYBROKER_CAPACITY_FAST_LANE=false $(BIN)/python -m pytest tests $(PYTEST_ARGS)
-
-compiled: $(VENV)/.test
-	PYTHON=$(PYTHON) tests/install.sh
-	tests/compile.sh
-
-wheel: | $(BIN)/python
-	PYBROKER_COMPILE=1 $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps -w dist .
 
 check: $(VENV)/.test
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache --no-logo
 
+test: test-env check
+	$(BIN)/python $(PYTEST)
+
+test-full: test-env $(FULL)
+
+test-matrix: test-env
+	$(BIN)/python $(PYTEST) --full -m 'not full'
+
+test-long: test-env
+	PYTHON=$(PYTHON) tests/install.sh --full
+	$(BIN)/python $(PYTEST) --full -m full
+
+test-compiled: compiled
+	tests/compiled.sh $(TESTS) $(PYTEST_ARGS) -k 'not spark'
+	$(NO_FAST_LANE) tests/compiled.sh $(TESTS) $(PYTEST_ARGS) -k 'not spark'
+
+test-readable: test-env
+	$(NO_FAST_LANE) $(BIN)/python $(PYTEST) -k 'not spark'
+
+# uv keeps the pins it finds in the output file, except where the lower bounds need others.
+test-lowest: test-env $(BIN)/uv
+	$(PYTHON) -m venv $(LOWEST)
+	$(BIN)/python -m tests.lower_bounds > $(LOWEST)/bounds.txt
+	cp constraints.txt $(LOWEST)/constraints.txt
+	$(RESOLVE) --python $(LOWEST)/bin/python -c $(LOWEST)/bounds.txt -o $(LOWEST)/constraints.txt
+	$(call pinned,$(LOWEST)/constraints.txt) $(LOWEST)/bin/python $(PIP) install --editable '.[test]'
+	$(LOWEST)/bin/python $(PYTEST)
+
+# System packages come first: they include the venv module.
+test-env:
+	PYTHON=$(PYTHON) tests/install.sh
+	@$(MAKE) --no-print-directory --silent $(VENV)/.test
+
+compiled: test-env
+	$(PINNED) tests/compile.sh
+
+constraints: $(BIN)/uv
+	$(RESOLVE) --upgrade --universal --python-version 3.11 --custom-compile-command 'make constraints' \
+		-o constraints.txt
+
+wheel: | $(BIN)/python
+	$(PINNED) PYBROKER_COMPILE=1 $(BIN)/python $(PIP) wheel --no-deps -w dist .
+
 clean:
-	rm -rf $(VENV) build dist *.egg-info .hypothesis .pytest_cache .mypy_cache .ruff_cache benchmarks/.bench_cache tests/end_to_end/js/node_modules
-	find . -name __pycache__ -prune -exec rm -rf {} +
+	rm -rf $(VENV) build dist *.egg-info .hypothesis .pytest_cache .mypy_cache .ruff_cache benchmarks/.bench_cache
+	find . \( -name __pycache__ -o -name node_modules \) -prune -exec rm -rf {} +
 
 $(VENV)/.run: pyproject.toml | $(BIN)/python
-	$(PIP) --editable .
+	$(PINNED) $(BIN)/python $(PIP) install --editable .
 	touch $@
 
-$(VENV)/.test: pyproject.toml | $(BIN)/python
-	$(PIP) --editable '.[test,uvloop]'
+$(VENV)/.test: pyproject.toml constraints.txt | $(BIN)/python
+	$(PINNED) $(BIN)/python $(PIP) install --editable '.[test]'
 	touch $@ $(VENV)/.run
+
+$(BIN)/uv: | $(BIN)/python
+	$(PINNED) $(BIN)/python $(PIP) install uv
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "pybroker needs Python 3.11 or later: make PYTHON=python3.12")'

@@ -1,37 +1,75 @@
 #!/usr/bin/env bash
-# Installs what the tests need and pip does not bring, where it is missing: the real clients
-# mosquitto-clients (Debian) and MQTT.js (npm), the module that makes a virtual environment, a C compiler
-# with Python's headers for the compiled build, OpenSSL with its own for tests/benchmarks, for tests/spark Java
-# and Chromium, and for tests/faults also libfaketime and iproute2 (for networks that lose packets).
+# Installs the Debian and npm packages that the tests need; with --full, also those of the long tests.
+# What cannot be installed is named in one message, and its tests are skipped. Under CI=true that is an error.
 set -euo pipefail
-cd "$(dirname "$0")/end_to_end/js"
+cd "$(dirname "$0")"
+full=${1:-}
+python=${PYTHON:-python3}
 
-missing=()
-command -v mosquitto_pub >/dev/null || missing+=(mosquitto-clients)
-PATH=$PATH:/usr/sbin command -v mosquitto >/dev/null || missing+=(mosquitto)
-command -v node >/dev/null || missing+=(nodejs)
-"${PYTHON:-python3}" -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
-command -v npm >/dev/null || missing+=(npm)
-command -v cc >/dev/null || missing+=(gcc libc6-dev)
-headers='import os, sys, sysconfig; sys.exit(not os.path.isfile(sysconfig.get_path("include") + "/Python.h"))'
-"${PYTHON:-python3}" -c "$headers" || missing+=(python3-dev)
-command -v openssl >/dev/null || missing+=(openssl)
-[ -e /usr/include/openssl/ssl.h ] || missing+=(libssl-dev)
-command -v ip >/dev/null || missing+=(iproute2)
-command -v chromium >/dev/null || command -v google-chrome >/dev/null || missing+=(chromium)
-command -v java >/dev/null || [ -x "${JAVA_HOME:-}/bin/java" ] || missing+=(openjdk-17-jre-headless)
-compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || missing+=(libfaketime)
+has() { command -v "$1" >/dev/null; }
 
-if [ "${#missing[@]}" -gt 0 ]; then
-    if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
-        echo "the tests need ${missing[*]}: install them (Debian: sudo apt-get install ${missing[*]}) and try again" >&2
-        exit 1
+# Print the Debian packages that are missing, one per line.
+missing_packages() {
+    local headers='import os, sys, sysconfig; sys.exit(not os.path.isfile(sysconfig.get_path("include") + "/Python.h"))'
+    "$python" -c 'import ensurepip' 2>/dev/null || echo python3-venv
+    "$python" -c "$headers" || echo python3-dev
+    has mosquitto_pub || echo mosquitto-clients
+    PATH=$PATH:/usr/local/sbin:/usr/sbin has mosquitto || echo mosquitto
+    has node || echo nodejs
+    has npm || echo npm
+    has cc || printf '%s\n' gcc libc6-dev
+    has openssl || echo openssl
+    [ -e /usr/include/openssl/ssl.h ] || echo libssl-dev
+    has ip || echo iproute2
+    has chromium || has chromium-browser || has google-chrome || echo chromium
+    has java || [ -x "${JAVA_HOME:-}/bin/java" ] || echo default-jre-headless
+    compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || echo libfaketime
+    if needs_wine; then
+        has wine || printf '%s\n' wine wine64
     fi
-    export DEBIAN_FRONTEND=noninteractive
-    apt-get update -qq
-    apt-get install -qq -y --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+needs_wine() { [ "$full" = --full ] && [ "$(uname -m)" = x86_64 ]; }
+
+apt_get() {
+    local command=(env DEBIAN_FRONTEND=noninteractive apt-get -qq "$@")
+    if [ "$(id -u)" -eq 0 ]; then
+        "${command[@]}"
+    elif ! has sudo; then
+        return 1
+    elif [ -t 0 ]; then
+        sudo "${command[@]}"
+    else
+        sudo -n "${command[@]}" # no terminal to ask for a password
+    fi
+}
+
+missing=($(missing_packages))
+if [ "${#missing[@]}" -gt 0 ] && has apt-get; then
+    echo "The tests need these system packages: ${missing[*]}"
+    if apt_get update && apt_get install -y --no-install-recommends "${missing[@]}" >/dev/null; then
+        missing=()
+    fi
 fi
 
-if [ ! node_modules/.package-lock.json -nt package-lock.json ]; then
-    npm ci --no-audit --no-fund
+advice=
+[ "${#missing[@]}" -eq 0 ] || advice+=" On Debian, run as root: apt-get install ${missing[*]}."
+if needs_wine && ! has micromamba; then
+    advice+=" Install micromamba from conda-forge (Debian does not package it)."
+fi
+if [ -n "$advice" ]; then
+    case ${CI:-} in
+    [Tt]rue | TRUE | 1)
+        echo "Test tools are missing, which is an error in CI.$advice" >&2
+        exit 1
+        ;;
+    *) echo "Test tools are missing, so their tests will be skipped.$advice" >&2 ;;
+    esac
+fi
+
+if has npm; then
+    for lock in $(find . -name node_modules -prune -o -name package-lock.json -print); do
+        folder=$(dirname "$lock")
+        [ "$folder/node_modules/.package-lock.json" -nt "$lock" ] || (cd "$folder" && npm ci --no-audit --no-fund)
+    done
 fi

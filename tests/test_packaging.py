@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 import broker
+from tests.lower_bounds import lower_bounds
 
 ROOT = Path(__file__).parent.parent
 
@@ -23,11 +28,22 @@ def test_nothing_is_needed_at_run_time(project: dict[str, Any]) -> None:
     assert project["project"]["requires-python"] == ">=3.11"
 
 
-def test_what_spark_needs_is_an_extra_and_the_tests_bring_it(project: dict[str, Any]) -> None:
+def test_constraints_pin_every_requirement_within_its_range(project: dict[str, Any]) -> None:
+    text = (ROOT / "constraints.txt").read_text()
+    assert "://" not in text
+    pins = dict(re.findall(r"^([\w.-]+)==(\S+)", text, re.MULTILINE))
+    groups = project["project"]["optional-dependencies"] | project["dependency-groups"]
+    for requirement in map(Requirement, chain(project["build-system"]["requires"], *groups.values())):
+        name = canonicalize_name(requirement.name)
+        if name != "pybroker":
+            assert name in pins and pins[name] in requirement.specifier, f"{name}: run `make constraints`"
+
+
+def test_every_extra_is_tested_and_has_lower_bounds(project: dict[str, Any]) -> None:
     extras = project["project"]["optional-dependencies"]
-    assert "pyspark>=4.2,<4.4" in extras["spark"]
-    assert extras["delta"] == ["deltalake>=1.6"]
-    assert "pybroker[delta,spark]" in extras["test"]
+    [own] = [each for each in map(Requirement, extras["test"]) if each.name == "pybroker"]
+    assert own.extras == extras.keys() - {"test"}
+    assert lower_bounds(ROOT / "pyproject.toml")
 
 
 def test_the_version_is_told_once(project: dict[str, Any]) -> None:
