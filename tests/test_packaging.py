@@ -31,18 +31,19 @@ def test_nothing_is_needed_at_run_time(project: dict[str, Any]) -> None:
 def test_constraints_pin_every_requirement_within_its_range(project: dict[str, Any]) -> None:
     text = (ROOT / "constraints.txt").read_text()
     assert "://" not in text
-    pins = dict(re.findall(r"^([\w.-]+)==(\S+)", text, re.MULTILINE))
+    pins = re.findall(r"^([\w.-]+)==(\S+)", text, re.MULTILINE)
     groups = project["project"]["optional-dependencies"] | project["dependency-groups"]
     for requirement in map(Requirement, chain(project["build-system"]["requires"], *groups.values())):
         name = canonicalize_name(requirement.name)
-        if name != "pybroker":
-            assert name in pins and pins[name] in requirement.specifier, f"{name}: run `make constraints`"
+        pinned = any(each == name and version in requirement.specifier for each, version in pins)
+        assert pinned or name == "pybroker", f"{name}: run `make constraints`"
 
 
-def test_every_extra_is_tested_and_has_lower_bounds(project: dict[str, Any]) -> None:
+def test_extras_are_tested_and_have_lower_bounds(project: dict[str, Any]) -> None:
     extras = project["project"]["optional-dependencies"]
     [own] = [each for each in map(Requirement, extras["test"]) if each.name == "pybroker"]
-    assert own.extras == extras.keys() - {"test"}
+    # `benchmark` would bring NumPy, which users of `spark` need not have.
+    assert own.extras == extras.keys() - {"test", "benchmark"}
     assert lower_bounds(ROOT / "pyproject.toml")
 
 

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.tools import require, require_tool
+
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 PARTS = {"peers", "quiet", "scenarios", "tables"}  # of run.py and growth.py; hooked.py is run by it
 MINUTES = {"spark"}  # its parts are in tests/spark
@@ -35,6 +37,13 @@ print(done.stderr)
 HERE = ["--broker", "pybroker", *(["--broker", "mosquitto"] if MOSQUITTO else [])]
 
 
+@pytest.fixture(autouse=True)
+def load_generator_tools() -> None:
+    require_tool("cc", install="gcc libc6-dev")
+    require_tool("openssl")
+    require(Path("/usr/include/openssl/ssl.h").exists(), "libssl-dev")
+
+
 def run(name: str, *arguments: str) -> str:
     """What a program prints; fails unless its exit status is 0."""
     command = [sys.executable, str(BENCHMARKS / f"{name}.py"), *arguments]
@@ -47,6 +56,7 @@ def rows(printed: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in printed.splitlines() if "|" in line]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "name", sorted({path.stem for path in BENCHMARKS.glob("*.py")} - PARTS - OVER_SOCKETS - MINUTES)
 )
@@ -58,6 +68,7 @@ def test_each_program_in_one_process_prints_a_whole_table(name: str) -> None:
         assert all(float(cell.replace(",", "")) >= 0 for cell in row[1:]), row
 
 
+@pytest.mark.full
 def test_the_broker_with_a_log_delivers_all_that_is_published() -> None:
     load = "throughput --topics 2 --size 81 --qos 1"
     head, _, *body = rows(run("message_log", "1", "--broker", "--secs", "0.3", "--load", load))
@@ -77,6 +88,7 @@ def test_the_main_scenarios_deliver_all_that_is_published() -> None:
         assert row[len(row) // 2 - 1] == "yes", row
 
 
+@pytest.mark.full
 def test_scenarios_of_other_kinds_say_their_own_figures() -> None:
     chosen = [
         "durable-100",
@@ -92,6 +104,7 @@ def test_scenarios_of_other_kinds_say_their_own_figures() -> None:
     assert len(table(printed, "### Peak")) == 5  # five of these are what users have, two what benchmarks have
 
 
+@pytest.mark.full
 def test_growth_measures_each_series() -> None:
     printed = run("growth", "--rounds", "1", "--secs", "0.5", "--most", "1", "--no-write")
     mine = [row for row in rows(printed) if row[0] == "pybroker"]

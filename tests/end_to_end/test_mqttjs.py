@@ -16,6 +16,7 @@ from tests.end_to_end.certificates import Certificates
 from tests.end_to_end.conftest import Serve
 from tests.end_to_end.paho import connected
 from tests.end_to_end.running import WAIT, Recorder, Running
+from tests.tools import require, require_tool
 
 SCRIPT = Path(__file__).parent / "js" / "client.mjs"
 NAMES = {"tcp": "mqtt", "tls": "mqtts", "ws": "ws", "wss": "wss"}  # how MQTT.js calls the schemes
@@ -28,6 +29,8 @@ SCHEMES = pytest.mark.parametrize("scheme", ["tcp", "ws"])
 def script(
     running: Running, scenario: str, version: int, scheme: str, port: int = 0, ca: str | None = None
 ) -> Iterator[subprocess.Popen[str]]:
+    require_tool("node", install="nodejs")
+    require((SCRIPT.parent / "node_modules").is_dir(), "npm, then run tests/install.sh")
     address = urlsplit(running.url(scheme))
     url = f"{NAMES[scheme]}://127.0.0.1:{port or address.port}{address.path}"
     command = ["node", str(SCRIPT), url, scenario, str(version), *([ca] if ca else [])]

@@ -26,6 +26,7 @@ def port() -> Iterator[int]:
         assert process.end()[::2] == (0, "")
 
 
+@pytest.mark.full
 def test_paho(port: int) -> None:
     subscriber, publisher = Paho("sub", MQTTv311), Paho("pub", MQTTv311)
     for client in (subscriber, publisher):

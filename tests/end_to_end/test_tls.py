@@ -13,6 +13,7 @@ from tests.end_to_end.certificates import Certificates
 from tests.end_to_end.conftest import Serve
 from tests.end_to_end.paho import TRANSPORTS, Paho, connected
 from tests.end_to_end.running import WAIT, Recorder, Running, take
+from tests.tools import require_tool
 
 SCHEMES = pytest.mark.parametrize("scheme", ["tls", "wss"])
 
@@ -120,6 +121,7 @@ def test_neither_silence_nor_plain_text_keeps_others_out(
 
 @pytest.mark.parametrize("shown", [True, False], ids=["with", "without"])
 def test_mosquitto_with_a_certificate(serve: Serve, certificates: Certificates, shown: bool) -> None:
+    require_tool("mosquitto_pub", install="mosquitto-clients")
     recorder = Recorder()
     running = serve("tls", tls=certificates.tls("required"), hooks=[recorder])
     command = ["mosquitto_pub", "-h", "127.0.0.1", "-p", str(running.port("tls"))]

@@ -25,6 +25,7 @@ from broker.packet.packets import Publish
 from tests.peer import Peer, memory_broker, run_async
 from tests.spark import jvm
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
+from tests.tools import require_tool
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 FILES = sorted(EXAMPLES.glob("*.py"))
@@ -41,10 +42,13 @@ RUN_HERE = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_spark_alarms(tmp_path: Path) -> None:
     """Killed once, with a message that comes while it is away: every alarm is there once."""
+    require_tool("mosquitto_pub", install="mosquitto-clients")
+    require_tool("java", install="default-jre-headless")
     log, checkpoint = tmp_path / "log", tmp_path / "checkpoint"
     with broker_with_dedup(tmp_path, f"message_log.path={log}", "message_log.compress=false") as broker:
         subscribe(broker.port, "alarms/#")

@@ -8,13 +8,14 @@ with Disk(folder) as disk:
 from __future__ import annotations
 
 import mmap
-import shutil
 import struct
 import subprocess
 import tempfile
 from functools import cache
 from pathlib import Path
 from typing import Any
+
+from tests.tools import require_tool
 
 SOURCE = Path(__file__).with_name("shim.c")
 HELD = -1  # as a delay: a sync that does not end
@@ -25,9 +26,8 @@ NUMBER = struct.Struct("=q")
 @cache
 def built() -> tempfile.TemporaryDirectory[str]:
     """The folder of the shim, made once in a process and gone with it."""
+    compiler = require_tool("cc", install="gcc libc6-dev")
     folder = tempfile.TemporaryDirectory(prefix="shim-")
-    compiler = shutil.which("cc")
-    assert compiler, "the tests need a C compiler: run tests/install.sh"
     flags = ("-O1", "-shared", "-fPIC", "-Wall", "-Werror", "-ldl")
     subprocess.run([compiler, SOURCE, *flags, "-o", f"{folder.name}/shim.so"], check=True)
     return folder

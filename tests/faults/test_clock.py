@@ -11,6 +11,7 @@ import pytest
 
 from tests.conformance.client import Raw
 from tests.faults.scene import Scene, rest, text, until
+from tests.tools import require
 
 LIBRARY = next(iter(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")), None)
 YEAR = 365 * 24 * 3600
@@ -24,7 +25,7 @@ class Watch(Scene):
     """A scene whose wall clock is set by the test; its monotonic clock is not."""
 
     def __init__(self, place: Path) -> None:
-        assert LIBRARY is not None, "the tests need libfaketime: run tests/install.sh"
+        require(LIBRARY, "libfaketime")
         self.file = place / "clock"
         self.ahead = 0
         environ = {

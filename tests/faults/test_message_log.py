@@ -26,6 +26,7 @@ from tests.faults.daemon import ROOT, Restartable
 from tests.faults.scene import EVERY_CODE, WAIT, Patient, until
 from tests.faults.shim import Disk
 from tests.hook.log.files import offsets, open_lines
+from tests.tools import require_tool
 
 KILLS = 25
 
@@ -145,6 +146,7 @@ def logged(tmp_path: Path) -> Iterator[Callable[..., Logged]]:
 
 
 def mosquitto_pub(port: int, *more: str) -> None:
+    require_tool("mosquitto_pub", install="mosquitto-clients")
     command = ["mosquitto_pub", "-p", str(port), "-i", "pub", *more]
     subprocess.run(command, check=True, timeout=20)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from email.parser import HeaderParser
@@ -26,6 +27,7 @@ def run(data: bytes) -> None:
     agree(outcome, read(chunks(raw, settings[1]), size, most))
     if len(raw) <= BYTEWISE:
         agree(outcome, read([raw[at : at + 1] for at in range(len(raw))], size, most))
+    raw = re.sub(rb"\A(?:\r\n)+", b"", raw)  # empty lines before the request are ignored
     if outcome is None:
         assert b"\r\n\r\n" not in raw, "a head that is whole and neither taken nor refused"
     elif not isinstance(outcome, int):
@@ -135,9 +137,10 @@ def seeds() -> Iterator[bytes]:
         "GET /",
     ):
         yield b"\2\x11" + head_of("Host: a", first=first)
+    yield b"\2\x11\r\n" + upgrade
     yield b"\2\0GET / HTTP/1.1\nHost: a\n\n"
-    yield b"\2\0" + head_of("Host: a", first="GET /" + "x" * 9000 + " HTTP/1.1")
-    yield b"\2\0" + head_of("Host: a", "A: " + "x" * 9000)
+    yield b"\2\0" + head_of("Host: a", first="GET /" + "x" * 17_000 + " HTTP/1.1")
+    yield b"\2\0" + head_of("Host: a", "A: " + "x" * 17_000)
     yield b"\2\0" + head_of("Host: a", *["A: b"] * 120)
     yield b"\2\0\x10\x0e\x00\x04MQTT\x05\x02\x00\x3c\x00\x00\x01c"
 

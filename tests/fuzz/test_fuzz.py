@@ -26,6 +26,7 @@ LARGEST_CORPUS = 1 << 20  # bytes, of all together
 HAS_ATHERIS = platform.system() == "Linux" and platform.machine() == "x86_64" and sys.version_info < (3, 15)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
 def test_what_was_found_stays_right(name: str) -> None:
     target = load(name)
@@ -77,6 +78,7 @@ BROKEN: dict[str, tuple[str, Any]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
 def test_a_target_sees_what_is_broken(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     target = load(name)

@@ -137,6 +137,7 @@ def untouched(places: Places, whole: Found, spoilt: set[int]) -> Found:
     return {key: row for key, row in kept.items() if key[0] not in SHARED or key[1] in held}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("part", range(4))
 def test_any_page_that_is_lost_costs_what_is_on_it(
     large: tuple[Path, Found], places: Places, tmp_path: Path, part: int
