@@ -422,9 +422,11 @@ async def test_client_certificates(
         client = client_context(files, certificate(files))
         client.minimum_version = client.maximum_version = version
         if not accepted:
-            with pytest.raises((ssl.SSLError, ConnectionError)):
-                reader, _ = await server.streams(client)
-                await reader.read()
+            # A blocking client, because asyncio's own can report an alert as a plain end of stream.
+            sock = client.wrap_socket(socket.socket(), server_hostname="localhost")
+            with sock, pytest.raises(ssl.SSLError, match="ALERT"):
+                await asyncio.to_thread(sock.connect, ("127.0.0.1", server.port))
+                await asyncio.to_thread(sock.recv, 1)
             assert server.accepted.empty()
             return
         _, writer = await server.streams(client)
