@@ -48,13 +48,12 @@ RUN_HERE = {
 def test_spark_alarms(tmp_path: Path) -> None:
     """Killed once, with a message that comes while it is away: every alarm is there once."""
     require_tool("mosquitto_pub", install="mosquitto-clients")
-    require_tool("java", install="default-jre-headless")
     log, checkpoint = tmp_path / "log", tmp_path / "checkpoint"
     with broker_with_dedup(tmp_path, f"message_log.path={log}", "message_log.compress=false") as broker:
         subscribe(broker.port, "alarms/#")
         found: list[Publish] = []
         command = [sys.executable, EXAMPLES / "spark_alarms.py", log, str(broker.port), checkpoint]
-        environ = os.environ | {"PYTHONPATH": str(EXAMPLES.parent), **jvm.environment()}
+        environ = os.environ | {"PYTHONPATH": str(EXAMPLES.parent), **jvm.environment(tmp_path)}
         for number in range(2):
             oven = mosquitto_pub(broker.port)
             for temperature in (20, 101 + number, "hot"):

@@ -77,8 +77,9 @@ class Program:
 def ingest(folder: Path, *more: str, crash: str = "") -> Program:
     """The log in *folder*/log into *folder*/out; *crash* is the point where it kills itself."""
     where = ["--log", str(folder / "log"), "--out", str(folder / "out"), "--kind", "messages"]
-    small = ["--conf", "spark.driver.memory=512m", "--conf", f"spark.driver.extraJavaOptions={jvm.options()}"]
-    return Program(folder / "jobs", "-m", "spark.ingest", *where, *small, *more, PYBROKER_CRASH=crash)
+    small = ["--conf", "spark.driver.memory=512m"]
+    environment = jvm.environment(folder) | {"PYBROKER_CRASH": crash}
+    return Program(folder / "jobs", "-m", "spark.ingest", *where, *small, *more, **environment)
 
 
 def writer(folder: Path, count: int) -> Program:

@@ -21,6 +21,7 @@ from spark.compact import LOSS, Work, compact, has_ended, main, plan, seconds_of
 from spark.schema import Column
 from spark.session import ROOT, USAGE, Refused
 from spark.tables import Batch, DeltaLakeTable, ParquetTable, open_table, settle
+from tests.spark import jvm
 
 QUERY = "0123abcd-aaaa-bbbb-cccc-0123456789ab"
 HOUR = ("2026-11-27", 21)
@@ -212,8 +213,10 @@ def test_a_swap_is_finished_by_whoever_reads(table: ParquetTable) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_compact_kill9_whole(table: ParquetTable, tmp_path: Path) -> None:
     """The program itself, killed when it has written and not yet swapped; then once more."""
+    jvm.require_java()
     before = seen(table)
     command = ("-m", "spark.compact", "--out", str(tmp_path / "out"), "--after", "0s")
     assert killed("after write", *command) == -signal.SIGKILL

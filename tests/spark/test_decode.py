@@ -85,8 +85,9 @@ QUARANTINE = [  # payload, reason in an inferred rule, reason in a declared rule
 
 
 @pytest.fixture(scope="module")
-def quarantined(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def quarantined(shared_session, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """All cases at once, each for both kinds of rules, beside good payloads: reasons and values by offset."""
+    spark = shared_session.get()
     lake = Decoded(spark, tmp_path_factory.mktemp("quarantine"))
     cases = {str(case.id): case.values[0] for case in QUARANTINE}
     rows = [said(2 * n, "inferred", raw) for n, raw in enumerate(cases.values())]
@@ -159,6 +160,7 @@ def test_schema_evolution(lake: Decoded, capsys: pytest.CaptureFixture[str]) -> 
     assert lake.quarantined() == {}
 
 
+@pytest.mark.full
 def test_one_scalar_does_not_make_text_of_a_table_of_objects(lake: Decoded) -> None:
     lake.put(said(0, "t", '{"a":1}'), said(1, "t", "17"), said(2, "s", "1"), said(3, "s", '{"x":2}'))
     decoder = lake.decoder({**RULE, "filter": "t"}, {**RULE, "name": "s", "filter": "s"})
@@ -185,7 +187,7 @@ def test_names_that_are_no_identifiers(lake: Decoded) -> None:
     assert lake.values("r") == [{renamed.get(name, name): value for name, value in payload.items()}]
 
 
-@pytest.mark.parametrize("layout", ["parquet", "delta"])
+@pytest.mark.parametrize("layout", ["parquet", pytest.param("delta", marks=pytest.mark.full)])
 def test_formats_tags_and_times(spark: SparkSession, tmp_path: Path, layout: str) -> None:
     lake = Decoded(spark, tmp_path, layout)
     lake.put(
@@ -274,6 +276,7 @@ def test_fields_become_points(lake: Decoded) -> None:
     }
 
 
+@pytest.mark.full
 def test_a_type_that_stays_has_one_version(lake: Decoded) -> None:
     declared = "a SMALLINT, d DECIMAL(6,2), m MAP<STRING, INT>"
     decoder = lake.decoder({**RULE, "filter": "t", "schema": declared}, SPARKPLUG, {**RULE, "name": "rest"})
@@ -316,7 +319,7 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.parametrize("layout", ["parquet", "delta"])
+@pytest.mark.parametrize("layout", [pytest.param("parquet", marks=pytest.mark.full), "delta"])
 def test_a_batch_done_again_replaces(
     spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str
 ) -> None:

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 
-def run(*arguments: object, crash: str = "") -> subprocess.CompletedProcess[str]:
+def run(folder: Path, *arguments: object, crash: str = "") -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", *map(str, arguments)]
-    environment = {**os.environ, "PYBROKER_CRASH": crash}
+    environment = {**os.environ, **jvm.environment(folder), "PYBROKER_CRASH": crash}
     return subprocess.run(command, capture_output=True, text=True, timeout=200, env=environment, check=False)
 
 
@@ -69,6 +69,7 @@ format = "number"
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_decode_kill9(spark: SparkSession, tmp_path: Path) -> None:
     """Killed after its wide tables, then after points: every payload is in silver or quarantine, once."""
     from spark.silver.tables import PAYLOADS, payloads_table, read_wide, rules_in
@@ -80,10 +81,9 @@ def test_decode_kill9(spark: SparkSession, tmp_path: Path) -> None:
     for part in (rows[:20], rows[20:]):
         lake.put(*part)
     decode = ["spark.decode", "--out", lake.out, "--schemas", rules, "--once", "--max-records", 20]
-    decode += ["--conf", f"spark.driver.extraJavaOptions={jvm.options()}"]
     for crash in ("after wide", "after points"):
-        assert run(*decode, crash=crash).returncode == -9
-    done = run(*decode)
+        assert run(tmp_path, *decode, crash=crash).returncode == -9
+    done = run(tmp_path, *decode)
     assert done.returncode == 0, done.stderr[-2000:]
     assert [json.loads(line)["batch"] for line in done.stdout.splitlines()] == [1]
     places = []

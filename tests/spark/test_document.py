@@ -60,11 +60,12 @@ def output(command: str, folder: Path, environ: dict[str, str]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1500)
+@pytest.mark.full
 def test_the_five_commands(tmp_path: Path) -> None:
     port = free_port()
     first, *rest = commands(block("A broker with a log and a report, in five commands", "sh"), port)
     assert len(rest) == 4 and first.endswith(" &")
-    environ = os.environ | {"PYTHONPATH": str(ROOT), **jvm.environment()}
+    environ = os.environ | {"PYTHONPATH": str(ROOT), **jvm.environment(tmp_path)}
     broker = subprocess.Popen(
         first.removesuffix(" &").split(), cwd=tmp_path, env=environ, stdout=subprocess.DEVNULL
     )

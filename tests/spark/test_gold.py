@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -68,12 +67,13 @@ def rows(gold: Gold, name: str, *order: str) -> list[dict[str, Any]]:
 
 
 @pytest.fixture(scope="module")
-def gold(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gold]:
+def gold(shared_session, tmp_path_factory: pytest.TempPathFactory) -> Gold:
+    spark = shared_session.get()
     lake = Lake(spark, tmp_path_factory.mktemp("gold"))
     lake.put(*MESSAGES)
     lake.add("events", EVENTS)
     with jvm.compiled(spark):
-        yield made(lake)
+        return made(lake)
 
 
 def test_rates(gold: Gold) -> None:
@@ -192,6 +192,7 @@ def bytes_of(gold: Gold) -> dict[str, str]:
     return found
 
 
+@pytest.mark.full
 def test_report_rerun_is_identical(spark: SparkSession, tmp_path: Path) -> None:
     """Also when bronze is in other files: the same rows in another order give the same bytes."""
     lake = Lake(spark, tmp_path)
@@ -214,6 +215,7 @@ def test_report_rerun_is_identical(spark: SparkSession, tmp_path: Path) -> None:
     assert bytes_of(again) == before
 
 
+@pytest.mark.full
 def test_late_rows_change_the_right_hour(spark: SparkSession, tmp_path: Path) -> None:
     """And a period computes its own hours alone."""
     lake = Lake(spark, tmp_path)

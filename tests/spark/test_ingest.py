@@ -135,14 +135,14 @@ QUARANTINE = [  # what is done to a log of 3000 records; rows in bronze, in quar
 
 
 @pytest.fixture(scope="module")
-def quarantined(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def quarantined(shared_session, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """One run over all cases, each a node of its own; where its tables are."""
     root = tmp_path_factory.mktemp("quarantine")
     for make, _, _ in QUARANTINE:
         make(root / "log", make.__name__)
     where = ["--log", str(root / "log"), "--out", str(root / "out")]
     chosen = ingest.parser().parse_args([*where, "--kind", "messages", "--once", "--tail"])
-    assert ingest.run(chosen, spark) == 0
+    assert ingest.run(chosen, shared_session.get()) == 0
     return root / "out"
 
 
@@ -174,6 +174,7 @@ def test_a_missing_segment_fails_and_is_counted_where_that_is_allowed(job: Inges
     assert quarantine_lines(job.spark, job.out).count() == 0
 
 
+@pytest.mark.full
 def test_a_log_that_was_wiped(job: Ingest) -> None:
     closed(job.log, 0, 10)
     assert job.run() == 0
@@ -212,6 +213,7 @@ def test_a_checkpoint_older_than_the_table_is_refused(job: Ingest) -> None:
     assert job.run() == 2 and "is older than the table: it planned batch 0, the table has batch 1" in job.said
 
 
+@pytest.mark.full
 def test_a_table_older_than_the_checkpoint_is_refused(job: Ingest) -> None:
     closed(job.log, 0, 10)
     assert job.run() == 0
@@ -226,6 +228,7 @@ def test_a_table_older_than_the_checkpoint_is_refused(job: Ingest) -> None:
     assert job.run("--resume-from-table") == 0 and offsets(job) == [*range(20)]
 
 
+@pytest.mark.full
 def test_a_checkpoint_without_a_batch_is_new(job: Ingest) -> None:
     """As a job leaves it that resumed from the table and was killed before Spark had planned anything."""
     closed(job.log, 0, 10)
@@ -244,6 +247,7 @@ def failing(self: object, rows: object, number: int) -> None:
     raise RuntimeError("as the test wants it")
 
 
+@pytest.mark.full
 def test_a_first_batch_that_is_done_again_begins_where_it_did(job: Ingest, monkeypatch) -> None:
     closed(job.log, 0, 10)
     start = ingest.Job.start
@@ -265,7 +269,7 @@ def test_a_first_batch_that_is_done_again_begins_where_it_did(job: Ingest, monke
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("done", [0, 10])
+@pytest.mark.parametrize("done", [0, pytest.param(10, marks=pytest.mark.full)])
 def test_quarantine_of_a_batch_that_was_killed_is_there_once(
     job: Ingest, monkeypatch, layout: str, done: int
 ) -> None:
@@ -304,6 +308,7 @@ def test_files_as_a_source(job: Ingest) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.full
 def test_workers_write_what_spark_would(
     spark: SparkSession, tmp_path: Path, capsys: pytest.CaptureFixture[str], kind: str
 ) -> None:
@@ -372,6 +377,7 @@ def test_a_job_that_is_asked_to_end_refuses_the_next_batch(job: Ingest, monkeypa
 
 
 @pytest.mark.parametrize("source", ["mqttlog", "files"])
+@pytest.mark.full
 def test_the_code_of_a_batch_is_compiled_once(
     job: Ingest, spark: SparkSession, monkeypatch, source: str
 ) -> None:

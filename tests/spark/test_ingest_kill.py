@@ -15,7 +15,7 @@ from spark.tables import LAYOUTS, bronze
 from tests.spark.jobs import ingest, writer
 from tests.spark.logs import closed, read_all
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.full]
 
 SENT = 12_000
 BATCH = 2_500

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from html import unescape
 from html.parser import HTMLParser
@@ -22,6 +21,7 @@ from spark.page.document import POLICY, document
 from spark.page.plots import logarithmic, runs, strip, times
 from spark.page.text import text
 from tests.spark.report_sample import EMPTY, MINUTE, NASTY, NOON, book, full, nasty
+from tests.tools import require_tool
 
 
 @pytest.mark.parametrize(
@@ -158,9 +158,7 @@ CHROMIUM = (
 
 @pytest.fixture(scope="module")
 def chromium() -> str:
-    found = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-    assert found, "no Chromium: run tests/install.sh"
-    return found
+    return require_tool("chromium", "chromium-browser", "google-chrome")
 
 
 def seen(
@@ -250,7 +248,7 @@ parent.document.body.append(pre);
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-@pytest.mark.parametrize("width", [400, 1200])
+@pytest.mark.parametrize("width", [400, pytest.param(1200, marks=pytest.mark.full)])
 def test_the_page_in_chromium(chromium: str, tmp_path: Path, width: int, dark: bool) -> None:
     """No request leaves it, nothing is complained of, nothing is cut or lies on something else.
 
@@ -270,6 +268,7 @@ def test_the_page_in_chromium(chromium: str, tmp_path: Path, width: int, dark: b
     assert found["contrast"] > 4.5 and (found["page"] < 0.1) == dark
 
 
+@pytest.mark.full
 def test_the_browser_holds_the_page_to_its_policy(chromium: str, tmp_path: Path) -> None:
     found, console, _ = seen(chromium, tmp_path, document(EMPTY), 800)
     assert found == {} and len(console) == 1 and "script" in console[0]  # the probe, and nothing else

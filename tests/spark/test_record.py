@@ -7,7 +7,6 @@ import contextlib
 import json
 import os
 import random
-import shutil
 import signal
 import socket
 import subprocess
@@ -28,6 +27,7 @@ from spark.session import ROOT
 from spark.tools.record import address_of, main, parser
 from tests.faults.daemon import free_port
 from tests.spark.brokers import broker_with_dedup
+from tests.tools import require_tool
 
 WAIT = 30.0  # seconds
 
@@ -37,9 +37,7 @@ def mosquitto(folder: Path, port: int) -> Iterator[subprocess.Popen[bytes]]:
     config = folder / "mosquitto.conf"
     lines = [f"listener {port} 127.0.0.1", "allow_anonymous true", "max_queued_messages 0", "log_dest none"]
     config.write_text("\n".join(lines) + "\n")
-    path = os.environ["PATH"] + ":/usr/sbin"  # where Debian has it
-    program = shutil.which("mosquitto", path=path)
-    assert program is not None, "tests/install.sh installs mosquitto"
+    program = require_tool("mosquitto")
     process = subprocess.Popen([program, "-c", str(config)])
     try:
         until = time.monotonic() + WAIT
@@ -117,6 +115,7 @@ def test_every_record_and_what_it_says(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["5", "3.1.1"])
+@pytest.mark.full
 def test_record_kill9(protocol: str, tmp_path: Path) -> None:
     """Killed at random while messages come: none is lost, and those that are there twice have DUP."""
     port, log, rng = free_port(), tmp_path / "log", random.Random(7)

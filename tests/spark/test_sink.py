@@ -126,6 +126,7 @@ def test_sink_replay(session: SparkSession, tmp_path: Path) -> None:
         assert {b"%d" % n for n in range(3 * ROWS)} <= found.keys()
 
 
+@pytest.mark.full
 def test_the_broker_is_killed_meanwhile(session: SparkSession, tmp_path: Path) -> None:
     """SIGKILL of the broker in the middle of a batch, then both are started again."""
     with broker_with_dedup(tmp_path) as broker:
@@ -144,6 +145,7 @@ def test_the_broker_is_killed_meanwhile(session: SparkSession, tmp_path: Path) -
         assert {b"%d" % n for n in range(done * ROWS)} <= found.keys()
 
 
+@pytest.mark.full
 def test_another_number_of_partitions_is_refused(session: SparkSession, tmp_path: Path) -> None:
     """Rows would be counted for others that were sent: the broker sees that they are not the same.
 

@@ -19,6 +19,7 @@ from spark.log.workers import settle_in
 from spark.schema import BINARY, KINDS, PLACE
 from spark.source import register
 from tests.hook.log.golden import GOLDEN
+from tests.spark import jvm
 from tests.spark.logs import AT, EPOCH, NODE, closed, opened, read_all
 from tests.spark.test_rows import flip
 
@@ -168,8 +169,10 @@ print(session.sparkContext.parallelize([1], 1).map(where).collect()[0])
 """
 
 
+@pytest.mark.full
 def test_workers_from_another_folder(tmp_path: Path) -> None:
     """The driver found our modules by a path of its own; workers have to find the same ones."""
+    jvm.require_java()
     copy = tmp_path / "elsewhere"
     shutil.copytree(ROOT / "spark", copy / "spark")
     ours = {"PYTHONPATH", "PYSPARK_PYTHON"}

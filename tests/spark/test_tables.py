@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pyarrow
 import pytest
-from deltalake import DeltaTable
+from deltalake import DeltaTable, QueryBuilder
 from pyarrow import parquet
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
@@ -125,7 +125,7 @@ def test_other_readers_of_delta_see_a_table(spark: SparkSession, tmp_path: Path)
     table.write(some(spark, 0, 5), Batch(QUERY, 0))
     table.write(some(spark, 5, 5, hour=10), Batch(QUERY, 1))
     other = DeltaTable(str(tmp_path / "t"))
-    found = other.to_pyarrow_table()
+    found = pyarrow.table(QueryBuilder().register("t", other).execute("SELECT * FROM t"))
     assert sorted(found.column("n").to_pylist()) == [*range(10)]
     assert {*found.column("hour").to_pylist()} == {9, 10}
     assert other.count() == 10 and other.metadata().partition_columns == ["date", "hour"]
