@@ -220,7 +220,11 @@ class Broker:
         try:
             await self._stopping.wait()
         finally:
-            await self.stop()
+            try:
+                await self.stop()
+            finally:
+                if self._stop is not None:  # however often it is cancelled, serve() ends with no lock held
+                    await wait_despite_cancellation(self._stop)
 
     def request_stop(self) -> None:
         """Make `serve` or `run` stop and return. Safe to call from any thread and from a signal handler."""
