@@ -55,7 +55,8 @@ def arrive(broker: Broker, data: bytes) -> tuple[Wire, Client]:
 
 
 @run_async
-async def test_what_waits_for_nothing_gets_no_task() -> None:
+async def test_what_waits_for_nothing_gets_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.hook.limits.TURN", 3600.0)  # an expired time slice also starts a task
     async with memory_broker() as broker:
         tasks, peer = count_tasks(), Peer(broker)
         await peer.connect("c")

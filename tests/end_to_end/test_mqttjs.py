@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from tests.effort import quick_first
 from tests.end_to_end.certificates import Certificates
 from tests.end_to_end.conftest import Serve
 from tests.end_to_end.paho import connected
@@ -21,8 +22,8 @@ from tests.tools import require, require_tool
 SCRIPT = Path(__file__).parent / "js" / "client.mjs"
 NAMES = {"tcp": "mqtt", "tls": "mqtts", "ws": "ws", "wss": "wss"}  # how MQTT.js calls the schemes
 
-VERSIONS = pytest.mark.parametrize("version", [4, 5], ids=["mqtt 3.1.1", "mqtt 5"])
-SCHEMES = pytest.mark.parametrize("scheme", ["tcp", "ws"])
+VERSIONS = pytest.mark.parametrize("version", quick_first(1, [5, 4]), ids=["mqtt 5", "mqtt 3.1.1"])
+SCHEMES = pytest.mark.parametrize("scheme", quick_first(1, ["ws", "tcp"]))
 
 
 @contextmanager

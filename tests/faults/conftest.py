@@ -7,7 +7,7 @@ import pytest
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rounds", type=int, default=50, help="kills in tests/faults/test_kill_storm.py")
-    parser.addoption("--cuts", type=int, default=300, help="power losses in tests/faults/test_power_loss.py")
+    parser.addoption("--cuts", type=int, help="simulated power losses; default: 30, or 300 with --full")
 
 
 @pytest.fixture
@@ -18,4 +18,5 @@ def rounds(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture
 def cuts(request: pytest.FixtureRequest) -> int:
-    return int(request.config.getoption("--cuts", default=300))
+    option = request.config.getoption
+    return option("--cuts", default=None) or (300 if option("--full") else 30)

@@ -83,6 +83,7 @@ def watch(tmp_path: Path) -> Iterator[Watch]:
         yield watch
 
 
+@pytest.mark.full
 def test_jumps_while_it_runs_change_nothing(watch: Watch) -> None:
     watch.lay_out()
     for ahead in (YEAR, TO_1970, 0):
@@ -94,6 +95,7 @@ def test_jumps_while_it_runs_change_nothing(watch: Watch) -> None:
     watch.all_is_there()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("ahead", "end"),
     [
@@ -124,6 +126,7 @@ def test_the_time_that_it_was_down_counts(watch: Watch, end: str) -> None:
     assert watch.retained(2 * HOUR) == {"long"}
 
 
+@pytest.mark.full
 def test_a_clock_that_went_back_meanwhile_counts_as_no_time(watch: Watch) -> None:
     watch.lay_out()
     watch.broker.kill()

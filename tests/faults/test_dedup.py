@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import wire
+from tests.effort import case
 from tests.faults.daemon import WAIT, Restartable, restartable
 from tests.faults.killer import LOG_TAKES, PLACES, TAKES, VARIABLE, reachable
 from tests.hook.log.files import read_log
@@ -132,7 +133,7 @@ def send_over_a_kill(broker: Restartable) -> None:
     send_batch(broker.port, 1, 20)
 
 
-@pytest.mark.parametrize("point", POINTS)
+@pytest.mark.parametrize("point", [case(point, quick=point == "commit: after") for point in POINTS])
 def test_a_kill_at_each_step(point: str, tmp_path: Path) -> None:
     with contextlib.closing(Restartable(tmp_path / "broker.db", SETTINGS)) as broker:
         broker.start(module="tests.faults.killer", **{VARIABLE: point, TAKES: "0.02"})
@@ -146,6 +147,7 @@ def test_the_places_are_known() -> None:
     assert set(PLACES_OF_A_PUBLISH) <= set(PLACES)
 
 
+@pytest.mark.full
 def test_dedup_kill9(tmp_path: Path) -> None:
     """Killed at random, several times in each batch."""
     rng, sizes, kills = random.Random(5), [800, 500, 900], 0
@@ -184,7 +186,7 @@ def with_log(folder: Path, point: str, tmp_path: Path) -> Restartable:
     return broker
 
 
-@pytest.mark.parametrize("point", POINTS)
+@pytest.mark.parametrize("point", [case(point, quick=point == "commit: after") for point in POINTS])
 def test_an_acknowledged_message_is_in_the_log(point: str, tmp_path: Path) -> None:
     with contextlib.closing(with_log(tmp_path / "log", point, tmp_path)) as broker:
         send_over_a_kill(broker)
@@ -194,6 +196,7 @@ def test_an_acknowledged_message_is_in_the_log(point: str, tmp_path: Path) -> No
     assert not broker.complaints, broker.complaints
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("point", [p for p in POINTS_OF_QOS_2 if reachable(p)])
 def test_a_pubrec_speaks_of_a_message_that_is_in_the_log(point: str, tmp_path: Path) -> None:
     """If its identifier is in the store the PUBLISH that is repeated gets its PUBREC, and no other line."""

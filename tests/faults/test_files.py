@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from broker.__main__ import main
+from tests.effort import quick_first
 from tests.faults.daemon import ROOT, WAIT
 from tests.faults.scene import Scene, Sender
 
@@ -86,8 +87,10 @@ def move_all(store: Path) -> None:
         file.rename(file.with_name("old-" + file.name))
 
 
-@pytest.mark.parametrize("kill", [True, False], ids=["kill", "stop"])
-@pytest.mark.parametrize("change", [remove_database, remove_wal, remove_index, remove_all, move_all])
+@pytest.mark.parametrize("kill", quick_first(1, [True, False]), ids=["kill", "stop"])
+@pytest.mark.parametrize(
+    "change", quick_first(2, [remove_database, remove_wal, remove_index, remove_all, move_all])
+)
 def test_what_is_removed_is_written_anew(scene: Scene, change: Callable[[Path], None], kill: bool) -> None:
     sender = filled(scene)
     change(scene.store)
@@ -217,7 +220,7 @@ def spoil(file: Path, rng: random.Random, at: int, size: int) -> None:
         opened.write(rng.randbytes(size))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", quick_first(1, range(4)))
 def test_a_torn_end_of_the_wal_vanishes(scene: Scene, seed: int) -> None:
     sender, rng = filled(scene), random.Random(seed)
     scene.broker.kill()
@@ -270,7 +273,7 @@ def test_damage_is_found_and_the_way_out_named(store: Path) -> None:
 OF_A_SESSION = {"session", "subscription", "delivery", "held", "run", "part"}
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", quick_first(1, range(16)))
 def test_what_is_readable_is_salvaged(
     store: Path, scene: Scene, capsys: pytest.CaptureFixture[str], seed: int
 ) -> None:

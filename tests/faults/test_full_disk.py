@@ -65,8 +65,8 @@ faults = pytest.mark.parametrize(
     ("fault", "code"),
     [
         pytest.param(fill, 0x97, id="full"),
-        pytest.param(break_writes, 0x83, id="writes fail"),
-        pytest.param(break_syncs, 0x83, id="syncs fail"),
+        pytest.param(break_writes, 0x83, id="writes fail", marks=pytest.mark.full),
+        pytest.param(break_syncs, 0x83, id="syncs fail", marks=pytest.mark.full),
     ],
 )
 Fault = Callable[[Disk], None]

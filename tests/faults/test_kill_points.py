@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import wire
+from tests.effort import case, quick_first
 from tests.faults import test_dedup as dedup
 from tests.faults.daemon import Restartable
 from tests.faults.history import Arrived
@@ -221,11 +222,11 @@ MESSAGES: dict[Flow, dict[int, dict[str, str]]] = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("version", quick_first(1, [5, 4]))
 @pytest.mark.parametrize(
     ("flow", "qos", "point", "left"),
     [
-        pytest.param(flow, qos, point, left, id=f"{flow.__name__}-QoS {qos}-{point}")
+        case(flow, qos, point, left, quick=point == "commit: after", id=f"{flow.__name__}-QoS {qos}-{point}")
         for flow, levels in MESSAGES.items()
         for qos, points in levels.items()
         for point, left in points.items()
@@ -291,11 +292,11 @@ RUNS: dict[Flow, dict[str, str]] = {
 }
 
 
-@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("version", quick_first(1, [5, 4]))
 @pytest.mark.parametrize(
     ("flow", "point", "left"),
     [
-        pytest.param(flow, point, left, id=f"{flow.__name__}-{point}")
+        case(flow, point, left, quick=point == "commit: after", id=f"{flow.__name__}-{point}")
         for flow, points in RUNS.items()
         for point, left in points.items()
         if reachable(point)

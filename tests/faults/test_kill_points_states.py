@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.conformance import wire
+from tests.effort import case
 from tests.faults.crowd import look
 from tests.faults.daemon import WAIT
 from tests.faults.history import Arrived, Found
@@ -327,7 +328,11 @@ ONLY_5 = (leave_for_good, hand_on, expire)  # 3.1.1 cannot say that
 @pytest.mark.parametrize(
     ("act", "point", "left", "version"),
     [
-        pytest.param(act, point, left, version, id=f"{act.__name__}-{point}-{version}")
+        case(
+            *(act, point, left, version),
+            quick=point == "commit: after" and version == 5,
+            id=f"{act.__name__}-{point}-{version}",
+        )
         for act, points in STATES.items()
         for point, left in points.items()
         if reachable(point)

@@ -67,6 +67,7 @@ def spoil(root: Path, rng: random.Random) -> None:
                     file.write(tail)
 
 
+@pytest.mark.full
 def test_log_kill9(tmp_path: Path) -> None:
     rng = random.Random(9)
     promised: list[str] = []

@@ -16,12 +16,13 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import wire
+from tests.effort import quick_first
 from tests.faults.net import WIRES, Net, net
 from tests.faults.peer import Peer, reset_on_close
 from tests.peer import run_async
 
-every_wire = pytest.mark.parametrize("kind", WIRES)
-both_versions = pytest.mark.parametrize("version", [4, 5])
+every_wire = pytest.mark.parametrize("kind", quick_first(1, WIRES))
+both_versions = pytest.mark.parametrize("version", quick_first(1, [5, 4]))
 STORE = "net.db"
 
 
@@ -134,6 +135,7 @@ async def test_acknowledgements_of_a_subscriber_are_lost(kind: str, version: int
         ]
 
 
+@pytest.mark.full
 @every_wire
 @run_async
 async def test_a_wire_that_fails_again_and_again(kind: str, tmp_path: Path) -> None:
@@ -156,6 +158,7 @@ async def test_a_wire_that_fails_again_and_again(kind: str, tmp_path: Path) -> N
         assert all(peer.connected for peer in here.peers)
 
 
+@pytest.mark.full
 @every_wire
 @run_async
 async def test_a_reader_that_stops(kind: str, tmp_path: Path) -> None:
@@ -215,6 +218,7 @@ async def test_killed_while_nobody_can_hear_it(kind: str, version: int, tmp_path
         await here.settled()
 
 
+@pytest.mark.full
 @run_async
 async def test_a_broker_that_stood_still(tmp_path: Path) -> None:
     """It was stopped for longer than any Keep Alive: that was its silence, not that of its clients."""
@@ -247,7 +251,7 @@ CUT = {
 
 
 @both_versions
-@pytest.mark.parametrize("packet", CUT)
+@pytest.mark.parametrize("packet", quick_first(1, CUT))
 @run_async
 async def test_a_reset_in_mid_packet(packet: str, version: int, tmp_path: Path) -> None:
     """Wherever the packet is cut nothing of it happens: the will is published, the session is as before."""

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from broker.store.repair import verify
+from tests.effort import quick_first
 from tests.faults.history import Acknowledged, Arrived, Event, History, Published, Tag
 from tests.faults.powerloss import CLIENTS, STORE, WILLS, aftermath, cut_off, drain, events, resumed, serving
 from tests.faults.recording import Folder, Recording, lay
@@ -121,12 +122,13 @@ def problems(folder: Path, before: History) -> list[str]:
     return verify(str(folder / STORE)).problems if before else []
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", quick_first(1, [1, 2]))
 def test_with_always_nothing_acknowledged_is_lost(tmp_path: Path, seed: int, cuts: int) -> None:
     recording = record(tmp_path, "always", seed)
     assert judge(Wrecks(recording, tmp_path / "found", seed, cuts // 3)) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", [3, 4])
 def test_nor_on_a_disk_that_fails_now_and_then(tmp_path: Path, seed: int, cuts: int) -> None:
     recording = record(tmp_path, "always", seed, failing)
@@ -137,6 +139,7 @@ def test_nor_on_a_disk_that_fails_now_and_then(tmp_path: Path, seed: int, cuts: 
     assert judge(Wrecks(recording, tmp_path / "found", seed, cuts // 3), but=fine) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fsync", ["never", "normal"])
 def test_a_kill_loses_nothing_whatever_is_synced(tmp_path: Path, fsync: str, cuts: int) -> None:
     """Between any two writes: what the kernel has taken stays."""
@@ -144,6 +147,7 @@ def test_a_kill_loses_nothing_whatever_is_synced(tmp_path: Path, fsync: str, cut
     assert judge(Wrecks(recording, tmp_path / "found", 4, cuts // 6), Folder.now) == []
 
 
+@pytest.mark.full
 def test_with_normal_the_end_alone_is_lost(tmp_path: Path, cuts: int) -> None:
     recording = record(tmp_path, "normal", 5)
     wrecks, lost = Wrecks(recording, tmp_path / "found", 5, cuts // 6), 0
@@ -157,6 +161,7 @@ def test_with_normal_the_end_alone_is_lost(tmp_path: Path, cuts: int) -> None:
     assert lost > 0, "this power loss does not even find what is not synced"
 
 
+@pytest.mark.full
 def test_topics_can_be_safer_than_others(tmp_path: Path, cuts: int) -> None:
     recording = record(tmp_path, "normal,a/#=always", 6)
     wrecks, lost = Wrecks(recording, tmp_path / "found", 6, cuts // 6), 0

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.effort import quick_first
 from tests.faults.commits import OPEN, breaches
 from tests.faults.daemon import ROOT
 from tests.faults.recording import NOTES, Recording, lay
@@ -37,7 +38,7 @@ def record(folder: Path, seed: int, fails: bool = False) -> Recording:
         return Recording(disk.recording, before)
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", quick_first(1, [1, 2]))
 @pytest.mark.parametrize("fails", [False, True], ids=["syncs work", "some syncs fail"])
 def test_what_was_reported_is_there(tmp_path: Path, seed: int, fails: bool) -> None:
     recording, rng = record(tmp_path, seed, fails), random.Random(seed)
@@ -64,7 +65,7 @@ def test_a_new_store_may_end_at_any_moment(tmp_path: Path, loss: str) -> None:
     raise AssertionError("it was never open")
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", quick_first(1, range(3)))
 def test_the_power_may_go_again_while_it_recovers(tmp_path: Path, seed: int) -> None:
     first, rng = record(tmp_path, seed), random.Random(seed)
     second, found = tmp_path / "second", tmp_path / "found"

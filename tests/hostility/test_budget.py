@@ -11,6 +11,8 @@ from tests.hostility.attack import SMALL, publish_all
 from tests.hostility.line import Line
 from tests.hostility.scene import MIB, Scene, bound, scene
 
+pytestmark = pytest.mark.full
+
 BUDGET = 48 * MIB
 KEPT = {"session_expiry_interval": 600}
 

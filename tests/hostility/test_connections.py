@@ -15,6 +15,8 @@ from tests.hostility.attack import at_once, repeat
 from tests.hostility.line import Line
 from tests.hostility.scene import MIB, bound, scene
 
+pytestmark = pytest.mark.full
+
 
 def test_a_flood_of_clients_that_come_and_go() -> None:
     def come_and_go(worker: int) -> None:

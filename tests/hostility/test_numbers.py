@@ -5,10 +5,14 @@ from __future__ import annotations
 import time
 from itertools import islice
 
+import pytest
+
 from tests.conformance import wire
 from tests.hostility.attack import reading
 from tests.hostility.line import Line
 from tests.hostility.scene import MIB, Scene, scene
+
+pytestmark = pytest.mark.full
 
 CONNECTIONS = 10_000
 RETAINED = 100_000

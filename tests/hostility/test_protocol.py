@@ -13,6 +13,8 @@ from tests.hostility.attack import at_once, reading, repeat
 from tests.hostility.line import Line
 from tests.hostility.scene import MIB, bound, scene
 
+pytestmark = pytest.mark.full
+
 SECONDS = 1.5  # of most attacks
 
 

@@ -11,6 +11,8 @@ from tests.hostility.attack import SMALL, flood, publish_all, reading
 from tests.hostility.line import Line
 from tests.hostility.scene import MIB, Scene, bound, scene
 
+pytestmark = pytest.mark.full
+
 PAGE = b"x" * 4096
 BUDGET = 256 * MIB
 

@@ -14,6 +14,8 @@ from tests.end_to_end.certificates import Certificates
 from tests.hostility.line import Line
 from tests.hostility.scene import MIB, Scene, scene
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:

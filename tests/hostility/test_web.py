@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from tests.conformance import wire
 from tests.hostility.attack import at_once, repeat
 from tests.hostility.line import Line
@@ -20,6 +22,8 @@ from tests.hostility.web import (
     frame,
     upgraded,
 )
+
+pytestmark = pytest.mark.full
 
 CONNECT = wire.connect("web", keep_alive=60)
 TIMES = 20  # of each breach
