@@ -11,9 +11,9 @@ every id and an id in every name:
     MQTT-3.1.2-8 of 3.1.1    test_mqtt311_3_1_2_8__will_after_reset
     X5-07, X3-01, B14        test_x5_07__<what>, test_x3_01__<what>, test_b14__<what>
 
-A test asks for the fixture `server` (default settings) or `serve` (a factory), and runs three times:
-over TCP, over TCP one byte at a time, over WebSocket with frames cut at random.
-`pytest tests/conformance --transport tcp` is the quick way; `@pytest.mark.tcp_only("reason")` is
+A test asks for the fixture `server` (default settings) or `serve` (a factory), and runs over TCP.
+With --full it also runs over TCP one byte at a time, and over WebSocket with frames cut at random.
+`pytest tests/conformance --transport NAME` selects one; `@pytest.mark.tcp_only("reason")` is
 for tests of WebSocket itself, TLS, and the like. Two tests as models:
 
     from tests.conformance import wire

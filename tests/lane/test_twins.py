@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.packet.enums import Version
-from tests.effort import examples
+from tests.effort import examples, quick_first
 from tests.lane.twins import (
     FILTERS,
     PROPERTIES,
@@ -190,7 +190,7 @@ def test_the_same_with_and_without_it(
     asyncio.run(compare(lambda dead: next(events, None), hear, limits, overlap, retained, refused))
 
 
-LONG = range(int(os.environ.get("TWINS", 120)))
+LONG = quick_first(12, range(int(os.environ.get("TWINS", 120))))
 
 
 @pytest.mark.parametrize("seed", LONG)
