@@ -1,0 +1,205 @@
+"""A mistake in a hook never grants access silently."""
+
+import asyncio
+import functools
+
+import pytest
+
+from broker import Broker, Capacity, Config, Dedup, HookBase, NotAuthorized, Protocol, ReasonCode
+from broker.errors import QuotaExceeded
+from broker.packet.packets import Puback, Publish, Unsuback, Unsubscribe, Will
+from tests.hook.made import NEVER_WAITS, hangs, hook
+from tests.peer import Peer, memory_broker, run_async
+
+STYLES = ["function", "coroutine", "suspends"]
+AUTHORIZING = [
+    *("on_connect", "on_auth", "on_subscribe", "on_unsubscribe", "may_publish"),
+    *("on_publish", "on_publish_received", "on_accepted", "on_taken"),
+]
+REFUSALS = [
+    (False, 0x87),
+    (NotAuthorized("no"), 0x87),
+    (NotAuthorized, 0x87),
+    (PermissionError("no"), 0x87),
+    (ReasonCode.UNSPECIFIED_ERROR, 0x80),
+]
+
+
+def in_style(style, function):
+    async def coroutine(*args):
+        if style == "suspends":
+            await asyncio.sleep(0)
+        return function(*args)
+
+    return function if style == "function" else coroutine
+
+
+def warnings_in(caplog):
+    return [record.getMessage() for record in caplog.records if record.name == "broker.hook"]
+
+
+async def trigger(broker, event):
+    """Send the request that *event* decides, and return the Reason Code of the answer."""
+    peer = Peer(broker)
+    connack = await peer.connect(properties={"authentication_method": "M"} if event == "on_auth" else {})
+    if event in ("on_connect", "on_auth"):
+        return connack.reason_code
+    if event == "on_subscribe":
+        return (await peer.subscribe("t")).reason_codes[0]
+    if event == "on_unsubscribe":
+        peer.send(Unsubscribe(1, ["t"]))
+        return (await peer.expect(Unsuback)).reason_codes[0]
+    return await peer.publish("t", b"original", qos=1)
+
+
+@pytest.mark.parametrize("event", AUTHORIZING)
+@pytest.mark.parametrize(("result", "code"), REFUSALS, ids=repr)
+@run_async
+async def test_returned_refusal_refuses(event, result, code):
+    for style in ["function"] if event in NEVER_WAITS else STYLES:
+        async with memory_broker(hooks=[hook(**{event: in_style(style, lambda *_: result)})]) as broker:
+            assert await trigger(broker, event) == code, style
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("fast_lane", [True, False])
+@run_async
+async def test_both_lanes_give_the_same_verdicts(style, fast_lane):
+    verdicts = [True, False, None, QuotaExceeded(), "ignored"]
+    judge = hook(on_publish=in_style(style, lambda client, message: verdicts[message.payload[0]]))
+    async with memory_broker(Config(capacity=Capacity(fast_lane=fast_lane)), hooks=[judge]) as broker:
+        subscriber, publisher = Peer(broker), Peer(broker)
+        await subscriber.connect("s")
+        await subscriber.subscribe("t")
+        await publisher.connect("p")
+        for qos in (0, 1):
+            publisher.send(*(Publish("t", bytes([n]), qos, packet_id=qos * (n + 1)) for n in range(5)))
+            assert [(await subscriber.expect(Publish)).payload[0] for _ in range(3)] == [0, 2, 4]
+        assert [(await publisher.expect(Puback)).reason_code for _ in range(5)] == [0, 0x87, 0, 0x97, 0]
+
+
+@run_async
+async def test_false_refuses_a_will_at_connect():
+    config = Config(protocol=Protocol(authorize_will="connect"))
+    async with memory_broker(config, hooks=[hook(on_publish=lambda *_: False)]) as broker:
+        assert (await Peer(broker).connect("c", will=Will("w", b"x"))).reason_code == 0x87
+
+
+@pytest.mark.parametrize("event", ["on_connect", "on_publish", "on_unsubscribe", "on_accepted"])
+@pytest.mark.parametrize(("result", "warnings"), [(None, 0), (True, 0), ("secret", 1), (0, 1), (135, 1)])
+@run_async
+async def test_other_results_are_ignored_with_one_warning(event, result, warnings, caplog):
+    async with memory_broker(hooks=[hook(**{event: lambda *_: result})]) as broker:
+        for _ in range(2):
+            assert await trigger(broker, event) < 0x80
+    assert len(warnings_in(caplog)) == warnings
+    assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("event", "handler", "delivered", "advice"),
+    [
+        ("on_publish", lambda client, message: message.with_(payload=b"new"), True, "on_publish_received"),
+        ("can_read", lambda *_: None, False, "return True or False"),
+        ("on_connected", lambda *_: False, True, "cannot refuse"),
+    ],
+)
+@run_async
+async def test_misplaced_result_is_explained_once(event, handler, delivered, advice, caplog):
+    async with memory_broker(hooks=[hook(**{event: handler})]) as broker:
+        subscriber = Peer(broker)
+        await subscriber.connect("s")
+        await subscriber.subscribe("t")
+        for _ in range(2):
+            await trigger(broker, event)
+            if delivered:
+                assert (await subscriber.expect(Publish)).payload == b"original"
+        await subscriber.expect_nothing()
+    [warning] = warnings_in(caplog)
+    assert f"Made.{event}" in warning and advice in warning
+
+
+@pytest.mark.parametrize(
+    ("name", "event"),
+    [
+        ("on_conect", "on_connect"),
+        ("onConnect", "on_connect"),
+        ("may_subscribe", "on_subscribe"),
+        ("on_message", "on_publish"),
+        ("authenticate", "on_connect"),
+        ("can_publish", "may_publish"),
+        ("may_read", "can_read"),
+    ],
+)
+def test_misnamed_method_is_reported_with_the_nearest_event(name, event, caplog):
+    Broker(hooks=[hook(**{name: hangs})])
+    [warning] = warnings_in(caplog)
+    assert f"Made.{name}" in warning and f"Did you mean {event}?" in warning
+
+
+class Login(HookBase):
+    async def on_connect(self, client, packet):
+        return self.authenticate(packet.password)
+
+    def authenticate(self, password):
+        return password == b"right"
+
+    def reload(self): ...
+
+    def disconnect(self): ...
+
+
+def test_helpers_and_decorators_are_not_reported(caplog):
+    def with_database(method):
+        return functools.wraps(method)(lambda self, *args: method(self, "database", *args))
+
+    class Decorated(HookBase):
+        @with_database
+        def on_publish(self, database, client, message): ...
+
+    Broker(hooks=[Login(), Decorated(), Dedup()])
+    assert warnings_in(caplog) == []
+
+
+def test_handlers_that_override_nothing_are_reported(caplog):
+    class Mixin:
+        def on_connect(self, client, packet): ...
+
+    class WrongOrder(HookBase, Mixin): ...
+
+    mistaken = WrongOrder()
+    mistaken.on_publish = hangs
+    Broker(hooks=[mistaken])
+    assert "list Mixin before HookBase" in caplog.text
+    assert "on_publish is never called, because it is set on the instance" in caplog.text
+
+
+def subclass(**methods):
+    return type("Acl", (HookBase,), methods)()
+
+
+@pytest.mark.parametrize(
+    ("hooks", "text"),
+    [
+        ([Login], "instance of a HookBase subclass, got the class Login"),
+        (Login, "write hooks=[Login()]"),
+        ([hangs], "instance of a HookBase subclass"),
+        ([subclass(can_read=hangs)], "Acl.can_read cannot be async"),
+        ([subclass(on_connect=lambda self, client: None)], "def on_connect(self, client, packet)"),
+        ([subclass(on_connect=lambda: None)], "Acl.on_connect has the wrong parameters"),
+        ([subclass(on_connect=lambda *_: (yield))], "Acl.on_connect cannot use yield"),
+        ([subclass(on_connect=None)], "Acl.on_connect is not callable"),
+        ([subclass(init=lambda self: None)], "def init(self, broker)"),
+    ],
+)
+def test_hook_that_can_never_work_is_an_error(hooks, text):
+    with pytest.raises(TypeError) as caught:
+        Broker(hooks=hooks)
+    assert text in str(caught.value)
+
+
+@run_async
+async def test_single_hook_needs_no_list():
+    async with memory_broker(hooks=Login()) as broker:
+        assert (await Peer(broker).connect(password=b"wrong")).reason_code == 0x87
+        assert (await Peer(broker).connect(password=b"right")).reason_code == 0
