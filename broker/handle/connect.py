@@ -286,9 +286,11 @@ def _check_anonymous(core: Core, client: Client, packet: Connect) -> None:
     elif anonymous == "never" or not peer.local:
         cause = "anonymous clients are not accepted"
         if anonymous == "loopback":
-            cause += " from other machines, proxies or foreign web pages"
+            cause += " unless they are local"
         if client.user_name:
             cause += ", and there is no on_connect hook to verify the User Name"
+        if anonymous == "loopback" and peer.remote_reason:
+            cause += f"; this client is not local because {peer.remote_reason}"
         raise NotAuthorized(f'{cause} (protocol.anonymous = "{anonymous}")')
 
 

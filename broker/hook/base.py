@@ -1,4 +1,4 @@
-"""HookBase: override what you need. The contract of each method is in docs/hooks.md."""
+"""The public hook interface. docs/hooks.md has examples and the full contract."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from broker.packet.packets import Connect, Properties, SubscribeRequest
 
 @dataclass(slots=True, eq=False)
 class ClientInfo(ContextOwner):
-    """What hooks see of one connection. *attributes* is theirs: it lives as long as the connection."""
+    """A hook's view of one connection."""
 
     client_id: str
     version: Version = Version.MQTT_5
     user_name: str | None = None
-    password: bytes | None = None  # only until CONNACK: nothing keeps it longer
+    password: bytes | None = None  # cleared at CONNACK
     clean_start: bool = True
     keep_alive: int = 0  # seconds, as the client asked
     address: str = "memory"  # host:port of the peer
@@ -31,9 +31,9 @@ class ClientInfo(ContextOwner):
     certificate: dict[str, Any] | None = None  # SSLSocket.getpeercert() of a verified certificate
     authentication_method: str | None = None
     authenticated: bool = False  # CONNACK 0x00 was sent
-    session_expiry_interval: int = 0  # seconds, in force
-    ended_by: str = ""  # from on_disconnect on: client, network or server
-    publish_received: int = 0  # PUBLISH packets of this connection; these four in on_disconnect only
+    session_expiry_interval: int = 0  # seconds, as granted
+    ended_by: str = ""  # set before on_disconnect: client, network or server
+    publish_received: int = 0  # this total and the next three are complete only in on_disconnect
     publish_sent: int = 0
     bytes_received: int = 0
     bytes_sent: int = 0
@@ -43,7 +43,7 @@ class ClientInfo(ContextOwner):
 
     @property
     def user_properties(self) -> list[tuple[str, str]]:
-        """They go into the CONNACK."""
+        """User Properties to send in CONNACK."""
         if self._user_properties is None:
             self._user_properties = []
         return self._user_properties
@@ -54,6 +54,7 @@ class ClientInfo(ContextOwner):
 
     @property
     def attributes(self) -> dict[str, Any]:
+        """Storage for the hooks' own data, kept as long as the connection."""
         if self._attributes is None:
             self._attributes = {}
         return self._attributes
@@ -61,9 +62,9 @@ class ClientInfo(ContextOwner):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuthStep:
-    """One answer of an enhanced authentication method [MQTT5 4.12].
+    """One step of enhanced authentication [MQTT5 4.12].
 
-    *done* ends the exchange with success; otherwise the client is asked for more with *data*.
+    If *done* is true, the client is accepted. Otherwise *data* is sent to it as a challenge.
     """
 
     done: bool = False
@@ -73,45 +74,45 @@ class AuthStep:
 
 
 class Notes(Protocol):
-    """What a hook wants to remember: small values by key, beyond the process where the broker has a store.
+    """A small key-value table for a hook, persistent if the broker has a store.
 
-    All of it is in memory as well, and counts there. What is put in the same turn of the loop as a message is
-    accepted is in the same commit: see `on_accepted`.
+    Notes are also kept in memory and count toward its limit. A note written in `on_accepted` is committed
+    together with the message.
     """
 
     @property
     def durable(self) -> bool:
-        """Whether they outlive the process."""
+        """True if the notes survive a restart."""
 
     def check(self) -> None:
-        """Raises StoreUnavailable while the store cannot be written."""
+        """Raise StoreUnavailable if the store cannot be written."""
 
     def get(self, key: str) -> bytes | None: ...
 
     def put(self, key: str, value: bytes) -> None:
-        """Store or replace: at once in memory, and with the next commit in the store."""
+        """Set a value. It is visible at once and stored with the next commit."""
 
     def delete(self, key: str) -> None:
-        """Forget it, if it is there."""
+        """Remove the key if it exists."""
 
     def items(self) -> list[tuple[str, bytes]]:
-        """All of this hook, those that were put first before the others."""
+        """Return this owner's notes, oldest first."""
 
 
-Origin = Literal["client", "will", "program", "sys"]  # whose message it is
+Origin = Literal["client", "will", "program", "sys"]  # the source of a message
 SessionState = Literal["created", "resumed", "taken_over", "expired", "ended"]
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """What must wait until a future is done. It may be shared: nobody cancels it."""
+    """Futures that a publisher must wait for. They can be shared: the broker never cancels them."""
 
-    acknowledgement: asyncio.Future[None] | None = None  # PUBACK or PUBREC leaves then; an error refuses
-    reading: asyncio.Future[None] | None = None  # nothing more of the publisher is read until then
+    acknowledgement: asyncio.Future[None] | None = None  # delays PUBACK or PUBREC; an error refuses
+    reading: asyncio.Future[None] | None = None  # pauses reading from the publisher
 
 
 class BrokerApi(Protocol):
-    """What `init` is given: the embedded interface of the broker."""
+    """The broker methods that a hook can use. An instance is passed to `HookBase.init`."""
 
     async def publish(
         self,
@@ -130,24 +131,25 @@ class BrokerApi(Protocol):
     ) -> bool: ...
 
     def ask_again(self, client_id: str | None = None) -> None:
-        """What `may_publish` has allowed this client, or all, is asked anew from now on."""
+        """Clear the cached `may_publish` permissions of one client, or of all clients."""
 
 
 class HookBase:
-    """A plug-in. A method that is not overridden is never called and costs nothing.
+    """Base class for hooks. The broker calls only the methods that a subclass overrides.
 
-    Coroutines may be overridden by plain functions. To refuse, raise a MqttError with a Reason Code
-    of the packet in question. `broker.errors` has one class for each common refusal.
+    An `async def` method can be overridden by a plain function, but not the reverse. To refuse a request,
+    return False, or raise a MqttError from `broker.errors` to choose the Reason Code. Hooks run in order
+    until one refuses. Methods described as "Called ..." are notifications and cannot refuse.
     """
 
-    id: str = ""  # names the hook in logs; empty: the class name
+    id: str = ""  # the hook's name in logs; defaults to the class name
     holds: bool = True  # on_taken may hold acknowledgements; False lets the fast lane take QoS 1 and 2
 
     async def init(self, broker: BrokerApi) -> None:
-        """Once, before the first connection. An exception stops the start of the broker."""
+        """Set up the hook before the first connection. An exception prevents the broker from starting."""
 
     async def stop(self) -> None:
-        """Once, after the last connection."""
+        """Release resources after the last connection has closed."""
 
     @property
     def provides(self) -> frozenset[str]:
@@ -156,135 +158,139 @@ class HookBase:
         return frozenset(name for name in EVENTS if getattr(mine, name) is not getattr(HookBase, name))
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> bool | None:
-        """Authenticate and authorize. Fail fast: a MqttError refuses with CONNACK [MQTT5 3.1.4].
+        """Authenticate a client: return None or True to admit it, or False to refuse it [MQTT5 3.1.4].
 
-        Setting `packet.client_id` gives the client another ClientID, which CONNACK returns.
+        Set `packet.client_id` to assign a different ClientID.
         """
 
     async def on_auth(self, client: ClientInfo, method: str, data: bytes | None) -> AuthStep | None:
-        """A step of enhanced authentication [MQTT5 4.12]. First provider: None means not my method.
+        """Return the next step of enhanced authentication, or None for an unknown *method* [MQTT5 4.12].
 
-        `client.authenticated` tells re-authentication from the first one.
+        `client.authenticated` is true during re-authentication.
         """
         return None
 
     async def on_connected(self, client: ClientInfo) -> None:
-        """CONNACK 0x00 was sent. Notify all."""
+        """Called after a successful CONNACK."""
 
     async def on_disconnect(self, client: ClientInfo, reason: int, text: str) -> None:
-        """An accepted connection has ended; *reason* 0x00 is the client's own wish. Notify all."""
+        """Called after an accepted connection ends. *reason* is a Reason Code, and *text* is for logs."""
 
     async def on_subscribe(self, client: ClientInfo, request: SubscribeRequest) -> SubscribeRequest:
-        """Once per filter, in order. Transform chain; a MqttError refuses this filter in SUBACK."""
+        """Return the request to grant for one filter of a SUBSCRIBE, or refuse that filter."""
         return request
 
     async def on_unsubscribe(self, client: ClientInfo, topic_filter: str) -> bool | None:
-        """Once per filter, in order. Fail fast: a MqttError refuses this filter in UNSUBACK (5.0)."""
+        """Allow or refuse one filter of an UNSUBSCRIBE. Only MQTT 5 clients can be refused."""
 
     def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
-        """May this client publish to this topic? All must pass; never waits.
+        """Return True if the client may publish to this topic, otherwise False.
 
-        True is remembered for the connection and the topic: see `BrokerApi.ask_again`. A hook that has this
-        leaves the fast lane open.
+        True is cached until the client disconnects or `BrokerApi.ask_again` is called, which makes this much
+        cheaper than `on_publish`.
         """
         return True
 
     async def on_publish(self, client: ClientInfo, message: Message) -> bool | None:
-        """May this client publish this? Once per message. Fail fast: a MqttError refuses it."""
+        """Allow or refuse a message. Use `on_publish_received` to change it."""
 
     async def on_publish_received(self, client: ClientInfo, message: Message) -> Message:
-        """The message to use instead, after all allowed it. Transform chain, once per message."""
+        """Return the message to publish: *message* itself, or a copy from `message.with_`."""
         return message
 
     def on_accepted(self, client: ClientInfo, message: Message) -> bool | None:
-        """Everybody allowed *message*: it is held, retained or routed next. Fail fast; never waits.
+        """Make the final decision on a message, just before it is held, retained or routed.
 
-        AcknowledgeOnly: the client gets its acknowledgement, and nothing else happens.
+        Raise AcknowledgeOnly to acknowledge the message and discard it.
         """
 
     def on_taken_back(self, client: ClientInfo, message: Message) -> None:
-        """A message that `on_accepted` was told of is refused after all. Notify all; never waits."""
+        """Called when a message is refused after `on_accepted` allowed it."""
 
     def on_publish_deliver(self, client_id: str, message: Message) -> Message:
-        """The message that this client is sent. Transform chain, once per delivery: never waits."""
+        """Return the message to deliver to this client."""
         return message
 
     def can_read(self, client_id: str, topic_name: str) -> bool:
-        """May this client be sent this topic? All must pass, once per delivery: never waits."""
+        """Return True if this client may receive the topic, otherwise False. Runs for every delivery."""
         return True
 
     def on_taken(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
-        """*message* is routed next, after all that was asked. Fail fast, never waits, may hold the answer.
+        """Record a message that has passed all checks. Return a Hold to make the publisher wait.
 
-        *client* is None where nobody but the program or the broker itself has published it.
+        *client* is None for messages from the embedding program or the broker itself.
         """
         return None
 
     def still_held(self) -> asyncio.Future[None] | None:
-        """Done when all that `on_taken` was told of is where this hook keeps it; None: it is. Never waits.
+        """Return a future that completes when all messages from `on_taken` are saved, or None if they are.
 
-        Asked where an answer or the store is about to speak of earlier messages. An error refuses that.
+        Acknowledgements of duplicates, and commits that refer to earlier messages, wait for the future. They
+        fail if it does.
         """
         return None
 
     def on_taken_run(self, client: ClientInfo, packets: bytes, count: int) -> None:
-        """In place of `on_taken` for *count* messages at once, from the fast lane. Never waits, nor refuses.
+        """Called instead of `on_taken` for *count* messages that the fast lane forwarded together.
 
-        *packets* are whole packets as the client sent them, with PUBLISH among others, and without
-        Topic Aliases. A hook that has this and `on_taken` leaves the fast lane open.
+        *packets* holds complete packets of any type as the client sent them, with Topic Aliases resolved.
+        A hook that has `on_taken` without this method disables the fast lane.
         """
 
     def on_delivered(self, client_id: str, message: Message, qos: int) -> None:
-        """A PUBLISH with *message* is on its way to the socket of *client_id*. Notify all; never waits."""
+        """Called when a PUBLISH is queued for the client's socket."""
 
     def on_acknowledged(self, client_id: str, message: Message, qos: int, reason: int) -> None:
-        """*client_id* has acknowledged *message* to the end. Notify all; never waits."""
+        """Called when a subscriber completes or refuses a QoS 1 or 2 delivery."""
 
     def on_connack(self, client: ClientInfo, reason: int, session_present: bool) -> None:
-        """A connection was accepted (0x00), or refused for *reason*. Notify all; never waits."""
+        """Called when a connection is accepted (*reason* is 0x00) or refused."""
 
     def on_session(self, client_id: str, state: SessionState, waiting: int) -> None:
-        """The session of *client_id*, in which *waiting* messages wait, is *state* now. Never waits."""
+        """Called when a session changes state. *waiting* is the number of queued messages."""
 
     def on_subscribed(
         self, client: ClientInfo, request: SubscribeRequest, reason: int, identifier: int
     ) -> None:
-        """SUBACK says *reason* about *request*, as it was granted or as it was asked. Never waits.
+        """Called for each filter of a SUBACK, with the granted request or the refused one.
 
-        *identifier* is the Subscription Identifier; 0: none.
+        *identifier* is the Subscription Identifier, or 0 if there is none.
         """
 
     def on_unsubscribed(self, client: ClientInfo, topic_filter: str, reason: int) -> None:
-        """UNSUBACK says *reason* about *topic_filter*. Notify all; never waits."""
+        """Called for each filter of an UNSUBACK."""
 
     def sys_values(self) -> Mapping[str, int | str]:
-        """What `$SYS/broker/...` says of this hook, by the rest of the Topic Name. Never waits."""
+        """Return values to publish, keyed by their topic under `$SYS/broker/`."""
         return {}
 
     async def on_session_created(self, client_id: str) -> None:
-        """A session began. Notify all."""
+        """Called after a client starts a new session."""
 
     async def on_session_resumed(self, client_id: str) -> None:
-        """A session goes on over a new connection. Notify all."""
+        """Called after a client reconnects to its session."""
 
     async def on_session_ended(self, client_id: str) -> None:
-        """A session and all in it is gone. Notify all."""
+        """Called after a session is deleted."""
 
     async def store_retained(self, message: Message) -> None:
-        """Store, replace or (empty payload) delete a retained message. First provider."""
+        """Store a retained message, or delete it if the payload is empty. Raise a MqttError to refuse.
+
+        Only the first hook with this method is used.
+        """
 
     async def get_retained(self, topic_filter: str) -> Iterable[Message]:
-        """All retained messages that match *topic_filter*. First provider."""
+        """Return the matching retained messages. Only the first hook with this method is used."""
         return ()
 
     def on_dropped(self, client_id: str, message: Message | None, reason: str) -> None:
-        """A message was not delivered to *client_id*, for *reason*. Notify all; never waits."""
+        """Called when a message to or from the client is dropped."""
 
     def on_store_failed(self, failure: StoreError) -> None:
-        """The store cannot be written any more: what needs it is refused. Notify all; never waits."""
+        """Called when the store becomes unwritable. Requests that need it are refused from now on."""
 
     def on_store_recovered(self) -> None:
-        """The store can be written again. Notify all; never waits."""
+        """Called when the store is writable again."""
 
 
 EVENTS = (

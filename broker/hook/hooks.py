@@ -1,4 +1,4 @@
-"""Hooks: the dispatch lists, made once, and the five dispatch patterns."""
+"""The hook manager: calls the handlers of each event in order and combines their results."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ EXPIRY_INTERVAL: Final = "message_expiry_interval"
 
 
 def overriders(hooks: Sequence[HookBase], event: str) -> tuple[Method, ...]:
-    """The bound methods of the hooks that provide *event*, in the order the hooks were given."""
+    """Return the handlers for *event*, in the order of *hooks*."""
     return tuple(
         Method(hook.id or type(hook).__name__, event, getattr(hook, event), event == "on_publish_received")
         for hook in hooks
@@ -58,8 +58,8 @@ def overriders(hooks: Sequence[HookBase], event: str) -> tuple[Method, ...]:
 class Hooks:
     """All hooks of one broker.
 
-    Authorising events fail closed: an exception that is no MqttError, and a coroutine that takes
-    longer than *timeout* seconds, refuse with 0x83. In notifying events they are logged.
+    A handler fails if it raises anything but a MqttError or takes longer than *timeout* seconds. Failures
+    are logged. In an authorizing event they also refuse the request with 0x83.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Hooks:
         self._clock = clock
         self._max_expiry_seconds = max_expiry_seconds  # limits.message_expiry_interval; 0 means no limit
         self._contexts = HookContexts()
-        self.in_place = False  # the loop itself runs what calls us, and no task
+        self.in_place = False  # true while the caller runs in an I/O callback instead of a task
         lists = {event: overriders(self._hooks, event) for event in EVENTS}
         self._on_connect = lists["on_connect"]
         self._on_auth = lists["on_auth"]
@@ -86,7 +86,7 @@ class Hooks:
         self._on_message = lists["on_publish"] + lists["on_publish_received"]
         self._transforms = bool(lists["on_publish_received"])
         self._on_accepted = lists["on_accepted"]
-        # For each of them, what the hooks before it are told of its refusal.
+        # For each on_accepted handler, the earlier hooks to notify if it refuses.
         self._taken_back_before = tuple(
             overriders(self._hooks[:at], "on_taken_back")
             for at, hook in enumerate(self._hooks)
@@ -112,18 +112,18 @@ class Hooks:
         self._on_subscribed = lists["on_subscribed"]
         self._on_unsubscribed = lists["on_unsubscribed"]
         self._sys_values = lists["sys_values"]
-        self._last_held: asyncio.Future[None] | None = None  # what the last acknowledgement waits for
+        self._last_held: asyncio.Future[None] | None = None  # the latest Hold.acknowledgement
         self._still_held = lists["still_held"]
         may_publish = lists["may_publish"]
         self.verdicts = Verdicts(may_publish, self._contexts) if may_publish else None
         self._count(lists)
 
     def _count(self, lists: dict[str, tuple[Method, ...]]) -> None:
-        """What the hot paths ask before they call anything."""
+        """Compute the flags that let hot paths skip events without handlers."""
         self.need_task = any(inspect.iscoroutinefunction(each.call) for each in chain(*lists.values()))
         self.hears_ends = bool(self._on_session_ended)
         self.greets = bool(self._on_session_created or self._on_session_resumed or self._on_connected)
-        self.look = bool(self._hooks)  # whether anybody may look at a ClientInfo
+        self.look = bool(self._hooks)  # connections need a ClientInfo
         self.hears_disconnects = bool(self._on_disconnect)
         self.authenticates = bool(self._on_connect)
         self.verifies_users = bool(self._on_connect or self._on_auth)
@@ -140,13 +140,13 @@ class Hooks:
         self.hears_subscribed = bool(self._on_subscribed)
         self.hears_acknowledged = bool(self._on_acknowledged)
         self.hears_runs = bool(self._on_taken_run)
-        # Somebody wants to know of single messages: no run of them may be handled at once.
+        # A hook with on_taken but no on_taken_run prevents handling messages in runs.
         single = any({"on_taken", "on_taken_run"} & hook.provides == {"on_taken"} for hook in self._hooks)
         self.holds = any(hook.holds for hook in self._hooks if "on_taken" in hook.provides)
         self.follows_messages = single or self.hears_delivered or self.hears_acknowledged
 
     async def init(self, broker: BrokerApi) -> None:
-        """Start every hook, in order. If one raises, those before it are stopped and the error goes on."""
+        """Start the hooks in order. If one raises, stop the earlier ones and re-raise."""
         started: list[HookBase] = []
         try:
             for hook in self._hooks:
@@ -158,22 +158,20 @@ class Hooks:
             raise
 
     async def stop(self) -> None:
-        """Stop every hook, last first; errors are logged."""
+        """Stop the hooks in reverse order, logging any errors."""
         await self._stop(list(self._hooks))
 
     async def _stop(self, hooks: list[HookBase]) -> None:
         for hook in reversed(hooks):
             await self._tell((Method(hook.id or type(hook).__name__, "stop", hook.stop),))
 
-    # ---- a message that is published: fail fast, then a transform chain
+    # ---- publishing: authorize, then transform
 
     def inspect_publish(self, client: ClientInfo, message: Message) -> Message | Awaitable[Message]:
-        """`on_publish` of all hooks and then `on_publish_received`: the message that comes out.
+        """Run every `on_publish`, then every `on_publish_received`, and return the resulting message.
 
-        It is *message* itself only if nobody has changed it. An awaitable of it only if a hook has to wait; a
-        MqttError refuses. Two coroutines that do not wait took 9.4 us a message when each got a task's
-        time-out and a check of all that it gave back, two plain functions 3.9; with this 2.1 and 1.1 (QoS 0;
-        CPython 3.11, 2 cores).
+        The result is *message* itself only if no hook changed it, and an awaitable only if a hook suspends.
+        Raise MqttError if a hook refuses or fails.
         """
         context = self._contexts.select(client)
         result: Message | Awaitable[Message] = context.run(self._inspect_now, context, client, message)
@@ -203,7 +201,7 @@ class Hooks:
                         result = done.value
             except MqttError:
                 raise
-            except (Exception, asyncio.CancelledError) as error:  # nobody cancels a plain call
+            except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
                 raise refusal_of(method) from error
             if type(result) is Begun:
                 rest = self._inspect_later(methods, method, result, client, message, interval, deadline)
@@ -216,7 +214,7 @@ class Hooks:
                 changed = True
                 before = fields_of(message)
         if not self._transforms and not is_unchanged(message, before):
-            changed = True  # who only allows or refuses should not do that; what it did counts
+            changed = True  # on_publish modified the message in place
         if not changed:
             return message
         message = self._update_expiry(settled(message), interval, deadline)
@@ -232,7 +230,7 @@ class Hooks:
         interval: int | None,
         deadline: float | None,
     ) -> Message:
-        """The rest of `inspect_publish`: *method* has begun and waits."""
+        """Finish `inspect_publish` after *method* has suspended."""
         result = await self._decide_begun(method, begun)
         message = _apply_publish_result(method, result, message)
         for method in methods:
@@ -255,21 +253,21 @@ class Hooks:
         properties = {**message.properties, EXPIRY_INTERVAL: seconds}
         return message.with_(properties=properties, expires_at=self._clock() + seconds)
 
-    # ---- fail fast
+    # ---- the first refusal decides
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> None:
         for method in self._on_connect:
             check_verdict(method, await self._decide(method, client, packet))
 
     async def on_publish(self, client: ClientInfo, message: Message) -> None:
-        """May it be published, without a word to `on_publish_received`: a will that is not due yet."""
+        """Authorize a will at CONNECT, without transforming it."""
         if self.verdicts is not None:
             self.verdicts.ask(client, message.topic_name)
         for method in self._on_publish:
             check_verdict(method, await self._decide(method, client, message))
 
     def on_accepted(self, client: ClientInfo, message: Message) -> None:
-        """Those that were told before the one that refuses are told of that."""
+        """If a hook refuses, call `on_taken_back` on the hooks before it and raise MqttError."""
         for method, before in zip(self._on_accepted, self._taken_back_before, strict=True):
             try:
                 check_verdict(method, self._call_now(method, client, message))
@@ -296,7 +294,7 @@ class Hooks:
         return request
 
     def on_publish_deliver(self, client_id: str, message: Message) -> Message | None:
-        """None: a hook failed, and this delivery is to be dropped."""
+        """Return the message for this client, or None if a hook failed and the delivery must be dropped."""
         for method in self._on_publish_deliver:
             try:
                 changed = self._contexts.initial.copy().run(method.call, client_id, message)
@@ -304,7 +302,7 @@ class Hooks:
                     changed = sound_message(method, changed)
                     interval = message.properties.get(EXPIRY_INTERVAL)
                     message = self._update_expiry(changed, interval, message.expires_at)
-            except (Exception, asyncio.CancelledError):  # nobody cancels a plain call
+            except (Exception, asyncio.CancelledError):  # raised by the hook itself
                 failed(method)
                 return None
         return message
@@ -312,7 +310,7 @@ class Hooks:
     # ---- all must pass
 
     def can_read(self, client_id: str, topic_name: str) -> bool:
-        """An exception counts as no."""
+        """Return True only if every hook returns True."""
         for method in self._can_read:
             try:
                 result = self._contexts.initial.copy().run(method.call, client_id, topic_name)
@@ -328,7 +326,7 @@ class Hooks:
     # ---- first provider
 
     async def on_auth(self, client: ClientInfo, method: str, data: bytes | None) -> AuthStep:
-        """Raises BadAuthenticationMethod when no hook knows *method*."""
+        """Return the first step that a hook provides. Raise BadAuthenticationMethod if there is none."""
         for provider in self._on_auth:
             step = await self._decide(provider, client, method, data)
             if step is not None:
@@ -339,7 +337,7 @@ class Hooks:
         await self._decide(self._store_retained[0], message)
 
     async def get_retained(self, topic_filter: str) -> Iterable[Message]:
-        """Nothing when the provider fails."""
+        """Return the messages of the first provider, or no messages if it fails."""
         if not self._get_retained:
             return ()
         provider = self._get_retained[0]
@@ -375,7 +373,7 @@ class Hooks:
         self._tell_now(self._on_taken_back, client, message)
 
     def on_taken(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
-        """Fail fast: a MqttError refuses *message*, and so does a failure."""
+        """Return the combined Hold of all hooks. Raise MqttError if one refuses or fails."""
         held: Hold | None = None
         for method in self._on_taken:
             try:
@@ -392,14 +390,14 @@ class Hooks:
         return held
 
     def note_taken(self, client: ClientInfo | None, message: Message, origin: Origin) -> None:
-        """As `on_taken`, for a message that nobody can be told a refusal of."""
+        """Like `on_taken`, for a message that cannot be refused. A refusal is only logged."""
         try:
             self.on_taken(client, message, False, origin)
         except MqttError as error:
-            log.warning("a message to %r is routed all the same: %s", message.topic_name, error)
+            log.warning("on_taken refused %s, which is routed anyway: %s", quote(message.topic_name), error)
 
     def still_held(self) -> asyncio.Future[None] | None:
-        """What must be done before anybody speaks of earlier messages; None: nothing, all is well."""
+        """Return the future to wait for before confirming earlier messages, or None."""
         held = self._last_held
         if held is not None and held.done():
             held = self._last_held = None
@@ -436,7 +434,7 @@ class Hooks:
         self._tell_now(self._on_unsubscribed, client, topic_filter, reason)
 
     def sys_values(self) -> dict[str, int | str]:
-        """Of all hooks; those of one that fails are left out."""
+        """Merge the values of all hooks, skipping any hook that fails."""
         values: dict[str, int | str] = {}
         for method in self._sys_values:
             try:
@@ -454,10 +452,10 @@ class Hooks:
     # ---- how a method is called
 
     def _begin(self, method: Method, *args: Any) -> Any:
-        """Call *method*, and run a coroutine up to its first wait: the result, or a Begun for `_wait`.
+        """Call *method* and return its result, or a Begun for `_wait` if it suspends.
 
-        What does not wait needs no time-out, and of all that is cancelled nobody but itself can have asked.
-        A coroutine may use what needs a task (asyncio.timeout, say): in place it begins a turn later, in one.
+        A coroutine that never suspends needs no timeout. Outside a task the coroutine is not started yet,
+        because it may use something that needs one, such as `asyncio.timeout`.
         """
         context = self._contexts.select(args[0] if args else None)
         try:
@@ -466,7 +464,7 @@ class Hooks:
             raise RuntimeError("the hook raised CancelledError, but its task was not cancelled") from error
 
     def _begun(self, result: Any, context: HookContext) -> Any:
-        """What a method gave, or what came of its coroutine; see `_begin`."""
+        """Start *result* if it is awaitable; see `_begin`. The caller has entered *context*."""
         if result is None or isinstance(result, Message):
             return result
         if not isinstance(result, CoroutineType):
@@ -476,11 +474,7 @@ class Hooks:
         return Begun(result, None, context) if self.in_place else first_step(result, context)
 
     async def _wait(self, begun: Begun) -> Any:
-        """The result of *begun*, if that does not take longer than the time-out.
-
-        Cancellation is ours alone: a hook that swallows it does not keep its client alive, and a hook
-        that lets one escape which nobody asked for (of a task of its own, say) has failed.
-        """
+        """Await *begun* with the hook timeout. Outside a task, yield first so that the caller creates one."""
         if self.in_place:
             try:
                 await asyncio.sleep(0)

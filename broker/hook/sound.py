@@ -1,7 +1,4 @@
-"""What hooks give back is checked here, and what to do with one that failed.
-
-Where they let a client publish is remembered here, too.
-"""
+"""Validates the results of hooks, reports their failures and caches publish permissions."""
 
 from __future__ import annotations
 
@@ -25,9 +22,9 @@ log = logging.getLogger("broker.hook")
 T = TypeVar("T")
 Future = asyncio.Future[None]
 
-MOST: Final = 16_384  # Topic Names that are remembered, of all connections together; then all is asked anew
-LONGEST: Final = 256  # bytes of such a name
-NONE: Final[set[bytes]] = set()  # nobody changes it
+MOST: Final = 16_384  # cached permissions over all connections; the cache is cleared when full
+LONGEST: Final = 256  # longest cached topic, in bytes
+NONE: Final[set[bytes]] = set()  # shared; never modified
 
 
 class Method:
@@ -48,7 +45,7 @@ def failed(method: Method) -> None:
 
 
 def refusal_of(method: Method) -> ImplementationSpecificError:
-    """What a hook that failed just now refuses with."""
+    """Log the exception being handled and return the error that refuses the request."""
     failed(method)
     return ImplementationSpecificError(f"hook {method.hook} failed in {method.event}")
 
@@ -112,7 +109,7 @@ def check_notification_result(method: Method, value: Any) -> None:
 
 
 def expect(kind: type[T], method: Method, value: Any) -> T:
-    """A hook that forgets to return its value must not become an empty message."""
+    """Return *value* if it has the required type. Raise MqttError for a refusal or any other value."""
     if isinstance(value, kind):
         return value
     raise_if_refusal(method, value)
@@ -120,9 +117,9 @@ def expect(kind: type[T], method: Method, value: Any) -> T:
 
 
 def sound_message(method: Method, value: Any) -> Message:
-    """A Message that can be sent: what a hook made goes to clients that never heard of the hook.
+    """Return *value* if it is a Message that can be encoded and stored, and reset its caches.
 
-    Its Topic Name is refused as a client's would be, with 0x90.
+    Raise MqttError otherwise. An invalid Topic Name gives 0x90, as it does for a client.
     """
     message = expect(Message, method, value)
     payload: Any = message.payload
@@ -146,7 +143,7 @@ def sound_message(method: Method, value: Any) -> Message:
 
 
 def fields_of(message: Message) -> tuple[Any, ...]:
-    """What `is_unchanged` compares."""
+    """Return a snapshot of the message for `is_unchanged`."""
     return (
         message.topic_name,
         message.payload,
@@ -158,7 +155,7 @@ def fields_of(message: Message) -> tuple[Any, ...]:
 
 
 def is_unchanged(message: Message, before: tuple[Any, ...]) -> bool:
-    """Whether a sound *message* of which *before* was said is so still: nobody changed it in place."""
+    """Return True if the message has not been modified in place since the snapshot *before*."""
     topic_name, payload, qos, retain, client_id, expires_at = before
     return (
         message.topic_name is topic_name
@@ -172,12 +169,12 @@ def is_unchanged(message: Message, before: tuple[Any, ...]) -> bool:
 
 
 def _is_current(message: Message) -> bool:
-    """Whether its block is still what its properties are on the wire."""
+    """Return True if the cached property block still matches the message's properties."""
     return message.block is not None and message.properties == message.block.travels
 
 
 def settled(message: Message) -> Message:
-    """*message*, ready for the wire, whatever hooks did to its properties."""
+    """Discard the cached property block if a hook changed the properties, and return the message."""
     if message.block is not None and not _is_current(message):
         message.block = None
     return message
@@ -207,6 +204,7 @@ def parts_of(hold: Hold) -> tuple[asyncio.Future[None] | None, asyncio.Future[No
 
 
 def both(one: asyncio.Future[None] | None, other: asyncio.Future[None] | None) -> asyncio.Future[None] | None:
+    """Return a future that waits for both optional futures."""
     if one is None or other is None:
         return one or other
     both: Any = asyncio.gather(one, other)
@@ -214,51 +212,53 @@ def both(one: asyncio.Future[None] | None, other: asyncio.Future[None] | None) -
 
 
 def failure_of(until: Future) -> MqttError | None:
-    """Why *until*, which is done, has failed; None: it has not."""
+    """Return the error of a completed future as a MqttError, or None if it succeeded."""
     failure = None if until.cancelled() else until.exception()
     if failure is None and not until.cancelled():
         return None
-    return failure if isinstance(failure, MqttError) else ImplementationSpecificError(f"not done: {failure}")
+    if isinstance(failure, MqttError):
+        return failure
+    return ImplementationSpecificError(f"the future of a hook's Hold failed: {failure or 'it was cancelled'}")
 
 
 class Verdicts:
-    """What hooks have allowed, by connection. A refusal is asked for again each time.
+    """Caches the topics that `may_publish` allowed for each connection. Refusals are not cached.
 
-    The fast lane looks into the sets itself: they have the Topic Names as they stand in packets, with their
-    two bytes of length. What is forgotten is taken out of the sets, so that whoever holds one sees it.
+    The fast lane reads the sets directly, so topics are in wire format, including the length prefix.
+    Sets are cleared in place because the fast lane may hold a reference.
     """
 
     __slots__ = ("_allowed", "_contexts", "_count", "_forgotten", "_methods")
 
     def __init__(self, methods: tuple[Method, ...], contexts: HookContexts) -> None:
-        """*methods* are the `may_publish` of all hooks that have one."""
+        """*methods* are the `may_publish` handlers."""
         self._methods = methods
         self._contexts = contexts
-        self._allowed: dict[ClientInfo, set[bytes]] = {}  # none of them is empty
-        self._count = 0  # of names
-        self._forgotten = 0  # how often something was
+        self._allowed: dict[ClientInfo, set[bytes]] = {}  # holds no empty sets
+        self._count = 0  # topics in all sets
+        self._forgotten = 0  # number of invalidations
 
     def __len__(self) -> int:
-        """How many Topic Names are remembered."""
+        """Return the number of cached permissions."""
         return self._count
 
     def of(self, client: ClientInfo) -> set[bytes]:
-        """Where *client* may publish without asking anybody."""
+        """Return the cached topics of *client*. The caller must not modify the set."""
         return self._allowed.get(client, NONE)
 
     def check(self, client: ClientInfo, topic_name: str) -> None:
-        """Raises MqttError unless *client* may publish to *topic_name*: asked of the hooks the first time."""
+        """Raise MqttError unless the client may publish to the topic. Call the hooks on a cache miss."""
         topic = ENCODED_TOPICS[topic_name]
         if topic in self._allowed.get(client, NONE):
             return
         before = self._forgotten
         self.ask(client, topic_name)
-        # What was forgotten meanwhile may be what the first hook has said.
+        # If a hook called ask_again, the answers of earlier hooks may be out of date.
         if before == self._forgotten and len(topic) <= LONGEST + 2:
             self._remember(client, topic)
 
     def ask(self, client: ClientInfo, topic_name: str) -> None:
-        """The same, asked of all hooks whatever was said before, and not remembered."""
+        """Like `check`, but without reading or updating the cache."""
         for method in self._methods:
             try:
                 found = self._contexts.select(client).run(method.call, client, topic_name)
@@ -267,10 +267,13 @@ class Verdicts:
                     raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
             except MqttError:
                 raise
-            except (Exception, asyncio.CancelledError) as error:  # nobody cancels a plain call
+            except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
                 raise refusal_of(method) from error
             if found is False:
-                raise NotAuthorized(f"{method.hook}.may_publish returned False for {quote(topic_name)}")
+                raise NotAuthorized(
+                    f"{quote(client.client_id)} may not publish to {quote(topic_name)}: "
+                    f"{method.hook}.may_publish returned False"
+                )
             if found is not True:
                 raise_if_refusal(method, found)
                 raise rubbish(method, found, "bool")
@@ -286,7 +289,7 @@ class Verdicts:
         self._count += len(topics)
 
     def forget(self, client: ClientInfo) -> None:
-        """*client* is gone, or what it may do has changed."""
+        """Clear the cached permissions of one client."""
         self._forgotten += 1
         topics = self._allowed.pop(client, NONE)
         self._count -= len(topics)
@@ -294,7 +297,7 @@ class Verdicts:
             topics.clear()
 
     def forget_all(self) -> None:
-        """What anybody may do has changed, or too much is remembered."""
+        """Clear the whole cache."""
         self._forgotten += 1
         for topics in self._allowed.values():
             topics.clear()
