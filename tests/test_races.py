@@ -24,6 +24,7 @@ from broker.packet.packets import (
 )
 from broker.session.session import Session
 from broker.session.terms import NEVER
+from tests.hook.made import hook
 from tests.peer import WAIT, Clock, Peer, memory_broker, run_async, settle
 from tests.wire import turns, until
 
@@ -292,7 +293,7 @@ async def test_a_hook_may_disconnect_its_own_client_while_it_is_told_of_it(event
 @pytest.mark.parametrize("user_name", ["mallory", None])
 @run_async
 async def test_another_user_cannot_clear_the_session_of_a_client_that_is_away(user_name: str | None) -> None:
-    async with memory_broker(config()) as broker:
+    async with memory_broker(config(), hooks=[hook(on_connect=lambda *_: True)]) as broker:
         watcher = broker.subscribe("will")
         alice, mallory, back = Peer(broker), Peer(broker), Peer(broker)
         will = delayed_will()

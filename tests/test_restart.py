@@ -26,6 +26,7 @@ from broker.packet.packets import (
 )
 from tests.broker_scenes import V3, V5, config
 from tests.durable import Machine, committed, journal_of
+from tests.hook.made import hook
 from tests.peer import Peer, run_async, settle
 
 KINDS = pytest.mark.parametrize("kill", [True, False], ids=["kill", "stop"])
@@ -591,7 +592,7 @@ async def test_a_shared_queue_goes_on_and_is_handed_on(tmp_path: Path, kill: boo
 
 @run_async
 async def test_a_session_belongs_to_its_user_after_a_restart(tmp_path: Path) -> None:
-    async with Machine(tmp_path) as machine:
+    async with Machine(tmp_path, hooks=[hook(on_connect=lambda *_: True)]) as machine:
         await away(machine, "c", user_name="ann")
         await machine.kill()
         peer = machine.peer()

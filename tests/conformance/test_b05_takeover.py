@@ -113,7 +113,8 @@ def test_b05__a_session_that_ends_with_its_connection_is_not_taken_over(
 
 @pytest.mark.parametrize(("version", "code"), [(5, 0x87), (4, 5), (3, 5)])
 @pytest.mark.parametrize("connected", [True, False])
-def test_b05__another_user_is_refused(server: Server, version: int, code: int, connected: bool) -> None:
+def test_b05__another_user_is_refused(serve: Serve, version: int, code: int, connected: bool) -> None:
+    server = serve(hooks=[Policy()])
     old = server.connect("c", user_name="u", session_expiry_interval=60)
     if not connected:
         old.drop()
@@ -128,7 +129,7 @@ def test_b05__another_user_is_refused(server: Server, version: int, code: int, c
 
 @pytest.mark.parametrize("connected", [True, False])
 def test_b05__another_user_by_setting(serve: Serve, connected: bool) -> None:
-    server = serve(takeover="any")
+    server = serve(hooks=[Policy()], takeover="any")
     old = server.connect("c", user_name="u", session_expiry_interval=60)
     if not connected:
         old.drop()
@@ -175,7 +176,7 @@ def test_b05__fights_over_a_client_id_by_setting(serve: Serve) -> None:
 
 
 def test_b05__another_users_attempts_are_no_takeovers(serve: Serve) -> None:
-    server = serve(maximum_takeovers=1)
+    server = serve(hooks=[Policy()], maximum_takeovers=1)
     server.connect("c", user_name="u")
     for _ in range(5):
         stranger = server.client()

@@ -97,7 +97,10 @@ async def test_15__anonymous_only_where_nobody_authenticates() -> None:
     async with memory_broker(never) as broker:
         assert (await Peer(broker).connect("c")).reason_code == ReasonCode.NOT_AUTHORIZED
     async with memory_broker(never, hooks=[hook(on_connect=lambda *args: None)]) as broker:
-        assert (await Peer(broker).connect("c")).reason_code == 0
+        assert (await Peer(broker).connect("c")).reason_code == ReasonCode.NOT_AUTHORIZED
+        assert (await Peer(broker).connect("c", user_name="")).reason_code == ReasonCode.NOT_AUTHORIZED
+        assert (await Peer(broker).connect("c", user_name="ann")).reason_code == 0
+        assert (await Peer(broker).connect("d", password=b"token")).reason_code == 0
     async with memory_broker(never, hooks=[hook(on_auth=lambda *args: AuthStep(done=True))]) as broker:
         assert (await Peer(broker).connect("c")).reason_code == ReasonCode.NOT_AUTHORIZED
         accepted = await Peer(broker).connect("c", properties={"authentication_method": "M"})

@@ -53,7 +53,7 @@ async def test_41__on_accepted_after_all_allowed_it(qos: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("failure", "code"), [(refusing(QuotaExceeded("full")), 0x97), (boom, 0x83), (hangs, 0x83)]
+    ("failure", "code"), [(refusing(QuotaExceeded("full")), 0x97), (boom, 0x83), (lambda *_: hangs(), 0x83)]
 )
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
 @run_async

@@ -38,7 +38,7 @@ async def test_40__told_once_when_it_fails_and_once_when_it_works_again(tmp_path
     assert len(seen) == 2
 
 
-@pytest.mark.parametrize("failure", [boom, hangs])
+@pytest.mark.parametrize("failure", [boom, lambda *_: hangs()])
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
 @run_async
 async def test_40__one_that_fails_is_logged(

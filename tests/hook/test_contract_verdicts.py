@@ -18,6 +18,7 @@ from broker import (
     ReasonCode,
     Version,
 )
+from broker.hook.context import HookContexts
 from broker.hook.sound import LONGEST, MOST, Verdicts
 from broker.packet.packets import Disconnect, Puback, Publish, Pubrec, Pubrel, Will
 from tests.hook.made import boom, hook, recorder, refusing
@@ -92,8 +93,8 @@ async def test_57__a_topic_alias_is_the_name_it_stands_for(fast_lane: bool) -> N
     assert asked == ["p a"] * 2
 
 
-async def late(*args: Any) -> bool:
-    return True
+def late(*args: Any) -> Any:
+    return asyncio.sleep(0, True)
 
 
 @pytest.mark.parametrize("fast_lane", [True, False])
@@ -138,7 +139,7 @@ async def test_57__a_hook_that_forgets_to_return_something_is_named(caplog: pyte
         peer = Peer(broker)
         await peer.connect("ada")
         assert await peer.publish("t", qos=1) == 0x83
-    assert "may_publish returned None, which is no sound bool" in caplog.text
+    assert "may_publish returned None; expected a valid bool" in caplog.text
 
 
 @run_async
@@ -146,7 +147,7 @@ async def test_57__a_refusal_says_who_and_where() -> None:
     async with memory_broker(hooks=[hook(may_publish=lambda *args: False)]) as broker:
         peer, old = Peer(broker), Peer(broker, Version.MQTT_3_1_1)
         await peer.connect("ada")
-        with pytest.raises(NotAuthorized, match="ada may not publish to a/b"):
+        with pytest.raises(NotAuthorized, match="'ada' may not publish to 'a/b'"):
             verdicts_of(broker).check(broker.clients["ada"].info, "a/b")
         await old.connect("old")
         assert await old.publish("t", qos=1) == 0  # a refusal that 3.x clients cannot be told
@@ -265,7 +266,7 @@ async def test_58__a_long_name_is_asked_about_each_time(fast_lane: bool) -> None
 
 def test_58__memory_is_bounded() -> None:
     asked = Asked()
-    verdicts = Verdicts(recording(asked))
+    verdicts = Verdicts(recording(asked), HookContexts())
     clients = [ClientInfo("1"), ClientInfo("1")]
     for number in range(MOST):
         verdicts.check(clients[number % 2], f"t/{number}")

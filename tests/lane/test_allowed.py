@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -97,8 +98,8 @@ async def test_what_is_refused_is_left_from_there_on(kind: int) -> None:
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 @run_async
 async def test_a_hook_that_fails_is_a_refusal(kind: int, what: Any) -> None:
-    async def late(*args: Any) -> bool:
-        return True
+    def late(*args: Any) -> Any:
+        return asyncio.sleep(0, True)
 
     made = hook(may_publish=late if what == "late" else what)
     async with memory_broker(by_hand(), hooks=[made]) as broker:
