@@ -14,20 +14,20 @@ from typing import Any
 class ConnectionContext:
     """The context of one connection. Unlike a `Context`, it can be entered recursively."""
 
-    __slots__ = ("_context", "_entered")
+    __slots__ = ("entered", "variables")
 
     def __init__(self, context: Context | None = None) -> None:
-        self._context = Context() if context is None else context
-        self._entered = False
+        self.variables = Context() if context is None else context
+        self.entered = False
 
     def run(self, function: Callable[..., Any], *args: Any) -> Any:
-        if self._entered:  # a hook called the broker, which calls another hook for the same client
-            return self._context.copy().run(function, *args)
-        self._entered = True
+        if self.entered:  # a hook called the broker, which calls another hook for the same client
+            return self.variables.copy().run(function, *args)
+        self.entered = True
         try:
-            return self._context.run(function, *args)
+            return self.variables.run(function, *args)
         finally:
-            self._entered = False
+            self.entered = False
 
     def __reduce__(self) -> tuple[type[ConnectionContext], tuple[()]]:
         """Leave the variables out when a `ClientInfo` is pickled: a `Context` does not support it."""
@@ -54,6 +54,10 @@ class HookContexts:
         """Return the context for a hook call whose first argument is *subject*."""
         if not isinstance(subject, ContextOwner):
             return self.initial.copy()
+        return self.for_connection(subject)
+
+    def for_connection(self, subject: ContextOwner) -> ConnectionContext:
+        """Return the context of a connection, creating it on first use."""
         try:
             return subject._hook_context
         except AttributeError:

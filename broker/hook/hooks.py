@@ -173,9 +173,14 @@ class Hooks:
         The result is *message* itself only if no hook changed it, and an awaitable only if a hook suspends.
         Raise MqttError if a hook refuses or fails.
         """
-        context = self._contexts.select(client)
-        result: Message | Awaitable[Message] = context.run(self._inspect_now, context, client, message)
-        return result
+        context = self._contexts.for_connection(client)
+        if context.entered:
+            return context.variables.copy().run(self._inspect_now, context, client, message)
+        context.entered = True  # ConnectionContext.run, inlined because this runs for every message
+        try:
+            return context.variables.run(self._inspect_now, context, client, message)
+        finally:
+            context.entered = False
 
     def _inspect_now(
         self, context: HookContext, client: ClientInfo, message: Message
