@@ -117,7 +117,7 @@ def test_x3_08__wills_have_no_code(serve: Serve, settings: dict[str, Any], will:
 
 def test_x3_08__the_broker_itself(serve: Serve) -> None:
     """Level, ClientID, room, owner of the session, anonymous clients."""
-    server = serve(maximum_connections=2, maximum_sessions=2)
+    server = serve(hooks=[Policy()], maximum_connections=2, maximum_sessions=2)
     server.expect_refused(connect(level=2), codes=1, version=4)  # its bystander is the first client
     server.expect_refused(connect("", clean_start=False), codes=2, version=4)
     owner = server.connect("owner", 4, clean_start=False, user_name="u")
