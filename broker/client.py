@@ -14,7 +14,14 @@ from time import monotonic
 from typing import Any, Final
 
 from broker.config import Protocol
-from broker.errors import ImplementationSpecificError, MqttError, PacketTooLarge, QuotaExceeded, StreamEnded
+from broker.errors import (
+    ImplementationSpecificError,
+    MqttError,
+    PacketTooLarge,
+    ProbeEnded,
+    QuotaExceeded,
+    StreamEnded,
+)
 from broker.hook.identity import HANDLING, IDLE, NOTHING, OVER
 from broker.hook.identity import Phase as Phase
 from broker.hook.limits import give_way, turn_end
@@ -24,7 +31,7 @@ from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish
 from broker.packet.packets import NO_PROPERTIES, Connack, Packet, Properties
 from broker.packet.reader import PacketReader, Readers
-from broker.refusal import connack_refusal, disconnect, explain
+from broker.refusal import check_first_bytes, connack_refusal, disconnect, explain
 from broker.session.alias import encode_aliased
 from broker.session.session import Session
 from broker.transport.base import Connection
@@ -33,6 +40,7 @@ log = logging.getLogger("broker.client")
 
 ACK: Final = Struct(">BBH")  # PUBACK, PUBREC, PUBREL and PUBCOMP with Reason Code 0x00, in every version
 GOODBYE: Final = b"\xe0\0"  # DISCONNECT with nothing in it
+UPLOAD_STEP_BYTES: Final = 1024
 LARGE: Final = 64 * 1024  # bytes of an unfinished packet that are too many when memory is short
 
 
@@ -107,7 +115,7 @@ class Client(Outbound[ClientTerms]):
         except MqttError as error:
             self.fail(error)
         except ConnectionError as error:
-            self.ending = self.ending or StreamEnded(f"connection lost: {error}")
+            self.ending = self.ending or self._stream_ended(f"connection lost: {error}")
         except asyncio.CancelledError:
             if self.ending is None:
                 self.end(MqttError("cancelled"))
@@ -125,6 +133,10 @@ class Client(Outbound[ClientTerms]):
         if not ended:
             self.serving = 0
         return not ended
+
+    def _stream_ended(self, text: str) -> StreamEnded:
+        is_probe = self.phase is Phase.NEW and not self.partial
+        return ProbeEnded(text) if is_probe else StreamEnded(text)
 
     def end_reading(self) -> None:
         """Nothing more is read."""
@@ -156,10 +168,12 @@ class Client(Outbound[ClientTerms]):
             fresh = not data or terms.offers_again  # else what was given was offered before
             data = data or await connection.read()
             if not data:
-                self.ending = self.ending or StreamEnded("closed by the client without DISCONNECT")
+                self.ending = self.ending or self._stream_ended("closed by the client without DISCONNECT")
                 return True
             stats.bytes_received += len(data)
             self.count_received(len(data))
+            if self.phase is Phase.NEW and not reader.partial:
+                check_first_bytes(data)
             turn_ends, progressed = turn_end(stats), False
             for packets in reader.parts(offer(data) if fresh and offer else data, offer):
                 stats.messages_received += len(packets)
@@ -220,9 +234,18 @@ class Client(Outbound[ClientTerms]):
             extra.partial_since = None
         elif progressed or extra.partial_since is None:
             extra.partial_since = self._terms.clock()
+        elif self._is_steady_upload(held):
+            extra.partial_since = self._terms.clock()
+            self.heard()
         self._count_partial(held)
         if held > LARGE and (budget.spent or (budget.low and self.phase is not Phase.CONNECTED)):
-            raise QuotaExceeded("no memory for the rest of a large packet")
+            raise QuotaExceeded("no memory for the rest of a large packet (capacity.maximum_bytes)")
+
+    def _is_steady_upload(self, held: int) -> bool:
+        """Return True if an unfinished packet has grown enough to restart the client's timeouts."""
+        if self.phase is not Phase.CONNECTED or self.hurried:
+            return False
+        return held // UPLOAD_STEP_BYTES > self.extra.partial_counted // UPLOAD_STEP_BYTES
 
     def _count_partial(self, held: int) -> None:
         held, counted = 0 if self.closed else held, self.extra.partial_counted
@@ -298,6 +321,7 @@ class Client(Outbound[ClientTerms]):
         connected = self.phase is Phase.CONNECTED
         self.ending = self.ending or error
         if flush or not self.blocked:
+            self.release_acknowledgements()
             self.flush()
         self.discard()
         if connected and self.version is Version.MQTT_5:

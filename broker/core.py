@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -11,6 +12,7 @@ from typing import Any
 
 from broker.client import Client
 from broker.config import VERSION, Config
+from broker.drop_log import DropLog
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.hook.dedup import Dedup
@@ -18,9 +20,11 @@ from broker.hook.export import MessageLog
 from broker.hook.hooks import Hooks
 from broker.hook.limits import Rate, Takeovers
 from broker.hook.stats import Stats
+from broker.log_limiter import LogLimiter
 from broker.packet.message import Message
 from broker.packet.wire import Seen
 from broker.router import Router
+from broker.session.flow_control import FlowControl
 from broker.session.manager import ClientTurns, SessionManager
 from broker.session.restore import Restore
 from broker.session.session import Session
@@ -34,6 +38,7 @@ from broker.topic.tree import SubscriptionTree
 from broker.transport.base import TransportOptions
 from broker.transport.tls import server_context
 
+UNLIMITED_MESSAGES = 1_000_000_000
 OVERHEAD = 300  # bytes that the objects around a message or a subscription take, about
 
 
@@ -52,6 +57,9 @@ class Core:
     notes: NoteStore
     router: Router
     sessions: SessionManager
+    flow: FlowControl
+    drop_log: DropLog
+    refusal_log: LogLimiter  # for connections that end before CONNACK 0x00
     turns: ClientTurns
     clients: dict[str, Client]
     users: Counter[str]  # connected clients by User Name
@@ -66,7 +74,7 @@ def assemble(
     config: Config,
     hooks: Sequence[HookBase],
     clock: Callable[[], float],
-    dropped: Callable[[str, Message | None, str], None],
+    count_drop: Callable[[str, Message | None, str], None],
     sys_messages: Callable[[str], Iterator[Message]],
 ) -> Core:
     """The shared things of one broker, empty."""
@@ -78,12 +86,20 @@ def assemble(
     retained = MemoryRetainedStore(
         capacity.maximum_retained_messages, capacity.maximum_retained_bytes, budget, journal, 2 * OVERHEAD
     )
+    flow = FlowControl(budget, clock, limits.maximum_queued_bytes, limits.stall_timeout)
+    drop_log = DropLog(config, clock)
+
+    def dropped(client_id: str, message: Message | None, reason: str) -> None:
+        drop_log.dropped(client_id, message, reason)
+        count_drop(client_id, message, reason)
+
     terms = Terms(
+        flow=flow,
         clock=clock,
         budget=budget,
         dropped=dropped,
         overhead=OVERHEAD,
-        maximum_queued_messages=limits.maximum_queued_messages,
+        maximum_queued_messages=limits.maximum_queued_messages or UNLIMITED_MESSAGES,
         maximum_queued_bytes=limits.maximum_queued_bytes,
         queue_full=limits.queue_full,
         queue_qos_0=limits.queue_qos_0,
@@ -98,7 +114,10 @@ def assemble(
         tree=tree,
         retained=retained,
         notes=NoteStore(budget, journal, OVERHEAD),
-        router=Router(tree, retained, dispatch_hooks, clock, dropped, config.protocol.shared_choice),
+        router=Router(tree, retained, dispatch_hooks, clock, dropped, config.protocol.shared_choice, flow),
+        flow=flow,
+        drop_log=drop_log,
+        refusal_log=LogLimiter(logging.getLogger("broker.client"), clock),
         sessions=SessionManager(terms),
         turns=ClientTurns(),
         clients={},

@@ -235,6 +235,10 @@ class StreamEnded(MqttError):
     """The stream has ended without DISCONNECT."""
 
 
+class ProbeEnded(StreamEnded):
+    """The peer closed the connection without sending anything, as a health check does."""
+
+
 class DisconnectedByClient(MqttError):
     """The client said DISCONNECT, with this Reason Code."""
 

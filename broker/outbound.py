@@ -24,6 +24,10 @@ GATED: Final = 4096  # acknowledgements that wait for a commit: enough not to re
 PUBLISH: Final = 0x30  # first byte, without the other flags
 QOS_1: Final = 0x32
 ACKNOWLEDGEMENTS: Final = (0x40, 0x50)  # first bytes of PUBACK and PUBREC
+FINAL_ACKNOWLEDGEMENTS: Final = (0x40, 0x70)  # first bytes of PUBACK and PUBCOMP
+MAX_WITHHELD_BYTES: Final = 5 * 65535  # one acknowledgement for every Packet Identifier
+UNCHARGED_PACKETS: Final = 256  # beyond these, the budget also counts each waiting packet's object
+PACKET_OVERHEAD_BYTES: Final = 56
 FEED: Final = 64  # cost of the retained messages that a turn of the loop sends, one each, to all that are fed
 NO_PACKETS: Final[list[Octets]] = []  # of all that have none, as most do; nothing may be put into it
 # What waits in the gate: batch, packet, what is told of a refusal, how many packets; 0: it is no run.
@@ -142,9 +146,37 @@ class Outbound(Identified, Generic[T]):
 
     def put_control(self, data: bytes, count: int = 1) -> None:
         """Take a packet that is never dropped for data, or *count* of them in one."""
-        if self.waiting.blocked:
-            self._wait().control_bytes += len(data)
+        waiting = self.waiting
+        if waiting is not IDLE:
+            if waiting.withheld is not None and data[0] in FINAL_ACKNOWLEDGEMENTS:
+                waiting.withheld += data
+                self.budget.take_anyway(len(data))
+                self._terms.stats.messages_sent += count
+                if len(waiting.withheld) > MAX_WITHHELD_BYTES:
+                    self.release_acknowledgements()
+                return
+            if waiting.blocked:
+                waiting.control_bytes += len(data)
         self.put(data, count)
+
+    @property
+    def withholds_acknowledgements(self) -> bool:
+        return self.waiting.withheld is not None
+
+    def withhold_acknowledgements(self, until: asyncio.Future[Any]) -> None:
+        """Delay PUBACK and PUBCOMP packets to slow the client down. Other packets overtake them."""
+        if not self.closed:
+            self._wait().withheld = bytearray()
+            until.add_done_callback(lambda _: self.release_acknowledgements())
+
+    def release_acknowledgements(self) -> None:
+        """Send the withheld acknowledgements, and stop withholding."""
+        withheld = self.waiting.withheld
+        if withheld is not None:
+            self.waiting.withheld = None
+            self.budget.give(len(withheld))
+            if withheld and not self.closed:
+                self.put_control(bytes(withheld), 0)
 
     def _count_blocked(self, size: int) -> None:
         if self.closed:
@@ -152,12 +184,13 @@ class Outbound(Identified, Generic[T]):
             return
         limits = self._terms.limits
         waits = self._wait()
+        if len(self._packets) > UNCHARGED_PACKETS:
+            size += PACKET_OVERHEAD_BYTES
         waits.blocked_bytes += size
         self.budget.take_anyway(size)
         waiting = self._bytes + self._connection.pending()
-        waits.full = (
-            len(self._packets) >= limits.maximum_outbound_packets or waiting >= limits.maximum_outbound_bytes
-        )
+        too_many = 0 < limits.maximum_outbound_packets <= len(self._packets)
+        waits.full = too_many or waiting >= limits.maximum_outbound_bytes
 
     @property
     def swamped(self) -> bool:
@@ -405,12 +438,17 @@ class Outbound(Identified, Generic[T]):
             await self._connection.drain()
             await asyncio.sleep(0)  # the write loop goes on now
 
-    def stalled(self, now: float, seconds: float) -> bool:
-        """Whether the socket has taken nothing for *seconds* although bytes wait."""
+    def stalled(self, now: float, seconds: float, completed: int = 0) -> bool:
+        """Return True if bytes wait and the client has made no progress for *seconds*.
+
+        A slow reader can take minutes to empty the kernel's buffers, so a change in the number of
+        *completed* messages counts as progress too.
+        """
         if not self.blocked:
             return False
         pending, waiting = self._connection.pending(), self._wait()
-        if pending != waiting.pending_seen:
+        if pending != waiting.pending_seen or completed != waiting.completed_seen:
+            waiting.completed_seen = completed
             waiting.pending_seen, waiting.blocked_since = pending, now
         return now - waiting.blocked_since >= seconds
 
@@ -427,6 +465,7 @@ class Outbound(Identified, Generic[T]):
         self.discard()
         waiting = self.waiting
         if waiting is not IDLE:
+            self.release_acknowledgements()
             waiting.gate, waiting.corked = None, 0
             self.budget.give(waiting.gated_bytes + waiting.pending_counted)
             waiting.gated_bytes = waiting.pending_counted = 0

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from broker.config import Protocol
 from broker.errors import (
+    DisconnectedByClient,
     MqttError,
     ReasonCode,
     UnknownProtocol,
@@ -40,6 +41,31 @@ DISCONNECT_CODES: Final = frozenset(
 )
 CREDENTIALS: Final = frozenset({ReasonCode.BAD_USER_NAME_OR_PASSWORD, ReasonCode.NOT_AUTHORIZED})
 WITH_REFERENCE: Final = frozenset({ReasonCode.USE_ANOTHER_SERVER, ReasonCode.SERVER_MOVED})
+# The settings behind errors that are raised by code that does not know the configuration.
+SETTINGS: Final = {
+    ReasonCode.PACKET_TOO_LARGE: "limits.maximum_packet_size",
+    ReasonCode.RECEIVE_MAXIMUM_EXCEEDED: "limits.receive_maximum",
+    ReasonCode.TOPIC_ALIAS_INVALID: "limits.topic_alias_maximum",
+    ReasonCode.QOS_NOT_SUPPORTED: "limits.maximum_qos",
+    ReasonCode.RETAIN_NOT_SUPPORTED: "limits.retain_available",
+}
+
+
+def describe(error: MqttError) -> str:
+    """Return the cause of a closed connection for the log, with the setting that governs it."""
+    text = str(error)[:500]
+    setting = SETTINGS.get(error.reason)
+    if setting is None or setting in text or isinstance(error, DisconnectedByClient):
+        return text
+    return f"{text} ({setting})"
+
+
+def check_first_bytes(data: bytes) -> None:
+    """Raise UnknownProtocol if a new connection was meant for another kind of listener."""
+    if data.startswith(b"\x16\x03"):
+        raise UnknownProtocol("the client speaks TLS on a plain listener: add a tls:// address to listen")
+    if data.startswith((b"GET ", b"HEAD ", b"POST ")):
+        raise UnknownProtocol("the client speaks HTTP on an MQTT listener: add a ws:// address to listen")
 
 
 def explain(error: MqttError, protocol: Protocol) -> dict[str, Any]:

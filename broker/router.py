@@ -8,6 +8,7 @@ from typing import Any
 from broker.errors import MqttError, ReasonCode
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained
+from broker.session.flow_control import FlowControl
 from broker.store.base import RetainedStore
 from broker.topic.shared import Choice, SharedGroup
 from broker.topic.subscription import Subscriber, Subscription
@@ -27,7 +28,9 @@ class Router:
         clock: Callable[[], float],
         dropped: Dropped,
         shared_choice: Choice = "round_robin",
+        flow: FlowControl | None = None,
     ) -> None:
+        self._overflowed = set() if flow is None else flow.overflowed
         self.tree = tree
         self.retained = retained
         self._hooks = hooks
@@ -46,6 +49,8 @@ class Router:
         route = self.tree.routes.get(topic_name)
         if route is None:
             route = self.tree.match(topic_name)
+        if self._overflowed:
+            self._overflowed.clear()
         inspects = self._inspects
         for subscription in route.direct:
             subscriber = subscription.subscriber

@@ -13,6 +13,7 @@ from broker.hook.stats import Stats
 from broker.packet.message import Message
 from broker.packet.reader import Readers, TopicNames
 from broker.session.delivery import Delivery
+from broker.session.flow_control import FlowControl
 from broker.session.session import Session
 from broker.session.terms import Terms
 from broker.store.budget import ByteBudget
@@ -48,7 +49,9 @@ class Sending:
             ),
         )  # fmt: skip
         self.outbound.phase, self.outbound.asked = Phase.CONNECTED, asked()
-        terms = Terms(clock=clock, budget=ByteBudget(1 << 30), dropped=self._resumed)
+        memory = ByteBudget(1 << 30)
+        flow = FlowControl(memory, clock, 1 << 26, 30)
+        terms = Terms(clock=clock, budget=memory, flow=flow, dropped=self._resumed)
         session = self.outbound.session = Session("c", terms)
         session.attach(self.outbound, 10)
         session.enqueue(Delivery(EXPIRED, 1, False))

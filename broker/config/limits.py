@@ -22,42 +22,44 @@ from broker.config.schema import (
     UInt32,
 )
 
+QueuePolicy = Literal["slow_publishers", "refuse", "drop_newest", "drop_oldest", "disconnect"]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits(Section):
-    """What one client may ask of the broker; the announcements of CONNACK [MQTT5 3.2.2.3]."""
+    """Limits for each client and session."""
 
     receive_maximum: PositiveUInt16 = 1024
-    """Unacknowledged QoS 1 and 2 PUBLISH from a 5.0 client; one more is DISCONNECT 0x93."""
-    maximum_packet_size: Annotated[int, Between(64, 268435460), BYTES] = MIB
-    """Bytes of one packet from a client; a larger one is DISCONNECT 0x95."""
+    """Unacknowledged QoS 1 and 2 messages that an MQTT 5 client may send. More cause DISCONNECT 0x93."""
+    maximum_packet_size: Annotated[int, Between(64, 268435460), BYTES] = 16 * MIB
+    """Largest packet that a client may send. A larger one causes DISCONNECT 0x95."""
     topic_alias_maximum: UInt16 = 64
     """Topic Aliases a client may set."""
     maximum_qos: Annotated[int, Between(0, 2)] = 2
     """Highest QoS that is accepted and granted."""
     retain_available: bool = True
-    """Whether messages are retained; 3.x clients set RETAIN in vain then."""
+    """Whether messages are retained. If false, the RETAIN flag of MQTT 3 clients is ignored."""
     wildcard_subscription_available: bool = True
-    """`+` and `#` in Topic Filters."""
+    """Allow `+` and `#` in topic filters."""
     subscription_identifier_available: bool = True
-    """Subscription Identifiers."""
+    """Allow Subscription Identifiers."""
     shared_subscription_available: bool = True
-    """`$share/` filters."""
+    """Allow `$share/` filters."""
     session_expiry_interval: Annotated[UInt32, SECONDS] = 7 * DAY
-    """The longest life of a session without connection; 4294967295: for ever."""
+    """Longest time that an offline session is kept. 4294967295 means no limit."""
     session_expiry_interval_3x: Annotated[UInt32, SECONDS] = 7 * DAY
-    """How long a session of 3.x with CleanSession 0 is kept, at most the above."""
+    """How long an offline MQTT 3 session is kept, up to `session_expiry_interval`."""
     server_keep_alive: Annotated[UInt16, SECONDS] = 0
-    """The longest Keep Alive; a longer one, and none, is replaced by it. 0: whatever the client asks."""
+    """Longest Keep Alive. It replaces a longer or disabled one. 0 accepts the client's value."""
     server_keep_alive_3x: bool = False
-    """Hold 3.x clients, which cannot be told, to it as well."""
+    """Apply `server_keep_alive` to MQTT 3 clients too, although they cannot be told about it."""
     message_expiry_interval: Annotated[UInt32, SECONDS] = 0
-    """The longest life of a message from a client; 0: no cap."""
+    """Longest lifetime of a message. 0 means no limit."""
 
     maximum_client_id_bytes: Annotated[int, Between(23, 65535), BYTES] = 65535
     """Length of a ClientID."""
     zero_length_client_id: bool = True
-    """Assign a ClientID to clients that bring none."""
+    """Assign a client ID to clients that send an empty one."""
     maximum_topic_bytes: Annotated[PositiveUInt16, BYTES] = 65535
     """Length of a Topic Name or Topic Filter."""
     maximum_topic_levels: PositiveUInt16 = 128
@@ -69,44 +71,46 @@ class Limits(Section):
     maximum_filters: Annotated[int, Between(1, 10_000)] = 1000
     """Filters in one SUBSCRIBE or UNSUBSCRIBE."""
     maximum_takeovers: Count = 15
-    """How often, within `takeover_period`, connections may take one ClientID over from each other; the next
-    newcomer is refused with 0x9F and the connection that is there stays, see [overload.md](overload.md). 0:
-    no limit."""
+    """How often a client ID may be taken over within `takeover_period`. Further connections are refused with
+    0x9F. 0 means no limit."""
     takeover_period: Timeout = 60.0
-    """The time that `maximum_takeovers` is meant for."""
+    """The period over which `maximum_takeovers` is counted."""
 
     outbound_receive_maximum: PositiveUInt16 = 10_000
     """Unacknowledged QoS 1 and 2 PUBLISH to a client, if it does not ask for fewer."""
     outbound_topic_alias_maximum: UInt16 = 64
     """Topic Aliases the broker sets toward a client that allows them."""
-    maximum_outbound_packets: Positive = 256
-    """Packets that wait for a socket which takes no more; above it QoS 0 is dropped, QoS 1 and 2 stay in the
-    session."""
+    maximum_outbound_packets: Count = 0
+    """Like `maximum_outbound_bytes`, but counted in packets. 0 means no limit."""
     maximum_outbound_bytes: Size = 4 * MIB
-    """The same in bytes."""
-    maximum_queued_messages: Positive = 1000
-    """QoS 1 and 2 messages that wait in a session."""
+    """Data that may wait for a slow socket. Above it, QoS 0 messages are dropped and QoS 1 and 2 messages
+    stay in the session's queue."""
+    maximum_queued_messages: Count = 0
+    """Hard limit on the number of messages in a session's queue. Reaching it drops or refuses messages
+    without slowing publishers. 0 means no limit."""
     maximum_queued_bytes: Size = 64 * MIB
-    """The same in bytes."""
-    queue_full: Literal["drop_newest", "drop_oldest", "disconnect"] = "drop_newest"
-    """What a full queue of a session does; queued QoS 0 goes first. `disconnect` drops the newest and says
-    0x97 to the client."""
+    """Size at which a session's queue is full. Each queued or unacknowledged message counts as its size plus
+    300 bytes."""
+    queue_full: QueuePolicy = "slow_publishers"
+    """What happens when a session's queue is full. See [overload.md](overload.md#full-queues)."""
+    stall_timeout: Timeout = 30.0
+    """How long publishers wait for a subscriber that has a full queue and acknowledges nothing."""
     queue_qos_0: bool = False
     """Queue QoS 0 for sessions without a connection."""
 
     connect_timeout: Timeout = 10.0
-    """From accept to a complete CONNECT."""
+    """Time that a new connection has to send CONNECT."""
     authentication_timeout: Timeout = 30.0
-    """From accept to the end of an enhanced authentication exchange."""
+    """Time that a new connection has to finish enhanced authentication."""
     partial_packet_timeout: Timeout = 30.0
-    """For the rest of a packet that has begun."""
+    """Time that a client has to send each further KiB of an unfinished packet."""
     send_timeout: Timeout = 30.0
-    """How long a socket may take nothing while bytes wait for it."""
+    """A client that neither reads nor acknowledges waiting data for this long is disconnected."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Capacity(Section):
-    """What the whole process may hold, and its clocks."""
+    """Limits and timers for the whole broker."""
 
     maximum_connections: Positive = 100_000
     """Connected clients; the next is refused with 0x97."""
@@ -119,26 +123,22 @@ class Capacity(Section):
     maximum_sessions: Positive = 1_000_000
     """Sessions, connected or not; the next is refused with 0x97."""
     maximum_retained_messages: Positive = 500_000
-    """Retained messages; a PUBLISH that would be one more is refused with 0x97."""
+    """Number of retained messages. Further ones are refused with 0x97."""
     maximum_retained_bytes: Size = 256 * MIB
-    """The same in bytes."""
+    """Total size of retained messages. Further ones are refused with 0x97."""
     maximum_bytes: Size = 1024 * MIB
-    """Bytes of all that is held for clients: connections, sessions and their subscriptions, queues,
-    unfinished packets, what is in flight, retained messages, slow sockets, what waits for the program. As it
-    fills, QoS 0 that waits goes first, then new sessions are refused, then messages; a connected client that
-    keeps up is served, see [overload.md](overload.md)."""
+    """Memory budget for connections, sessions, queues and retained messages. See
+    [overload.md](overload.md#the-memory-budget)."""
     hook_timeout: Timeout = 10.0
-    """For one call of a hook's coroutine."""
+    """Time limit for one call of an async hook."""
     fast_lane: bool = True
-    """Serve runs of plain packets at once; the broker does the same without, slower."""
+    """Forward simple packets in batches without decoding each one. This only affects speed."""
     stay_awake: Annotated[float, Between(0, 0.001), SECONDS] = 40e-6
-    """How long the broker looks for more before it falls asleep, while answers come that soon: short
-    exchanges of QoS 1 and 2 are 1.3 to 1.5 times as fast, for more CPU ([speed.md](speed.md)). It learns when
-    that is so, takes next to nothing where it is not, and needs the `epoll` engine and a second core; 0: it
-    never does."""
+    """How long to poll before sleeping while replies arrive that quickly. This trades CPU for latency and
+    needs the `epoll` engine and a second core. 0 turns it off."""
     grace_time: Interval = 5.0
-    """How long a stop lets clients take what is queued."""
+    """Time that clients have to receive queued data when the broker stops."""
     sweep_interval: Annotated[float, Between(0, 60), SECONDS] = 0.25
-    """Between two looks at all deadlines; 0: only when the program calls `sweep()`."""
+    """Time between checks of timeouts and expiry. With 0, the program must call `sweep()`."""
     sys_interval: Interval = 10.0
-    """Between two issues of `$SYS`; 0: only to a new subscriber."""
+    """Time between `$SYS` updates. With 0, values are sent only to new subscriptions."""

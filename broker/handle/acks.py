@@ -8,6 +8,7 @@ from typing import Final
 from broker.client import Client
 from broker.core import Core
 from broker.errors import MqttError, ReasonCode
+from broker.handle.publish import slow_down
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import NEVER_ROUTED, Message
 from broker.packet.packets import Puback, Pubcomp, Pubrec, Pubrel
@@ -33,7 +34,8 @@ def handle_pubrec(core: Core, client: Client, packet: Pubrec) -> None:
     before = core.journal.changes
     delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBREC, packet.reason_code)
     if delivery is None:
-        _answer_unknown(core, client, Pubrel, packet.packet_id, PUBREL)
+        if packet.reason_code < 0x80:  # a failure ends the flow, so the client expects no PUBREL
+            _answer_unknown(core, client, Pubrel, packet.packet_id, PUBREL)
     elif delivery.state is State.WAIT_PUBCOMP:  # from PUBREL on the client may forget the identifier
         after = core.journal.promise(before, delivery.message.topic_name)
         client.acknowledge(PUBREL, packet.packet_id, after)
@@ -59,8 +61,7 @@ def handle_pubrel(core: Core, client: Client, packet: Pubrel) -> Awaitable[None]
         if core.hooks.stores_retained:
             return _store_by_hook(core, client, session, packet.packet_id, message, before)
         core.router.retain_now(message, owned=True)
-    _let_go(core, client, session, packet.packet_id, message, before, expired)
-    return None
+    return _let_go(core, client, session, packet.packet_id, message, before, expired)
 
 
 async def _store_by_hook(
@@ -68,7 +69,9 @@ async def _store_by_hook(
 ) -> None:
     """A hook stores what is retained, and may wait."""
     await core.router.retain(message, owned=True)
-    _let_go(core, client, session, packet_id, message, before, False)
+    paused = _let_go(core, client, session, packet_id, message, before, False)
+    if paused is not None:
+        await paused
 
 
 def _let_go(
@@ -79,7 +82,7 @@ def _let_go(
     message: Message,
     before: int,
     expired: bool,
-) -> None:
+) -> Awaitable[None] | None:
     """Route *message*, which nobody holds any more, and answer; *before* is from when PUBREL came."""
     session.let_go(packet_id)
     if expired:  # the flow goes on, the message does not [MQTT-4.3.3-13]
@@ -87,10 +90,12 @@ def _let_go(
             core.dropped(client.client_id, message, "expired")
     else:
         _route_held(core, message, core.journal.promise(before, message.topic_name))
+    paused = slow_down(core, client) if core.flow.overflowed and not expired else None
     if client.extra.receiving is not None:
         client.extra.receiving.discard(packet_id)
     client.acknowledge(PUBCOMP, packet_id, core.journal.promise(before, message.topic_name))
     client.resume_feed()
+    return paused
 
 
 def _route_held(core: Core, message: Message, after: int) -> None:

@@ -18,20 +18,23 @@ def check_deadlines(client: Client, limits: Limits, now: float) -> None:
         _check_early(client, limits, now - client.last_packet_at)
     client.resume_feed()
     patience = limits.send_timeout
-    if client.hurried and not (client.session and client.session.bytes):  # only QoS 0 waits, if anything
+    session = client.session
+    if client.hurried and not (session and session.bytes):  # only QoS 0 waits, if anything
         patience = min(patience, HURRY)
-    if client.stalled(now, patience):
-        client.abort(MqttError(f"the socket took nothing for {patience:g} s"))
+    if client.blocked and client.stalled(now, patience, session.completed_count if session else 0):
+        setting = "limits.send_timeout" if patience == limits.send_timeout else "capacity.maximum_bytes"
+        client.abort(MqttError(f"send timed out after {patience:g} s: the client is not reading ({setting})"))
         client.cancel()
 
 
 def _check_early(client: Client, limits: Limits, age: float) -> None:
     """Before CONNACK: a silent close, or 0x87 in the middle of an authentication exchange [B02]."""
     if client.phase is Phase.NEW and (age >= limits.connect_timeout or (age >= HURRY and client.hurried)):
-        client.refuse(MqttError("no complete CONNECT in time"))
+        setting = "limits.connect_timeout" if age >= limits.connect_timeout else "capacity.maximum_bytes"
+        client.refuse(MqttError(f"no complete CONNECT in time ({setting})"))
         client.cancel()
     elif client.phase is Phase.AUTHENTICATING and age >= limits.authentication_timeout:
-        client.refuse(NotAuthorized("the authentication exchange took too long"))
+        client.refuse(NotAuthorized("authentication took too long (limits.authentication_timeout)"))
         client.cancel()
 
 
@@ -43,8 +46,8 @@ def _check_connected(client: Client, limits: Limits, now: float) -> None:
     if silence >= QUIET:
         client.rest()
     if most and silence >= most:
-        client.end(KeepAliveTimeout(f"no packet for {most:g} s"))
+        client.end(KeepAliveTimeout(f"no packet for {most:g} s (1.5 times the Keep Alive)"))
     elif begun is not None and now - begun >= limits.partial_packet_timeout:
-        client.end(ProtocolError("a packet was begun and not completed in time"))
+        client.end(ProtocolError("a packet was not completed in time (limits.partial_packet_timeout)"))
     elif begun is not None and now - begun >= HURRY and client.hurried:
-        client.end(QuotaExceeded("no memory for an unfinished packet"))
+        client.end(QuotaExceeded("no memory for an unfinished packet (capacity.maximum_bytes)"))

@@ -9,11 +9,13 @@ from typing import Any
 
 from broker.client import Client
 from broker.core import Core
-from broker.errors import DisconnectedByClient, MqttError, ProtocolError, ReasonCode, StreamEnded
+from broker.errors import DisconnectedByClient, MqttError, ProbeEnded, ProtocolError, ReasonCode, StreamEnded
 from broker.handle.publish import inspected, set_expiry
 from broker.hook.base import ClientInfo, SessionState
+from broker.log_limiter import quote
 from broker.packet.message import Message
 from broker.packet.packets import Disconnect
+from broker.refusal import describe
 from broker.session.session import Session
 from broker.session.terms import NEVER, PendingWill, will_due
 
@@ -90,11 +92,18 @@ def _log_end(core: Core, client: Client) -> MqttError:
     """Say how the connection of *client* ended; gives that."""
     ending = client.ending or MqttError("connection ended", ReasonCode.NORMAL_DISCONNECTION)
     if log.isEnabledFor(logging.INFO):
-        address, client_id = client.peer.address, client.client_id
-        if client.session is None:
-            log.info("refused %s %r: %s", address, client_id, ending)
+        address = client.peer.address
+        client_id = quote(client.client_id)
+        cause = describe(ending)
+        if isinstance(ending, ProbeEnded):
+            log.debug("%s closed the connection without sending anything", address)
+        elif client.session is None:
+            subject = (address.rpartition(":")[0], client_id, cause)
+            core.refusal_log.log(
+                logging.INFO, ending.reason, subject, "refused %s %s: %s", address, client_id, cause
+            )
         else:
-            log.info("disconnected %r from %s: %s (0x%02X)", client_id, address, ending, ending.reason)
+            log.info("disconnected %s from %s: %s (0x%02X)", client_id, address, cause, ending.reason)
     if core.hooks.look:
         _sum_up(client, ending)
         if client.session is None and (client.info.ended_by != "network" or client.client_id):
@@ -233,7 +242,7 @@ async def publish_will(core: Core, session: Session) -> None:
         if core.hooks.judges_publish and isinstance(info, ClientInfo):
             message = await inspected(core, info, message)
     except MqttError as refusal:
-        log.warning("will of %r to %r refused: %s", session.client_id, message.topic_name, refusal)
+        core.drop_log.refused(session.client_id, message, refusal, "will")
         core.dropped(session.client_id, message, "will_refused")
     else:
         if core.hooks.hears_taken:
@@ -268,6 +277,7 @@ async def after_restart(core: Core, connected: Iterable[Session]) -> None:
 
 def due_work(core: Core, now: float) -> list[Coroutine[Any, Any, None]]:
     """What is due by *now*: wills to publish and sessions to end. Each may wait for hooks of its own."""
+    core.flow.sweep()
     wills = [_publish_due_will(core, session, now) for session in core.sessions.due_wills(now)]
     ends = [_end_due_session(core, session, now) for session in core.sessions.clean_expired(now)]
     return [*wills, *ends]

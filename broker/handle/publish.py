@@ -29,6 +29,7 @@ from broker.packet.enums import QoS, Version
 from broker.packet.message import NEVER_ROUTED, Message
 from broker.packet.packets import NO_PROPERTIES, Properties, PropertyBlock, Puback, Publish, Pubrec
 from broker.packet.properties import copied
+from broker.session.admission import check_room, needs_check
 from broker.session.alias import InboundAliases
 from broker.session.session import Session
 from broker.topic.name import levels
@@ -123,6 +124,8 @@ def _accept(
     try:
         if journal.failure is not None and qos:
             check_store(core, message, qos == QoS.EXACTLY_ONCE and session.state is not None)
+        if qos and needs_check(session.terms, message):
+            check_room(session.terms, core.tree.match(message.topic_name), message, session)
         if qos == QoS.EXACTLY_ONCE:
             return _hold(core, client, session, packet, message)
         if message.retain and core.hooks.stores_retained:
@@ -187,15 +190,26 @@ def _hand_over(
     It waits for what hooks have *held* as well.
     """
     matched = core.router.route(message)
+    paused = slow_down(core, client) if core.flow.overflowed else None
     if packet.qos:
         journal = core.journal
         after = journal.promise(before, message.topic_name) if journal.changes != before else 0
         if held is None and (matched or client.version is not Version.MQTT_5):  # as below, but sooner
             client.acknowledge(PUBACK, packet.packet_id, after, message)
-            return None
+            return paused
         until = None if held is None else held.acknowledgement
         _acknowledge(client, packet.packet_id, matched, *_in_turn(after, until, message))
-    return None if held is None or held.reading is None else _wait_to_read(held.reading)
+    return paused if held is None or held.reading is None else _wait_to_read(held.reading)
+
+
+def slow_down(core: Core, client: Client) -> Awaitable[None] | None:
+    """Slow a client whose message has overfilled a queue. Return an awaitable if reading must pause."""
+    assert client.session is not None
+    if not client.withholds_acknowledgements:
+        delay = core.flow.delay_acknowledgement(client.session)
+        if delay is not None:
+            client.withhold_acknowledgements(delay)
+    return core.flow.delay_reading(client.session)
 
 
 def check_store(core: Core, message: Message, held: bool = False) -> None:
@@ -242,7 +256,7 @@ def check_user_properties(core: Core, properties: Properties) -> None:
     """Raises QuotaExceeded above the number allowed in one packet."""
     most = core.config.limits.maximum_user_properties
     if len(properties.get("user_property", ())) > most:
-        raise QuotaExceeded(f"more than {most} User Properties")
+        raise QuotaExceeded(f"more than {most} User Properties (limits.maximum_user_properties)")
 
 
 def _repeated(core: Core, client: Client, packet: Publish) -> None:
@@ -300,19 +314,21 @@ def check_publish_topic(core: Core, topic_name: str) -> None:
     """A valid Topic Name that is not accepted here all the same: TopicNameInvalid [B20, B21]."""
     limits = core.config.limits
     if topic_name[0] == "$" and not topic_name.startswith(core.config.protocol.dollar_topics or ("\0",)):
-        raise TopicNameInvalid("topics that begin with $ are the server's")
+        raise TopicNameInvalid("topics that begin with $ are reserved (protocol.dollar_topics)")
     if levels(topic_name) > limits.maximum_topic_levels:
-        raise TopicNameInvalid(f"more than {limits.maximum_topic_levels} topic levels")
+        raise TopicNameInvalid(
+            f"more than {limits.maximum_topic_levels} topic levels (limits.maximum_topic_levels)"
+        )
     most = limits.maximum_topic_bytes
     if 4 * len(topic_name) > most and (len(topic_name) > most or len(topic_name.encode()) > most):
-        raise TopicNameInvalid(f"longer than {most} bytes")
+        raise TopicNameInvalid(f"the topic is longer than {most} bytes (limits.maximum_topic_bytes)")
 
 
 def _check_payload(core: Core, message: Message) -> None:
     if not message.properties or not core.config.protocol.validate_payload_format:
         return
     if message.properties.get("payload_format_indicator") == 1 and not is_utf8(message.payload):
-        raise PayloadFormatInvalid("the payload is not UTF-8")
+        raise PayloadFormatInvalid("the payload is not UTF-8 (protocol.validate_payload_format)")
 
 
 def is_utf8(payload: bytes) -> bool:
@@ -332,7 +348,9 @@ def _hold(
         core.retained.check(message)  # PUBCOMP could not refuse it any more
     before = core.journal.changes
     if not session.hold(packet.packet_id, message):
-        raise QuotaExceeded("the byte budget of the broker is spent")
+        raise QuotaExceeded(
+            "no room to hold a QoS 2 message (limits.maximum_queued_bytes, capacity.maximum_bytes)"
+        )
     held: Hold | None = None
     if message.expires_at == NEVER_ROUTED:
         held = Hold(core.hooks.still_held())
@@ -369,6 +387,7 @@ def refuse_publish(core: Core, client: Client, packet: Publish, message: Message
     if isinstance(refusal, AcknowledgeOnly):
         _acknowledge_only(core, client, packet, message)
         return
+    core.drop_log.refused(client.client_id, message, refusal)
     core.dropped(client.client_id, message, "refused")
     if client.version is not Version.MQTT_5:
         _refuse_3(core, client, packet, refusal)

@@ -26,7 +26,7 @@ class AtLeastOnce:
     def has_room(self, audience: Audience1, size: int) -> bool:
         """Whether packets of a read, *size* bytes at most, may be sent now: `audience.room` says how many."""
         budget = self._budget
-        return audience.opens(size, budget.maximum - budget.used, self._overhead)
+        return audience.opens(size, budget.pressure_from - budget.used, self._overhead)
 
     def answer(self, client: Client, answer: bytes, stored: Any) -> None:
         """PUBACKs, which wait until the messages are *stored*, unless that is None."""

@@ -28,6 +28,7 @@ from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message, bounds, topic_size
 from broker.packet.packets import NO_PROPERTIES
 from broker.packet.wire import TopicNames
+from broker.session.admission import is_selective
 from broker.session.delivery import HeldRun, SentRun, State
 from broker.session.session import Session
 
@@ -73,6 +74,8 @@ class Exactly:
         if client.waiting.gate or session is None:
             return at
         first = data[at]
+        if first in (PUBLISH_2, PUBREL) and is_selective(session.terms):
+            return at
         if first == PUBLISH_2:
             at = self._hold_runs(client, session, data, at)
             return self._take_publishes(client, session, data, at)
@@ -369,6 +372,8 @@ class Exactly:
             route = self._core.tree.routes.get(message.topic_name)
             self.left -= STEP * (1 + (route.size if route is not None else 1))
             at += 4
+            if self._core.flow.overflowed:  # the handler takes the next PUBREL and slows the client down
+                self.left = 0
             if client.ending is not None:
                 break
         self._answer(client, _acknowledge(PUBCOMP, b"".join(answers)), len(answers))

@@ -44,7 +44,7 @@ class Inflight:
 
     __slots__ = (
         *("_held", "_newest", "_newest_held", "_started", "_unused_to", "entries", "exact", "held_run"),
-        *("last", "resend", "runs", "used", "window"),
+        *("completed", "last", "resend", "runs", "used", "window"),
     )
 
     blank: ClassVar[bool] = False
@@ -56,6 +56,7 @@ class Inflight:
         self.exact: ExactRuns | None = None
         self.held_run: HeldRun | None = None
         self._newest_held: HeldRun | None = None
+        self.completed = 0  # messages whose flow has finished
         self._started = 0  # messages that were ever sent
         self._unused_to = 0  # no identifier between `last` and this one is in use
         self.entries = NO_ENTRIES
@@ -267,6 +268,7 @@ class Inflight:
         exact = self.exact
         assert exact is not None
         self.used -= count
+        self.completed += count
         cost = exact.complete(count)
         if exact.received is None and exact.sent is None:
             self.exact = None
@@ -293,6 +295,7 @@ class Inflight:
         run = self.runs
         assert run is not None
         self.used -= count
+        self.completed += count
         if run.part is not None:
             run.part.acknowledged(count)
         if count == run.count:
@@ -354,6 +357,7 @@ class Inflight:
     def finish(self, delivery: Delivery) -> None:
         """Free the identifier and the slot of *delivery*."""
         del self.entries[delivery.packet_id]
+        self.completed += 1
         if not self.entries:
             self.entries = NO_ENTRIES
         delivery.state = State.DONE

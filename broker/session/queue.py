@@ -7,9 +7,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from broker.packet.enums import Version
+from broker.packet.message import Message
 from broker.session.delivery import Delivery, QueuedRun, SentRun, State
 from broker.session.inflight import NO_DELIVERIES, Inflight, blank
-from broker.session.terms import NEVER, PendingWill, Terms
+from broker.session.terms import NEVER, Link, PendingWill, Terms
+
+# Looking for expired messages scans the whole queue, so a long queue is scanned less often.
+EXPIRY_SCAN_PAUSE_SECONDS: Final = 0.01  # for each 1,000 queued messages
 
 
 class Extra:
@@ -46,7 +50,7 @@ class Queue:
     in flight and held.
     """
 
-    __slots__ = ("bytes", "client_id", "extra", "inflight", "last_packet_id", "queue", "terms")
+    __slots__ = ("bytes", "client_id", "extra", "inflight", "last_packet_id", "link", "queue", "terms")
 
     def __init__(self, client_id: str, terms: Terms) -> None:
         self.client_id = client_id
@@ -56,6 +60,7 @@ class Queue:
         self.queue: deque[Delivery | QueuedRun] = NO_DELIVERIES
         self.extra = NOTHING
         self.bytes = 0
+        self.link: Link | None = None
 
     def own(self) -> Extra:
         """Its `extra`, to put something there."""
@@ -112,6 +117,22 @@ class Queue:
         """Messages in the queue."""
         return len(self.queue) + self.extra.more
 
+    @property
+    def connected(self) -> bool:
+        return self.link is not None
+
+    @property
+    def backlog_bytes(self) -> int:
+        return self.bytes
+
+    @property
+    def completed_count(self) -> int:
+        return self.inflight.completed
+
+    @property
+    def waits_for_broker(self) -> bool:
+        return self.link is not None and self.link.handling
+
     def _add_more(self, count: int) -> None:
         if count:
             self.own().more += count
@@ -137,21 +158,22 @@ class Queue:
             queue.append(run)
             self._add_more(run.count - 1)
 
-    def _enqueue(self, delivery: Delivery) -> None:
-        """Queue *delivery*, which is counted, if that is allowed."""
+    def _enqueue(self, delivery: Delivery) -> bool:
+        """Queue a delivery that is already counted in `bytes`. Return False if it was dropped instead."""
         message = delivery.message
         if message.expires_at is not None:
             if message.expires_at <= self.terms.clock():
                 self._drop(delivery, "expired")
-                return
+                return False
             if message.expires_at < self.queue_expires_at:
                 self.queue_expires_at = message.expires_at
                 self.terms.expiring(self)
         if self._is_full(self.waiting + 1) and not self._make_room(delivery):
-            return
+            return False
         delivery.message = message if message.qos else message.bare()  # the router drops the frames of others
         self.enqueue(delivery)
         self.queued_qos_0 += delivery.qos == 0
+        return True
 
     # ---- what goes out
 
@@ -201,6 +223,21 @@ class Queue:
         terms = self.terms
         return messages > terms.maximum_queued_messages or self.bytes + more > terms.maximum_queued_bytes
 
+    def _may_overflow(self, message: Message) -> bool:
+        """Return True if a QoS 1 or 2 delivery of *message* is kept although the queue is full."""
+        terms = self.terms
+        if terms.queue_full == "refuse":
+            return message.qos == 2  # it was accepted at PUBLISH, and PUBCOMP cannot refuse it
+        if terms.queue_full != "slow_publishers" or self.waiting >= terms.maximum_queued_messages:
+            return False
+        return terms.flow.is_consuming(self)
+
+    def describe_full_limit(self) -> str:
+        """Return the setting that a full queue has reached, for an error message."""
+        if self.waiting >= self.terms.maximum_queued_messages:
+            return f"limits.maximum_queued_messages = {self.terms.maximum_queued_messages}"
+        return f"limits.maximum_queued_bytes = {self.terms.maximum_queued_bytes}"
+
     def room(self, size: int) -> int:
         """How many QoS 1 messages, *size* bytes in all, can be queued whatever their topics are."""
         terms = self.terms
@@ -220,7 +257,7 @@ class Queue:
         if policy == "drop_oldest" and delivery.message.size <= self.terms.maximum_queued_bytes:
             while self.queue and self._is_full(self.waiting + 1):
                 self._drop(self._take_next(), "queue_full")
-        if not self._is_full(self.waiting + 1):
+        if not self._is_full(self.waiting + 1) or (delivery.qos and self._may_overflow(delivery.message)):
             return True
         self.disconnect_slow = policy == "disconnect"
         self._drop(delivery, "queue_full")
@@ -239,7 +276,8 @@ class Queue:
             else:
                 kept.append(queued)
                 earliest = min(earliest, deadline)
-        self.queue, self.queue_expires_at = kept, earliest
+        self.queue = kept
+        self.queue_expires_at = max(earliest, now + len(kept) // 1000 * EXPIRY_SCAN_PAUSE_SECONDS)
         for delivery in expired:
             self.queued_qos_0 -= delivery.qos == 0
             self._drop(delivery, "expired")
@@ -248,9 +286,8 @@ class Queue:
 
     def _drop_queued_qos_0(self) -> None:
         """Drop QoS 0 from the queue until there is room."""
-        for queued in self._singles(lambda each: each.qos == 0):
-            if not self._is_full(self.waiting + 1):
-                return
+        while self.queued_qos_0 and self._is_full(self.waiting + 1):
+            queued = next(each for each in self.queue if isinstance(each, Delivery) and each.qos == 0)
             self.queue.remove(queued)
             self.queued_qos_0 -= queued.qos == 0
             self._drop(queued, "queue_full")
@@ -274,10 +311,14 @@ class Queue:
 
     def revoke(self, delivery: Delivery) -> None:
         """The store refused the message of *delivery*; one that was sent already is completed."""
-        if delivery.state is State.QUEUED and delivery in self.queue:
-            self.queue.remove(delivery)
-            self.queued_qos_0 -= delivery.qos == 0
-            self._drop(delivery, "store_failed")
+        if delivery.state is not State.QUEUED:
+            return
+        for distance, queued in enumerate(reversed(self.queue), 1):  # it is among the newest
+            if queued is delivery:
+                del self.queue[-distance]
+                self.queued_qos_0 -= delivery.qos == 0
+                self._drop(delivery, "store_failed")
+                return
 
     def revoke_run(self, part: Any) -> None:
         """The same for the messages of a run."""
@@ -330,4 +371,7 @@ class Queue:
 
     def _give(self, cost: int) -> None:
         self.bytes -= cost
-        self.terms.budget.give(cost)
+        terms = self.terms
+        terms.budget.used -= cost
+        if terms.flow.congested:
+            terms.flow.drained(self, cost)

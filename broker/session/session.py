@@ -16,6 +16,7 @@ from broker.store.budget import same
 from broker.topic.shared import Turn
 from broker.topic.subscription import Subscription, footprint
 
+MAX_QUEUED_RETAINED: Final = 500  # queue length at which a new subscription stops adding retained messages
 FOR_EVER: Final = 0xFFFFFFFF  # the Session Expiry Interval that never ends [MQTT5 3.1.2.11.2]
 
 
@@ -33,7 +34,6 @@ class Session(Queue):
         "ends_at",
         "expiry_interval",
         "fixed_bytes",
-        "link",
         "recorder",
         "state",
         "user_name",
@@ -46,15 +46,10 @@ class Session(Queue):
         self.fixed_bytes = 0
         self.expiry_interval = 0  # seconds
         self.ends_at = NEVER
-        self.link: Link | None = None
         self.user_name: str | None = None
         self.version = Version.MQTT_5  # of the latest connection
         self.recorder: Recorder | None = None
         self.state: Recorder | None = None
-
-    @property
-    def connected(self) -> bool:
-        return self.link is not None
 
     @property
     def will(self) -> PendingWill | None:
@@ -157,16 +152,33 @@ class Session(Queue):
             return
         taken = terms.budget.take(cost) or self._shed_qos_0(cost)
         if not taken and not (at_once and terms.budget.take_more(cost, self.bytes)):
-            terms.dropped(self.client_id, delivery.message, "memory")
-            return
+            if not (terms.budget.has_reserve(cost) and self._may_overflow(delivery.message)):
+                terms.dropped(self.client_id, delivery.message, "memory")
+                return
+            terms.budget.take_anyway(cost)
         alone = self.bytes == 0
         self.bytes += cost
         if self.state is not None:
             self.state.kept(delivery)
         if at_once and (alone or self.bytes <= terms.maximum_queued_bytes):
             self._start(delivery)
-        else:
-            self._enqueue(delivery)
+        elif not self._enqueue(delivery):
+            return
+        if self.bytes > terms.maximum_queued_bytes or terms.budget.used > terms.budget.pressure_from:
+            self._slow_publisher(delivery)
+
+    def _slow_publisher(self, delivery: Delivery) -> None:
+        flow = self.terms.flow
+        if self.terms.queue_full != "slow_publishers" or not delivery.qos:
+            return
+        if self.bytes > flow.limit_bytes and flow.is_consuming(self):
+            flow.overflow(self)
+
+    def has_room(self, message: Message) -> bool:
+        """Return True if *message* can be sent or queued within this session's limits."""
+        if self.bytes == 0 and self.ready:
+            return True
+        return not self._is_full(self.waiting + 1, message.size + self.terms.overhead)
 
     @property
     def ready(self) -> bool:
@@ -304,6 +316,9 @@ class Session(Queue):
         """Own *message* until its PUBREL; False when the session or the process holds too much."""
         cost = message.size + self.terms.overhead
         too_much = self.bytes > 0 and self.bytes + cost > self.terms.maximum_queued_bytes
+        if too_much and self.terms.queue_full == "slow_publishers" and self.inflight.used:
+            # A client with a full queue must still be able to publish.
+            too_much = self.bytes + cost > self.terms.flow.relay_ceiling_bytes
         if too_much or not self.terms.budget.take(cost):
             return False
         self.bytes += cost
@@ -401,19 +416,20 @@ class Session(Queue):
                 return Turn.REFUSES
             if qos == 0:
                 return Turn.FULL if self.link.full else Turn.READY
-            if self.ready and not self.queue:
+            if self.ready and not self.queue and self.has_room(message):
                 return Turn.READY
-            full = self._is_full(self.waiting + 1, message.size + self.terms.overhead)
-            return Turn.REFUSES if full else Turn.FULL
-        if qos == 0 or self._is_full(self.waiting + 1, message.size + self.terms.overhead):
+        if qos == 0:
             return Turn.REFUSES
-        return Turn.OFFLINE
+        if not self.has_room(message):
+            return Turn.CONGESTED if self._may_overflow(message) else Turn.REFUSES
+        return Turn.OFFLINE if self.link is None else Turn.FULL
 
     def must_wait(self, message: Message, qos: int) -> bool:
         """Whether *message*, of which there is no hurry, had better not be delivered now."""
         if qos == 0 or (self.ready and not self.queue and self.bytes == 0):
             return False
-        half_full = self.waiting >= max(1, (terms := self.terms).maximum_queued_messages // 2)
+        terms = self.terms
+        half_full = self.waiting >= min(MAX_QUEUED_RETAINED, max(1, terms.maximum_queued_messages // 2))
         too_much = 2 * self.bytes + message.size > terms.maximum_queued_bytes
         no_budget = not terms.budget.has(message.size + terms.overhead)
         return too_much or no_budget or (half_full and not self.ready)

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 from broker.packet.message import Message, travelling
 from broker.packet.packets import Connect, Pubrel
 from broker.session.delivery import Delivery
+from broker.session.flow_control import FlowControl
 from broker.store.budget import ByteBudget
 from broker.topic.subscription import Subscription
 
@@ -77,6 +78,10 @@ class Link(Protocol):
         """It knows Retain As Published: 3.x does not, whoever made the subscription."""
 
     @property
+    def handling(self) -> bool:
+        """True while a handler is running or waiting, so that no further packet is read."""
+
+    @property
     def full(self) -> bool:
         """Its socket takes no more: QoS 1 and 2 had better wait in the session."""
 
@@ -130,6 +135,7 @@ class Terms:
 
     clock: Callable[[], float]
     budget: ByteBudget
+    flow: FlowControl
     dropped: Callable[[str, Message | None, str], None]  # client_id, message, reason
     expiring: Callable[[Any], None] = _nobody  # `queue_expires_at` of a session came nearer
     overhead: int = 0  # bytes that the objects around a message or subscription take, in the budget

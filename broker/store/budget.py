@@ -27,11 +27,12 @@ class ByteBudget:
     it is `scarce` new sessions, and only when it is `spent` everything else that can be refused.
     """
 
-    __slots__ = ("_scarce", "low_from", "maximum", "used")
+    __slots__ = ("_scarce", "low_from", "maximum", "pressure_from", "used")
 
     def __init__(self, maximum: int) -> None:
         self.maximum = maximum
         self.used = 0
+        self.pressure_from = maximum - maximum // 4  # above this, publishers wait for slow subscribers
         self.low_from = maximum - maximum // 8
         self._scarce = maximum - maximum // 16
 
@@ -54,6 +55,10 @@ class ByteBudget:
         """Whether `take` would say yes."""
         return self.used + size <= self.maximum
 
+    def has_reserve(self, size: int) -> bool:
+        """Return True if *size* bytes fit into the maximum plus a reserve of one eighth."""
+        return self.used + size <= self.maximum + self.maximum // 8
+
     def take(self, size: int) -> bool:
         """Reserve *size* bytes; False, and nothing reserved, when they are not there."""
         if self.used + size > self.maximum:
@@ -66,7 +71,7 @@ class ByteBudget:
 
         There is an eighth more for all who hold little, and beyond it a little for who holds nothing.
         """
-        room = self.used + size <= self.maximum + self.maximum // 8
+        room = self.has_reserve(size)
         if not (room and held <= RESERVE) and (held or size > SMALL):
             return False
         self.used += size

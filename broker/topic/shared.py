@@ -20,7 +20,8 @@ class Turn(IntEnum):
     READY = 0  # connected, the packet fits, and (QoS above 0) a slot is free
     FULL = 1  # connected, but it has to wait for a slot
     OFFLINE = 2  # not connected, and its session would queue it
-    REFUSES = 3  # cannot have it
+    CONGESTED = 3  # its queue is full, but it would keep the message
+    REFUSES = 4  # cannot have it
 
 
 class SharedGroup(Generic[S]):

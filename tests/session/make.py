@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from broker.packet.message import Message
 from broker.packet.packets import Pubrel
+from broker.session.flow_control import FlowControl
 from broker.session.inflight import Inflight
 from broker.session.session import Session
 from broker.session.terms import Terms
@@ -78,7 +79,8 @@ class Bench:
         self.session = Session("c", self.terms(**terms))
 
     def terms(self, **terms: Any) -> Terms:
-        return Terms(clock=self.clock, budget=self.budget, dropped=self._dropped, **terms)
+        flow = FlowControl(self.budget, self.clock, 1 << 26, 30)
+        return Terms(clock=self.clock, flow=flow, budget=self.budget, dropped=self._dropped, **terms)
 
     def _dropped(self, client_id: str, message: Message | None, reason: str) -> None:
         assert client_id == "c" and message is not None

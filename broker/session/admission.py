@@ -1,0 +1,69 @@
+"""Refuses a QoS 1 or 2 message before it is acknowledged, if a recipient would have to drop it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from broker.errors import QuotaExceeded
+from broker.packet.message import Message
+from broker.session.flow_control import queue_full_error
+from broker.session.session import Session
+from broker.session.terms import Terms
+from broker.store.budget import SMALL
+from broker.topic.subscription import Subscription
+from broker.topic.tree import Route
+
+CHECKED_POLICIES: Final = ("slow_publishers", "refuse")
+
+
+def is_selective(terms: Terms) -> bool:
+    """Return True if even a small message may be refused at the moment."""
+    if terms.queue_full == "slow_publishers":
+        return bool(terms.flow.congested) or terms.budget.used > terms.budget.pressure_from
+    return terms.queue_full == "refuse"
+
+
+def needs_check(terms: Terms, message: Message) -> bool:
+    """Return False if `check_room` can be skipped."""
+    return is_selective(terms) or (len(message.payload) > SMALL and terms.queue_full in CHECKED_POLICIES)
+
+
+def check_room(terms: Terms, route: Route[Any], message: Message, publisher: Session | None) -> None:
+    """Raise QuotaExceeded if a recipient that `limits.queue_full` protects has no room for the message.
+
+    "refuse" protects every session. "slow_publishers" protects the sessions that are consuming.
+    """
+    recipients = _protected_sessions(terms, route.direct, message)
+    for group in route.groups:
+        members = _protected_sessions(terms, [subscription for _, subscription in group], message)
+        if len(members) == len(group) > 0:
+            recipients.append(min(members, key=lambda member: (not member.has_room(message), member.bytes)))
+    for session in recipients:
+        if terms.queue_full == "refuse":
+            if not session.has_room(message):
+                raise queue_full_error(session.client_id, session.describe_full_limit())
+        elif publisher is not None:
+            terms.flow.check_relay(publisher, session)
+    cost = message.size + terms.overhead
+    # A client that keeps up is sent a small message however little memory is left.
+    needed = sum(cost for session in recipients if session.bytes or cost > SMALL or not session.connected)
+    budget = terms.budget
+    if needed and not (budget.has(needed) if terms.queue_full == "refuse" else budget.has_reserve(needed)):
+        raise QuotaExceeded(f"memory limit reached (capacity.maximum_bytes = {budget.maximum})")
+
+
+def _protected_sessions(
+    terms: Terms, subscriptions: Iterable[Subscription], message: Message
+) -> list[Session]:
+    sessions = []
+    for subscription in subscriptions:
+        session = subscription.subscriber
+        if not isinstance(session, Session):
+            continue
+        effective = subscription.own if session.client_id == message.client_id else subscription
+        if effective is None or not effective.qos:
+            continue
+        if terms.queue_full == "refuse" or terms.flow.is_consuming(session):
+            sessions.append(session)
+    return sessions

@@ -1,0 +1,216 @@
+"""Slows publishers down so that a slow subscriber loses no acknowledged message.
+
+A subscriber is *congested* while its backlog is over its limit. It still queues QoS 1 and 2 messages, but
+each publisher that adds one has to wait until the subscriber has worked off the excess. The broker first
+withholds the publisher's acknowledgements, and stops reading from it if the backlog keeps growing.
+
+A congested subscriber that acknowledges nothing for `limits.stall_timeout` is *stalled*. Publishers no
+longer wait for it, and it drops new messages until it acknowledges again.
+
+A *relay* is a publisher with a large backlog of its own. It may have to publish in order to acknowledge,
+so it is slowed later than other publishers and is always read. This keeps cycles of clients from
+deadlocking. A relay that ignores the withheld acknowledgements is refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from broker.errors import QuotaExceeded
+from broker.log_limiter import LogLimiter, quote
+from broker.store.budget import RESERVE, ByteBudget
+
+log = logging.getLogger("broker.flow")
+
+# Backlog sizes, as multiples of the subscriber's limit.
+RELAY_LEVEL: Final = 0.5
+WITHHOLD_LEVEL: Final = 1.0
+PAUSE_LEVEL: Final = 1.25
+RELAY_WITHHOLD_LEVEL: Final = 1.5
+# Room above that level for the messages that a relay had sent before it was slowed.
+RELAY_ALLOWANCE_BYTES: Final = 32 << 20
+
+
+class Backlog(Protocol):
+    """A subscriber that publishers can wait for. It calls `FlowControl.overflow` and `drained`."""
+
+    @property
+    def client_id(self) -> str: ...
+
+    @property
+    def connected(self) -> bool: ...
+
+    @property
+    def backlog_bytes(self) -> int: ...
+
+    @property
+    def completed_count(self) -> int:
+        """A counter that changes whenever the subscriber finishes with a message."""
+
+    @property
+    def waits_for_broker(self) -> bool:
+        """True while the broker is not reading the subscriber's acknowledgements."""
+
+
+class Congestion:
+    """The progress of one congested subscriber, and the publishers that wait for it."""
+
+    def __init__(self, completed_count: int, now: float) -> None:
+        self.completed_count = completed_count
+        self.progressed_at = now
+        self.has_progressed = False
+        self.drained_bytes = 0
+        # A heap ordered by the value of `drained_bytes` at which each waiter may continue.
+        self.waiters: list[tuple[int, int, asyncio.Future[None]]] = []
+
+    def release(self, everyone: bool) -> None:
+        waiters = self.waiters
+        while waiters and (everyone or waiters[0][0] <= self.drained_bytes):
+            future = heapq.heappop(waiters)[2]
+            if not future.done():
+                future.set_result(None)
+
+
+class FlowControl:
+    """Tracks the congested subscribers of one broker."""
+
+    def __init__(
+        self, budget: ByteBudget, clock: Callable[[], float], maximum_bytes: int, stall_timeout: float
+    ) -> None:
+        self._budget = budget
+        self._clock = clock
+        self._maximum_bytes = maximum_bytes
+        self._stall_timeout = stall_timeout
+        self._log = LogLimiter(log, clock)
+        self.congested: dict[Backlog, Congestion] = {}
+        # The subscribers that the latest routed message left over their limit. The router resets this.
+        self.overflowed: set[Backlog] = set()
+
+    @property
+    def limit_bytes(self) -> int:
+        """The backlog above which a subscriber is congested. It shrinks when memory is short."""
+        if self._budget.used > self._budget.pressure_from:
+            return min(RESERVE, self._maximum_bytes)
+        return self._maximum_bytes
+
+    def _describe_limit(self) -> str:
+        if self.limit_bytes < self._maximum_bytes:
+            return f"capacity.maximum_bytes = {self._budget.maximum}"
+        return f"limits.maximum_queued_bytes = {self._maximum_bytes}"
+
+    # ---- called by subscribers
+
+    def is_consuming(self, subscriber: Backlog) -> bool:
+        """Return True if the subscriber is connected and has not stalled."""
+        if not subscriber.connected:
+            return False
+        congestion = self.congested.get(subscriber)
+        if congestion is None:
+            return True
+        self._record_progress(subscriber, congestion)
+        return self._clock() - congestion.progressed_at < self._stall_timeout
+
+    def _record_progress(self, subscriber: Backlog, congestion: Congestion) -> None:
+        if subscriber.completed_count != congestion.completed_count:
+            congestion.completed_count = subscriber.completed_count
+            congestion.progressed_at = self._clock()
+            congestion.has_progressed = True
+
+    def overflow(self, subscriber: Backlog) -> None:
+        """Record that the message being routed took a consuming subscriber over `limit_bytes`."""
+        self.overflowed.add(subscriber)
+        if subscriber not in self.congested:
+            self.congested[subscriber] = Congestion(subscriber.completed_count, self._clock())
+            self._log.log(
+                logging.INFO, "slow", subscriber.client_id,
+                "slowing publishers because client %s has a full queue (%s)",
+                quote(subscriber.client_id), self._describe_limit(),
+            )  # fmt: skip
+
+    def drained(self, subscriber: Backlog, size: int) -> None:
+        """Record that the subscriber's backlog shrank by *size* bytes."""
+        congestion = self.congested.get(subscriber)
+        if congestion is None:
+            return
+        congestion.drained_bytes += size
+        has_room = subscriber.backlog_bytes <= self.limit_bytes
+        congestion.release(has_room)
+        if has_room:
+            # Room that came from dropped or expired messages must not restart the stall timeout.
+            self._record_progress(subscriber, congestion)
+            if congestion.has_progressed or not subscriber.backlog_bytes:
+                del self.congested[subscriber]
+                self.overflowed.discard(subscriber)
+
+    def sweep(self) -> None:
+        """Release the publishers that wait for stalled or disconnected subscribers."""
+        for subscriber, congestion in tuple(self.congested.items()):
+            self.drained(subscriber, 0)
+            if not congestion.waiters:
+                continue
+            if subscriber.waits_for_broker:
+                congestion.progressed_at = self._clock()
+            if self.is_consuming(subscriber):
+                continue
+            congestion.release(True)
+            if subscriber.connected:
+                self._log.log(
+                    logging.WARNING, "stalled", subscriber.client_id,
+                    "client %s has acknowledged nothing for %g s: publishers no longer wait for it "
+                    "(limits.stall_timeout)", quote(subscriber.client_id), self._stall_timeout,
+                )  # fmt: skip
+
+    # ---- called for publishers
+
+    def _is_relay(self, publisher: Backlog) -> bool:
+        return publisher in self.congested or publisher.backlog_bytes > RELAY_LEVEL * self.limit_bytes
+
+    @property
+    def relay_ceiling_bytes(self) -> int:
+        """The largest backlog that a relay can cause."""
+        return int(RELAY_WITHHOLD_LEVEL * self._maximum_bytes) + RELAY_ALLOWANCE_BYTES
+
+    def check_relay(self, publisher: Backlog, subscriber: Backlog) -> None:
+        """Raise QuotaExceeded if the publisher cannot be paused and has filled the subscriber's queue."""
+        if subscriber.backlog_bytes > self.relay_ceiling_bytes and self._is_relay(publisher):
+            raise queue_full_error(subscriber.client_id, self._describe_limit())
+
+    def delay_acknowledgement(self, publisher: Backlog) -> asyncio.Future[Any] | None:
+        """Return the future that the acknowledgement of the message just routed must wait for, if any."""
+        level = RELAY_WITHHOLD_LEVEL if self._is_relay(publisher) else WITHHOLD_LEVEL
+        return self._wait_for(self.overflowed, level)
+
+    def delay_reading(self, publisher: Backlog) -> asyncio.Future[Any] | None:
+        """Return the future to wait for before reading the publisher's next packet, if any."""
+        return None if self._is_relay(publisher) else self._wait_for(self.overflowed, PAUSE_LEVEL)
+
+    def delay_program(self) -> asyncio.Future[Any] | None:
+        """Return the future that `Broker.publish` must wait for after routing, if any."""
+        # The caller may be a hook that runs in a subscriber's own read loop.
+        readable = {subscriber for subscriber in self.overflowed if not subscriber.waits_for_broker}
+        return self._wait_for(readable, WITHHOLD_LEVEL)
+
+    def _wait_for(self, subscribers: set[Backlog], level: float) -> asyncio.Future[Any] | None:
+        """Wait for the present excess only, so that later publishers cannot starve this one."""
+        futures: list[asyncio.Future[None]] = []
+        for subscriber in subscribers:
+            excess = subscriber.backlog_bytes - int(level * self.limit_bytes)
+            if excess > 0:
+                congestion = self.congested[subscriber]
+                future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                heapq.heappush(congestion.waiters, (congestion.drained_bytes + excess, id(future), future))
+                futures.append(future)
+        return asyncio.gather(*futures) if futures else None
+
+    def release_all(self) -> None:
+        """Let every waiting publisher continue, because the broker is stopping."""
+        for congestion in self.congested.values():
+            congestion.release(True)
+
+
+def queue_full_error(client_id: str, setting: str) -> QuotaExceeded:
+    return QuotaExceeded(f"the queue of client {quote(client_id)} is full ({setting})")

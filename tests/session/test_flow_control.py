@@ -1,0 +1,299 @@
+"""Slow, stalled and offline subscribers, as publishers and operators see them."""
+
+import asyncio
+import logging
+
+import pytest
+
+from broker import Version
+from broker.errors import QuotaExceeded
+from broker.packet.codec import encode
+from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
+from tests.broker_scenes import KEPT, config
+from tests.peer import Clock, Peer, memory_broker, message_bytes, run_async, settle
+from tests.wire import turns
+
+LIMIT = 20_000
+
+
+def payloads(count, size=700):
+    return [(b"%d" % number).ljust(size) for number in range(count)]
+
+
+class Endpoint:
+    """A client that publishes with a window and acknowledges slowly."""
+
+    def __init__(self, broker, version=Version.MQTT_5):
+        self.peer = Peer(broker, version)
+        self.inbox = asyncio.Queue()
+        self.acknowledged = asyncio.Queue()
+
+    async def start(self, client_id, topic_filter=None):
+        properties = {"receive_maximum": 5} if self.peer.version is Version.MQTT_5 else {}
+        await self.peer.connect(client_id, properties=properties)
+        if topic_filter:
+            await self.peer.subscribe(topic_filter, qos=2)
+        self.reader = asyncio.create_task(self.read())
+        return self
+
+    async def read(self):
+        while packet := await self.peer.recv():
+            if isinstance(packet, Publish):
+                self.inbox.put_nowait(packet)
+            elif isinstance(packet, Pubrel):
+                self.peer.send(Pubcomp(packet.packet_id))
+            elif isinstance(packet, Pubrec) and not packet.reason_code:
+                self.peer.send(Pubrel(packet.packet_id))
+            else:
+                self.acknowledged.put_nowait(packet)
+
+    async def publish(self, topic, bodies, qos=1, window=10):
+        for index in range(len(bodies) + window):
+            if index >= window:
+                reply = await self.acknowledged.get()
+                assert (reply.packet_id, reply.reason_code) == (index - window + 1, 0)
+            if index < len(bodies):
+                self.peer.send(Publish(topic, bodies[index], qos, packet_id=index + 1))
+
+    async def consume(self, count, before_ack=None):
+        bodies = []
+        for _ in range(count):
+            packet = await self.inbox.get()
+            bodies.append(packet.payload)
+            await (before_ack(packet) if before_ack else turns(10))
+            self.peer.send((Puback if packet.qos == 1 else Pubrec)(packet.packet_id))
+        return bodies
+
+
+@pytest.mark.parametrize("fast_lane", [True, False])
+@pytest.mark.parametrize("topic_filter", ["t", "$share/g/t"])
+@pytest.mark.parametrize(
+    ("version", "qos", "window"),
+    [(Version.MQTT_5, 1, 10), (Version.MQTT_5, 2, 10), (Version.MQTT_3_1_1, 1, 200)],
+)
+@run_async
+async def test_slow_subscriber_gets_every_message(fast_lane, topic_filter, version, qos, window):
+    clock = Clock()
+    async with memory_broker(config(maximum_queued_bytes=LIMIT, fast_lane=fast_lane), clock=clock) as broker:
+        subscriber = await Endpoint(broker, version).start("s", topic_filter)
+        publisher = await Endpoint(broker, version).start("p")
+
+        async def work_slowly(packet):
+            await turns(10)
+            clock.now += 20
+            await broker.sweep()
+            assert message_bytes(broker) < 2.5 * LIMIT
+
+        sent = payloads(200)
+        received, _ = await asyncio.gather(
+            subscriber.consume(200, work_slowly), publisher.publish("t", sent, qos, window)
+        )
+        assert received == sent
+        assert not broker.stats.dropped
+
+
+@run_async
+async def test_publishers_are_slowed_before_memory_runs_out():
+    async with memory_broker(config(maximum_bytes=1_000_000)) as broker:
+        subscribers = [await Endpoint(broker).start(f"s{n}", "t") for n in range(4)]
+        publisher = await Endpoint(broker).start("p")
+        sent = payloads(200, 5000)
+        _, *received = await asyncio.gather(
+            publisher.publish("t", sent, window=200), *(each.consume(200) for each in subscribers)
+        )
+        assert received == [sent] * 4
+        assert await _reason_code(publisher, b"x" * 400_000) == 0x97, "four copies would not fit"
+
+
+async def _reason_code(endpoint, payload):
+    endpoint.peer.send(Publish("t", payload, 1, packet_id=1))
+    return (await endpoint.acknowledged.get()).reason_code
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize("targets", ["ab", "ba"], ids=["to itself", "to each other"])
+@run_async
+async def test_clients_that_publish_and_subscribe_do_not_deadlock(qos, targets):
+    async with memory_broker(config(maximum_queued_bytes=LIMIT)) as broker:
+        clients = [await Endpoint(broker).start(name, name) for name in "ab"]
+        sent = payloads(150)
+        results = await asyncio.gather(
+            *(each.consume(150) for each in clients),
+            *(each.publish(topic, sent, qos) for each, topic in zip(clients, targets, strict=True)),
+        )
+        assert results[:2] == [sent, sent]
+
+
+@run_async
+async def test_client_may_wait_for_its_own_puback_before_acknowledging():
+    async with memory_broker(config(maximum_queued_bytes=LIMIT)) as broker:
+        worker = await Endpoint(broker).start("w", "#")
+        publisher = await Endpoint(broker).start("p")
+
+        async def reply(packet):
+            if packet.topic_name == "request":
+                await worker.publish("reply", [packet.payload], window=1)
+
+        sent = payloads(100)
+        received, _ = await asyncio.gather(worker.consume(200, reply), publisher.publish("request", sent))
+        assert sorted(received) == sorted(sent * 2)
+
+
+@run_async
+async def test_client_that_floods_itself_is_refused():
+    async with memory_broker(config(maximum_queued_bytes=LIMIT)) as broker:
+        client = await Endpoint(broker).start("c", "t")
+        client.peer.send(*(Publish("t", bytes(4 << 20), 1, packet_id=n) for n in range(1, 12)))
+        while broker.stats.publish_received < 11:
+            await turns()
+        await client.consume(9)
+        assert [(await client.acknowledged.get()).reason_code for _ in range(11)] == [0] * 9 + [0x97] * 2
+
+
+@pytest.mark.parametrize("from_program", [False, True])
+@run_async
+async def test_stalled_subscriber_blocks_publishers_only_until_the_timeout(from_program, caplog):
+    clock = Clock()
+    async with memory_broker(config(maximum_queued_bytes=LIMIT), clock=clock) as broker:
+        subscriber = await Endpoint(broker).start("stuck", "t")
+        publisher = await Endpoint(broker).start("p")
+
+        async def publish():
+            for body in payloads(50):
+                await (broker.publish("t", body, qos=1) if from_program else _reason_code(publisher, body))
+
+        publishing = asyncio.create_task(publish())
+        await turns(1000)
+        clock.now += 29
+        await broker.sweep()
+        await turns(1000)
+        assert not publishing.done()
+        clock.now += 1
+        await broker.sweep()
+        await publishing
+        assert broker.stats.dropped == {"queue_full": 30}
+        stalled, dropped = caplog.messages
+        assert "'stuck'" in stalled and "limits.stall_timeout" in stalled
+        assert "'stuck'" in dropped and f"limits.maximum_queued_bytes = {LIMIT}" in dropped
+
+        assert await subscriber.consume(20) == payloads(20)
+        await turns(10)
+        received, _ = await asyncio.gather(subscriber.consume(50), publish())
+        assert received == payloads(50), "the subscriber is protected again"
+
+
+async def leave_session(broker, topic_filter="t"):
+    peer = Peer(broker)
+    await peer.connect("away", properties=KEPT)
+    await peer.subscribe(topic_filter, qos=2)
+    peer.drop()
+    await settle(broker, "away")
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize("topic_filter", ["t", "$share/g/t"])
+@pytest.mark.parametrize(
+    ("setting", "value"), [("maximum_queued_messages", 3), ("maximum_queued_bytes", 3500)]
+)
+@run_async
+async def test_refuse_policy_answers_0x97(qos, topic_filter, setting, value, caplog):
+    async with memory_broker(config(queue_full="refuse", **{setting: value})) as broker:
+        await leave_session(broker, topic_filter)
+        publisher = Peer(broker)
+        await publisher.connect("p")
+        assert [await publisher.publish("t", body, qos) for body in payloads(5)] == [0, 0, 0, 0x97, 0x97]
+        assert broker.stats.dropped == {"refused": 2}
+        [line] = caplog.messages
+        assert "'away'" in line and f"limits.{setting} = {value}" in line
+        with pytest.raises(QuotaExceeded):
+            await broker.publish("t", bytes(700), qos=qos)
+
+
+@pytest.mark.parametrize(
+    "limits", [{"maximum_queued_messages": 14}, {"maximum_queued_bytes": LIMIT, "queue_full": "drop_newest"}]
+)
+@run_async
+async def test_explicit_limits_drop_without_slowing(limits):
+    async with memory_broker(config(**limits)) as broker:
+        await Endpoint(broker).start("s", "t")
+        publisher = await Endpoint(broker).start("p")
+        await publisher.publish("t", payloads(30))
+        assert broker.stats.dropped == {"queue_full": 11}
+
+
+@run_async
+async def test_offline_session_keeps_100000_small_messages():
+    async with memory_broker() as broker:
+        await leave_session(broker)
+        publisher = Peer(broker)
+        await publisher.connect("p")
+        burst = b"".join(
+            encode(Publish("t", bytes(200), 1, packet_id=n + 1), Version.MQTT_5) for n in range(1000)
+        )
+        for _ in range(100):
+            publisher.send_raw(burst)
+            for _ in range(1000):
+                await publisher.expect(Puback)
+        assert not broker.stats.dropped
+
+
+@pytest.mark.parametrize(("count", "size"), [(3000, 900), (1, 15 << 20)])
+@run_async
+async def test_qos_0_burst_waits_for_a_late_reader(count, size):
+    async with memory_broker() as broker:
+        subscriber, publisher = Peer(broker), Peer(broker)
+        await subscriber.connect("s")
+        await subscriber.subscribe("t")
+        await publisher.connect("p")
+        sent = payloads(count, size)
+        publisher.send(*(Publish("t", body) for body in sent))
+        await publisher.expect_nothing()
+        assert [(await subscriber.expect(Publish)).payload for _ in sent] == sent
+
+
+@run_async
+async def test_steady_upload_outlasts_the_timeouts():
+    clock = Clock()
+    async with memory_broker(config(), clock=clock) as broker:
+        peer = Peer(broker)
+        await peer.connect("c", keep_alive=10)
+        packet = encode(Publish("t", bytes(200_000), 1, packet_id=1), Version.MQTT_5)
+        for start in range(0, len(packet), 5500):
+            peer.send_raw(packet[start : start + 5500])
+            await turns()
+            clock.now += 1
+            await broker.sweep()
+        await peer.expect(Puback)
+
+
+@run_async
+async def test_failed_pubrec_for_an_unknown_identifier_gets_no_answer():
+    async with memory_broker() as broker:
+        peer = Peer(broker)
+        await peer.connect("c")
+        peer.send_raw(bytes.fromhex("5003000180"))
+        await peer.expect_nothing()
+
+
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (b"\x16\x03\x01\x02\x00\x01", ["speaks TLS"]),
+        (b"GET /mqtt HTTP/1.1\r\n", ["speaks HTTP"]),
+        (b"\x10\xff\xff\xff\x7f\x00\x04MQTT\x05" + bytes(20), ["limits.maximum_packet_size"]),
+        (b"", []),
+    ],
+)
+@run_async
+async def test_repeated_failed_connections_are_logged_once(data, expected, caplog):
+    caplog.set_level(logging.INFO, "broker.client")
+    async with memory_broker() as broker:
+        for _ in range(5):
+            peer = Peer(broker)
+            if data:
+                peer.send_raw(data)
+            await turns()
+            peer.drop()
+            await turns()
+    assert len(caplog.messages) == len(expected)
+    assert all(text in line for text, line in zip(expected, caplog.messages, strict=True))
