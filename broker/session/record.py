@@ -86,7 +86,9 @@ class SessionRecord:
         journal.refer(delivery.message)
         delivery.record = self
         delivery.row = journal.new_id()
-        delivery.batch = journal.number
+        # A message released by PUBREL is already stored. Even at QoS 1 it must wait for a commit when it
+        # leaves the queue, or a crash would route it a second time.
+        delivery.batch = 0 if journal.gate else journal.number
         journal.put(DELIVERY, delivery.row, delivery_row, delivery, new=True)
 
     def stepped(self, delivery: Delivery) -> int:
