@@ -22,6 +22,7 @@ from broker.errors import (
     QuotaExceeded,
     StreamEnded,
 )
+from broker.hook.cancellation import cancel_task
 from broker.hook.identity import HANDLING, IDLE, NOTHING, OVER
 from broker.hook.identity import Phase as Phase
 from broker.hook.limits import give_way, turn_end
@@ -34,7 +35,7 @@ from broker.packet.reader import PacketReader, Readers
 from broker.refusal import check_first_bytes, connack_refusal, disconnect, explain
 from broker.session.alias import encode_aliased
 from broker.session.session import Session
-from broker.transport.base import Connection
+from broker.transport.base import Connection, FramingError
 
 log = logging.getLogger("broker.client")
 
@@ -97,6 +98,8 @@ class Client(Outbound[ClientTerms]):
         extra = self.own()
         extra.dropped = extra.dropped or Counter()
         extra.dropped[reason] += 1
+        if self._info is not None:
+            self._info.dropped += 1
 
     def heard(self) -> None:
         """A packet of it was read now. Who is heard in the same eighth of a second has the same 32 bytes."""
@@ -114,6 +117,8 @@ class Client(Outbound[ClientTerms]):
             ended = await self.read_loop(data)
         except MqttError as error:
             self.fail(error)
+        except FramingError as error:
+            self.ending = self.ending or StreamEnded(f"connection lost: {error}")
         except ConnectionError as error:
             self.ending = self.ending or self._stream_ended(f"connection lost: {error}")
         except asyncio.CancelledError:
@@ -329,7 +334,7 @@ class Client(Outbound[ClientTerms]):
         self.phase = Phase.GONE
         self._close()
         if self.task is not None and self.task is not asyncio.current_task():
-            self.task.cancel()
+            cancel_task(self.task)
 
     def _say_disconnect(self, error: MqttError) -> None:
         data = disconnect(error, self.asked.maximum_packet_size, self._terms.protocol)
@@ -368,7 +373,7 @@ class Client(Outbound[ClientTerms]):
     def cancel(self) -> None:
         """Stop the read loop where it stands."""
         if self.task is not None:
-            self.task.cancel()
+            cancel_task(self.task)
 
     # ---- sending
 

@@ -18,6 +18,7 @@ from broker.hook.base import HookBase
 from broker.hook.dedup import Dedup
 from broker.hook.export import MessageLog
 from broker.hook.hooks import Hooks
+from broker.hook.inspection import check_hooks
 from broker.hook.limits import Rate, Takeovers
 from broker.hook.stats import Stats
 from broker.log_limiter import LogLimiter
@@ -34,6 +35,7 @@ from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from broker.store.memory import MemoryRetainedStore, NoteStore
 from broker.store.sqlite import SqliteStore
+from broker.threads import acquire_in_thread
 from broker.topic.tree import SubscriptionTree
 from broker.transport.base import TransportOptions
 from broker.transport.tls import server_context
@@ -80,7 +82,8 @@ def assemble(
     """The shared things of one broker, empty."""
     capacity, limits = config.capacity, config.limits
     budget = ByteBudget(capacity.maximum_bytes)
-    dispatch_hooks = Hooks((*hooks, *configured_hooks(config)), capacity.hook_timeout)
+    all_hooks = (*check_hooks(hooks), *configured_hooks(config))
+    dispatch_hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)
     tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, came_before=Seen().add)
     journal = make_journal(config, clock)
     retained = MemoryRetainedStore(
@@ -159,7 +162,7 @@ async def open_store(core: Core, wall: Callable[[], float]) -> list[Session]:
         return []
     if journal.started:
         raise BrokerError("a broker with a store starts once; make another one for the same file")
-    noted = await asyncio.to_thread(journal.store.open)
+    noted = await acquire_in_thread(journal.store.open, journal.store.close)
     journal.told = lambda failure: hooks.on_store_failed(failure) if failure else hooks.on_store_recovered()
     journal.still_held = hooks.still_held
     journal.start(noted, wall)

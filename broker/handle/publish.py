@@ -32,6 +32,7 @@ from broker.packet.properties import copied
 from broker.session.admission import check_room, needs_check
 from broker.session.alias import InboundAliases
 from broker.session.session import Session
+from broker.topic.match import match
 from broker.topic.name import levels
 
 PUBACK: Final = 0x40  # first bytes
@@ -313,7 +314,7 @@ def set_expiry(message: Message, most: int, now: float) -> None:
 def check_publish_topic(core: Core, topic_name: str) -> None:
     """A valid Topic Name that is not accepted here all the same: TopicNameInvalid [B20, B21]."""
     limits = core.config.limits
-    if topic_name[0] == "$" and not topic_name.startswith(core.config.protocol.dollar_topics or ("\0",)):
+    if topic_name[0] == "$" and not _is_open_dollar_topic(core, topic_name):
         raise TopicNameInvalid("topics that begin with $ are reserved (protocol.dollar_topics)")
     if levels(topic_name) > limits.maximum_topic_levels:
         raise TopicNameInvalid(
@@ -322,6 +323,13 @@ def check_publish_topic(core: Core, topic_name: str) -> None:
     most = limits.maximum_topic_bytes
     if 4 * len(topic_name) > most and (len(topic_name) > most or len(topic_name.encode()) > most):
         raise TopicNameInvalid(f"the topic is longer than {most} bytes (limits.maximum_topic_bytes)")
+
+
+def _is_open_dollar_topic(core: Core, topic_name: str) -> bool:
+    """Return True for `protocol.dollar_topics` and the topic where a mosquitto bridge reports its state."""
+    if topic_name.startswith(core.config.protocol.dollar_topics):
+        return True
+    return match("$SYS/broker/connection/+/state", topic_name)
 
 
 def _check_payload(core: Core, message: Message) -> None:

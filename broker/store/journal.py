@@ -118,6 +118,9 @@ class Journal:
                 if self.failure is not None:
                     log.error("stopped with changes that are not stored, and were not acknowledged")
                 await writer.close()
+        except asyncio.CancelledError:
+            await writer.close()  # release the lock even if the event loop is closing
+            raise
         except TimeoutError:
             log.error("the disk has not answered for %g s: stopped without it", STOP)
 
