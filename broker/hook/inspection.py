@@ -36,27 +36,15 @@ SYNONYMS = {
 }  # fmt: skip
 
 
-def check_hooks(hooks: HookBase | Iterable[HookBase]) -> tuple[HookBase, ...]:
-    """Return one hook, or several, as a tuple. Raise TypeError if one of them can never work."""
-    if isinstance(hooks, HookBase | str) or not isinstance(hooks, Iterable):
-        checked: tuple[Any, ...] = (hooks,)
-    else:
-        checked = tuple(hooks)
+def check_hooks(hooks: Iterable[HookBase]) -> tuple[HookBase, ...]:
+    """Return the hooks after logging likely mistakes. Raise TypeError if one of them can never work."""
+    checked = tuple(hooks)
     for hook in checked:
-        _check_instance(hook)
         for event in ("init", "stop", *(event for event in EVENTS if event in hook.provides)):
             _check_method(hook, event)
         for warning in (*_find_hidden_handlers(hook), *_find_misnamed_handlers(hook)):
             log.warning("%s", warning)
     return checked
-
-
-def _check_instance(hook: object) -> None:
-    expected = "hooks: expected an instance of a HookBase subclass"
-    if isinstance(hook, type):
-        raise TypeError(f"{expected}, got the class {hook.__name__}; write hooks=[{hook.__name__}()]")
-    if not all(hasattr(hook, name) for name in ("id", "provides", "init", "stop")):  # a proxy will do
-        raise TypeError(f"{expected}, got {hook!r}")
 
 
 def _check_method(hook: HookBase, event: str) -> None:

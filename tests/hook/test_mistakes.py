@@ -181,9 +181,9 @@ def subclass(**methods):
 @pytest.mark.parametrize(
     ("hooks", "text"),
     [
-        ([Login], "instance of a HookBase subclass, got the class Login"),
-        (Login, "write hooks=[Login()]"),
-        ([hangs], "instance of a HookBase subclass"),
+        ([Login], "hooks=[Login()], got the class Login"),
+        (Login, "as in hooks=[Login()]"),
+        ([hangs], "instances of HookBase subclasses"),
         ([subclass(can_read=hangs)], "Acl.can_read cannot be async"),
         ([subclass(on_connect=lambda self, client: None)], "def on_connect(self, client, packet)"),
         ([subclass(on_connect=lambda: None)], "Acl.on_connect has the wrong parameters"),
