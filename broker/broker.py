@@ -35,11 +35,11 @@ from broker.handle.disconnect import after_restart, due_work, end_session, finis
 from broker.handle.publish import check_store, set_expiry
 from broker.hook.base import Hold, HookBase, Notes
 from broker.hook.cancellation import cancel_task
-from broker.hook.loading import load_hooks
 from broker.hook.stats import Stats, sys_values
 from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, property_block
+from broker.session.admission import check_room, needs_check
 from broker.store.memory import OwnNotes
 from broker.threads import (
     await_in_loop,
@@ -89,8 +89,7 @@ class Broker:
             check_callable(name, function)
         config = make_config(config, listen, store)
         self.config = config
-        hooks = (*make_hooks(hooks), *load_hooks(config.hooks))
-        self._core = assemble(config, hooks, clock, self._count_drop, self._sys_messages)
+        self._core = assemble(config, make_hooks(hooks, config), clock, self._count_drop, self._sys_messages)
         self._listeners: list[Listener] = []
         self._connections = Connections(self._core)
         self._housekeeping: asyncio.Task[None] | None = None
@@ -284,6 +283,7 @@ class Broker:
             steps.push_async_callback(self._core.hooks.stop)
             steps.callback(self._listeners.clear)
             steps.callback(self._close_locals)
+            steps.callback(self._core.flow.release_all)
             await self._stop_serving()
 
     async def _stop_serving(self) -> None:
@@ -437,14 +437,20 @@ class Broker:
         journal.check_open()
         if qos and journal.failure is not None:
             check_store(self._core, message)
+        terms = self._core.sessions.terms
+        if qos and needs_check(terms, message):
+            check_room(terms, self._core.tree.match(topic_name), message, None)
         held = None
         if self._core.hooks.hears_taken:
             held = self._core.hooks.on_taken(None, message, False, "program")
         changes = journal.changes
         matched = await self._core.router.publish(message)
+        delay = self._core.flow.delay_program() if self._core.flow.overflowed else None
         if qos:
             await journal.settle(journal.promise(changes, topic_name), message)
         await _released(held, qos)
+        if delay is not None:
+            await delay
         return ReasonCode.SUCCESS if matched else ReasonCode.NO_MATCHING_SUBSCRIBERS
 
     def _local_message(

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any
 
 from broker.config import Config, load
 from broker.errors import ConfigError
 from broker.hook.base import HookBase
+from broker.hook.loading import load_hooks
 
 
 def wrong_type(argument: str, expected: str, value: object) -> TypeError:
@@ -59,17 +59,8 @@ def _base_config(config: object) -> Config:
     raise wrong_type("config", expected, config)
 
 
-def make_hooks(hooks: object) -> tuple[HookBase, ...]:
-    """Return one hook or several as a tuple. Raise TypeError for anything that is not a hook."""
-    if hooks is None:
-        return ()
-    found: tuple[Any, ...] = (hooks,)
-    if isinstance(hooks, Iterable) and not isinstance(hooks, HookBase):
-        found = tuple(hooks)
-    for hook in found:
-        expected = "instances of HookBase subclasses"
-        if isinstance(hook, type):
-            raise wrong_type("hooks", f"{expected}, as in hooks=[{hook.__name__}()]", hook)
-        if not hasattr(hook, "provides"):  # a proxy for a hook need not inherit from HookBase
-            raise wrong_type("hooks", expected, hook)
-    return found
+def make_hooks(hooks: HookBase | Iterable[HookBase], config: Config) -> list[HookBase]:
+    """Return the program's hook or hooks, followed by those that *config* names."""
+    if isinstance(hooks, HookBase) or not isinstance(hooks, Iterable):
+        hooks = [hooks]
+    return [*hooks, *load_hooks(config.hooks)]
