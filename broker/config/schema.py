@@ -141,8 +141,6 @@ class Setting(NamedTuple):
         """Convert the text of a flag or variable, which may be in TOML syntax. `accept` validates it."""
         literal = _toml_literal(text)
         if isinstance(literal, str):
-            if self.type is tuple:
-                return self.convert([literal] if literal else [])
             return self.convert(prefer_existing(text, literal) if self.resolver is PATH else literal)
         if self.type is tuple and literal is not None:
             return self.convert(literal)

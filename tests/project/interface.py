@@ -1,0 +1,115 @@
+"""Describe the public interface of the `broker` package on the import path.
+
+To record a release, run this file with that release on PYTHONPATH and save the output in releases/.
+"""
+
+import contextlib
+import dataclasses
+import enum
+import importlib
+import inspect
+import io
+import json
+import pkgutil
+import re
+from operator import attrgetter
+
+import broker
+from broker.__main__ import main
+from broker.config import Between, Config, every_setting
+
+MODULES = re.compile(r"broker\.(errors|config|hook\.base|packet\.\w+|hook\.log\.\w+)")
+SPECIAL_METHODS = {"__aenter__", "__aexit__", "__aiter__", "__anext__", "__enter__", "__exit__"}
+
+
+def public_names():
+    yield "broker.__main__:main"
+    yield "broker.client:Client"
+    yield from (f"broker:{name}" for name in broker.__all__)
+    for info in pkgutil.walk_packages(broker.__path__, "broker."):
+        if not MODULES.fullmatch(info.name):
+            continue
+        module = importlib.import_module(info.name)
+        assigned = re.findall(r"^(\w+)(?::.*)? = ", inspect.getsource(module), re.MULTILINE)
+        for name, value in vars(module).items():
+            is_own = name in assigned or getattr(value, "__module__", "").startswith(info.name)
+            if is_own and not name.startswith("_") and name != "log":
+                yield f"{info.name}:{name}"
+
+
+def members(cls):
+    names = set()
+    for base in cls.__mro__:
+        if base.__module__.startswith("broker"):
+            names |= vars(base).keys() | inspect.get_annotations(base).keys()
+    return sorted(name for name in names if not name.startswith("_") or name in SPECIAL_METHODS)
+
+
+def parameters(function):
+    """Return {"positional": [...], "keyword": [...]}, where an item is "name" or "name=default"."""
+    found = {"positional": [], "keyword": []}
+    for each in inspect.signature(function).parameters.values():
+        text = str(each.replace(annotation=each.empty, default=each.empty))
+        if each.default is not each.empty:
+            is_simple = isinstance(each.default, int | float | str | bytes | None)
+            text += f"={each.default!r}" if is_simple else "=..."
+        found["keyword" if each.kind >= each.KEYWORD_ONLY else "positional"].append(text)
+    return found
+
+
+def describe(value):
+    if isinstance(value, enum.Enum):
+        return {"value": value.value}
+    if inspect.isfunction(value) or inspect.ismethod(value):
+        return {"async": inspect.iscoroutinefunction(value), **parameters(value)}
+    if not inspect.isclass(value):
+        return {}
+    found = {"members": members(value)}
+    if issubclass(value, Exception):
+        found["bases"] = [base.__name__ for base in value.__mro__[1:-3]]
+    has_constructor = (
+        dataclasses.is_dataclass(value) or issubclass(value, tuple) or inspect.isfunction(value.__init__)
+    )
+    if has_constructor and not issubclass(value, enum.Enum | broker.config.Section):
+        found |= parameters(value)
+    return found
+
+
+def names():
+    found = {}
+    seen = []
+    for name in public_names():
+        value = pkgutil.resolve_name(name)
+        only_the_name = name == "broker.client:Client" or any(value is each for each in seen)
+        seen.append(value)
+        found[name] = {} if only_the_name else describe(value)
+        for member in found[name].get("members", ()):
+            if description := describe(getattr(value, member, None)):
+                found[f"{name}.{member}"] = description
+    return found
+
+
+def settings():
+    """Return each setting's default, and values that it must accept: its bounds or its choices."""
+    found = {}
+    for key, setting in every_setting().items():
+        accepts = re.findall(r'"(.*?)"', str(setting.rule)) if str(setting.rule).startswith("one of") else []
+        if isinstance(setting.rule, Between):
+            accepts = [min(bound, 2**62) for bound in setting.rule]
+        found[key] = {"default": attrgetter(key)(Config()), "accepts": accepts}
+    return found
+
+
+def flags(command):
+    with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.suppress(SystemExit):
+        main([*command.split(), "--help"])
+    option_lines = re.findall(r"^  (-.*?)(?:  |$)", output.getvalue(), re.MULTILINE)
+    return sorted(re.findall(r"(?<!\S)--?[a-z][a-z-]*", " ".join(option_lines)))
+
+
+if __name__ == "__main__":
+    commands = ["", "serve", "check", "store", "store verify", "store dump", "store compact", "store salvage"]
+    parts = {"name": names(), "setting": settings(), "command": {each: flags(each) for each in commands}}
+    for kind, entries in parts.items():
+        for entry in entries.items():
+            print(json.dumps([kind, *entry]))

@@ -1,0 +1,91 @@
+"""Released names, signatures, settings and flags keep working. Additions are allowed."""
+
+import json
+import pkgutil
+from pathlib import Path
+
+import pytest
+
+from broker.config import every_setting
+from tests.project import interface
+
+# Defaults that were changed on purpose. CHANGELOG.md explains each.
+CHANGED_DEFAULTS = {
+    "limits.maximum_packet_size",
+    "limits.maximum_outbound_packets",
+    "limits.maximum_queued_messages",
+    "limits.queue_full",
+}
+
+
+def released(kind):
+    files = sorted((Path(__file__).parent / "releases").glob("*.jsonl"))
+    rows = [json.loads(line) for file in files for line in file.read_text().splitlines()]
+    entries = [row[1:] for row in rows if row[0] == kind]
+    assert entries
+    return entries
+
+
+def breaking_changes(old, new):
+    for part in ("value", "async"):
+        if part in old and old[part] != new.get(part):
+            yield f"{part} changed"
+    for part in ("members", "bases"):
+        yield from (f"lost {name}" for name in old.get(part, ()) if name not in new.get(part, ()))
+    if "positional" not in old:
+        return
+    positional = new.get("positional", [])
+    unmatched = positional + new.get("keyword", [])
+    for index, parameter in enumerate(old["positional"] + old["keyword"]):
+        candidates = positional[index : index + 1] if index < len(old["positional"]) else unmatched
+        matches = [each for each in candidates if parameter in (each, each.partition("=")[0])]
+        if matches:
+            unmatched.remove(matches[0])
+        else:
+            yield f"parameter {parameter} changed"
+    yield from (f"requires {each}" for each in unmatched if "=" not in each and "*" not in each)
+
+
+def test_names_and_signatures():
+    problems = []
+    for name, old in released("name"):
+        try:
+            new = interface.describe(pkgutil.resolve_name(name))
+        except (ImportError, AttributeError):
+            problems.append(f"{name}: missing")
+        else:
+            problems += [f"{name}: {change}" for change in breaking_changes(old, new)]
+    assert not problems, "\n".join(problems)
+
+
+def test_settings():
+    changed = set()
+    for key, old in released("setting"):
+        setting = every_setting()[key]
+        for value in old["accepts"]:
+            assert setting.accept(setting.parse(str(value))) == value, key
+        if setting.accept(old["default"]) != setting.default:
+            changed.add(key)
+    assert changed <= CHANGED_DEFAULTS
+
+
+def test_commands_and_flags():
+    for command, flags in released("command"):
+        assert set(flags) <= set(interface.flags(command)), command
+
+
+@pytest.mark.parametrize(
+    ("new", "compatible"),
+    [
+        (lambda a, b=1, d=0, *, c=2, e=0: None, True),
+        (lambda a=0, b=1, c=2: None, True),
+        (lambda x, b=1, *, c=2: None, False),
+        (lambda a, b=2, *, c=2: None, False),
+        (lambda a, *, b=1, c=2: None, False),
+        (lambda a, b=1: None, False),
+        (lambda a, b=1, *, c=2, d: None, False),
+    ],
+)
+def test_signature_comparison(new, compatible):
+    old = interface.describe(lambda a, b=1, *, c=2: None)
+    assert any(breaking_changes(old, interface.describe(new))) != compatible
