@@ -17,13 +17,11 @@ import logging
 import os
 import signal
 from collections.abc import Callable
-from dataclasses import replace
 
 from broker import Broker, Config, system
 from broker.cli.banner import describe_listener, describe_store, example_command
 from broker.cli.options import add_config_options, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
-from broker.hook.loading import load_hooks
 
 log = logging.getLogger("broker")
 
@@ -60,7 +58,7 @@ def loop_factory(config: Config) -> Callable[[], asyncio.AbstractEventLoop] | No
 async def create_broker(config: Config) -> Broker:
     """Construct the broker inside the event loop, which the constructors of hooks may need."""
     try:
-        return Broker(replace(config, hooks=()), hooks=load_hooks(config.hooks))
+        return Broker(config)
     except TypeError as error:  # a hook method has the wrong signature
         raise ConfigError(str(error)) from error
 

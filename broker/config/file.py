@@ -73,6 +73,8 @@ def _explain(error: Exception, text: str, path: str) -> str:
     advice = ""
     if odd := re.search("[\u00a0\u200b\ufeff\u2018\u2019\u201c\u201d]", line):
         advice = f"; replace the character U+{ord(odd[0]):04X} with a plain space or quote"
+    elif line.startswith("```"):
+        advice = "; remove the Markdown code fence"
     elif "\\" in line:
         advice = "; put a path with backslashes in single quotes"
     elif re.match(r"[^=]*=\s*[^\s\"'\[{]", line) and "overwrite" not in str(error):

@@ -96,6 +96,7 @@ def test_encodings(file, encoding):
     [
         (b"\n# Zo\xeb\n", "line 2 .* Windows-1252"),
         (b"# x=1\nlistener 1883\nallow_anonymous true\n", "mosquitto"),
+        (b"```toml\nuvloop = true\n```", "code fence"),
         (b"listeners:\n  default: 1\n", "YAML"),
         (b"[limits]\nconnect_timeout = 30s\n", "line 2.*need quotes"),
         (b"[log]\nlisten = 1883", "above the first"),
