@@ -80,9 +80,9 @@ def flat(document: dict[str, object]) -> Iterator[str]:
 
 
 def test_the_addresses_and_their_ports() -> None:
-    table = dict(re.findall(r"^\| `(\w+)://\S+` \| .* \| (\d+) \|$", TRANSPORTS.read_text(), re.MULTILINE))
+    table = dict(re.findall(r"^\| `(\w+)://.* \| (\d+) \|$", TRANSPORTS.read_text(), re.MULTILINE))
     assert {scheme: int(port) for scheme, port in table.items()} == DEFAULT_PORTS
-    assert f"at most {UNIX_PATH_MAXIMUM} bytes" in TRANSPORTS.read_text()
+    assert f"{UNIX_PATH_MAXIMUM} bytes on Linux" in TRANSPORTS.read_text()
     for url in re.findall(r"`((?:tcp|tls|ws|wss)://[^`/]+)`", TRANSPORTS.read_text()):
         if url != "tcp://host:port" and ":port" not in url:
             parse_address(url)
