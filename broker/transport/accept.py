@@ -22,6 +22,8 @@ from broker.log_limiter import LogLimiter
 ACCEPT_BATCH = 64  # connections accepted from one socket in one iteration of the loop
 RETRY_SECONDS = 1.0
 RESERVED_DESCRIPTORS = 64  # for the store, the message log and hooks; at most a quarter of the limit
+# Besides ConnectionError, accept() reports these for one connection that failed while it was waiting.
+PEER_ERRNOS = (errno.ENOTCONN, errno.EPROTO, errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 
 class Acceptor:
@@ -63,6 +65,8 @@ class Acceptor:
             except (BlockingIOError, InterruptedError, ConnectionError):
                 break
             except OSError as error:
+                if error.errno in PEER_ERRNOS:
+                    break
                 self._pause(error)
                 return
             if descriptor > self._highest_descriptor:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import re
 import socket
 import subprocess
@@ -9,6 +10,9 @@ import sys
 import threading
 import time
 
+import pytest
+
+from broker.transport.accept import accept_from
 from broker.transport.base import CHUNK, Peer
 from broker.transport.tcp import TcpConnection
 from tests.transport.sockets import PATIENCE, run, send, serving
@@ -35,6 +39,20 @@ async def test_listener_works_without_add_reader(monkeypatch):
                 await send(sock, b"x")
                 assert await connection.read() == b"x"
     assert "accept" not in [thread.name for thread in threading.enumerate()]
+
+
+@pytest.mark.parametrize("code", [errno.ENOTCONN, errno.ECONNRESET, errno.EPROTO])
+@run
+async def test_connection_that_fails_in_the_backlog_does_not_pause_the_listener(code, monkeypatch, caplog):
+    def fail_once(sock):
+        monkeypatch.setattr("broker.transport.accept.accept_from", accept_from)
+        raise OSError(code, "the peer is gone")
+
+    monkeypatch.setattr("broker.transport.accept.accept_from", fail_once)
+    async with serving() as server:
+        _, sock = await server.pair()
+        sock.close()
+    assert caplog.messages == []
 
 
 @run
