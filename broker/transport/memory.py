@@ -23,7 +23,7 @@ class _Flow:
     )  # fmt: skip
 
     def __init__(self) -> None:
-        self.chunks: deque[bytes] = deque()
+        self.chunks: deque[bytes | memoryview] = deque()
         self.size = 0
         self._cut = False
         self._unread = False  # what is in chunks was offered to the Reader, or there was none
@@ -102,18 +102,18 @@ class _Flow:
 
     def _unqueue(self) -> bytes:
         """Up to INBOX bytes; a longer chunk is split."""
-        parts: list[bytes] = []
+        parts: list[bytes | memoryview] = []
         room = INBOX
         while self.chunks and room:
             chunk = self.chunks.popleft()
             if len(chunk) > room:
-                self.chunks.appendleft(chunk[room:])
+                self.chunks.appendleft(memoryview(chunk)[room:])
                 chunk = chunk[:room]
             parts.append(chunk)
             room -= len(chunk)
         self.size -= INBOX - room
         self._tell_drained()
-        return parts[0] if len(parts) == 1 else b"".join(parts)
+        return b"".join(parts)
 
     def _tell_drained(self) -> None:
         if self._drained is not None and not self.pending():
