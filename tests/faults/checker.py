@@ -312,7 +312,8 @@ def _repeated(before: Delivery, now: Delivery) -> Iterator[str]:
         yield f"{event.client} got {event.tag} twice on one connection"
     elif event.dup and event.packet_id != before.event.packet_id:
         yield f"{event.client} got {event.tag} again as {event.packet_id}, not {before.event.packet_id}"
-    elif not event.dup and before.killed == now.killed:
+    elif not event.dup and (now.sendings or before.killed == now.killed):
+        # Only a will, which no client sends, may be published anew after a crash.
         yield f"{event.client} got {event.tag} again without DUP"
 
 

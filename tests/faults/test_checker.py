@@ -26,6 +26,7 @@ from tests.faults.history import (
     Tag,
     Unsubscribed,
     Unsubscribing,
+    Willed,
 )
 
 ONE, TWO, THREE = (Tag("pub", "t/a", number) for number in (1, 2, 3))
@@ -126,6 +127,8 @@ BAD: dict[str, dict[str, list[Event]]] = {
     "repetitions_have_a_reason": {
         "twice on one connection": [*START, sent(), acked(), came(), came(packet_id=2), END],
         "without DUP": [*START, sent(), acked(), came(), *back(), came(), END],
+        "without DUP after a crash": [*START, sent(), acked(), came(), CRASH, *back(), came(), END],
+        "without DUP, first copy read late": [*START, sent(), acked(), CRASH, came(), *back(), came(), END],
         "another identifier": [*START, sent(), acked(), came(), *back(), came(packet_id=2, dup=True), END],
     },
     "dup_only_where_allowed": {
@@ -199,8 +202,8 @@ GOOD: dict[str, list[Event]] = {
         *joined(present=True), *subscribed(), sent(TWO, qos=2), *completed(TWO), came(TWO, qos=2), END,
     ],
     "delivered again": [*START, sent(), acked(), came(), *back(), came(dup=True), END],
-    "delivered again, the broker having forgotten the first time": [
-        *START, sent(), acked(), came(), CRASH, *back(), came(packet_id=2), END,
+    "a will published again after a crash": [
+        *START, Willed("pub", ONE, 1), came(), CRASH, *back(), came(packet_id=2), END,
     ],
     "QoS 2 delivered again": [
         *START, sent(qos=2), *completed(), came(qos=2), *back(), came(qos=2, dup=True, again=True), END,

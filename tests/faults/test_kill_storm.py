@@ -28,12 +28,20 @@ def test_what_was_acknowledged_survives(tmp_path: Path, rounds: int) -> None:
     assert report.kills >= rounds
 
 
+def test_acknowledged_messages_survive_a_few_kills(tmp_path: Path) -> None:
+    report = run(tmp_path / "storm.db", Plan(3, seed=1, early=0, stops=0, slow=0, shortest=0.6))
+    assert not report.breaches, report
+    assert report.kills == 3
+
+
+@pytest.mark.full
 def test_broken_connections_alone_do_no_harm() -> None:
     plan = Plan(8, random.randrange(1 << 32), kill=False)
     report = run(MEMORY, plan)
     assert not report.breaches, f"seed {plan.seed}: {report}"
 
 
+@pytest.mark.full
 def test_the_storm_is_noticed_where_nothing_is_stored() -> None:
     """The same storm over a broker without a store: the checker must not be content."""
     report = run(MEMORY, Plan(3, 1, early=0, stops=0, shortest=0.8, patience=2.0))

@@ -136,6 +136,8 @@ def test_nor_on_a_disk_that_fails_now_and_then(tmp_path: Path, seed: int, cuts: 
     # A will that was given while the store could not be written is in memory alone. A refusal that is lost
     # with its connection makes the publisher send again, when later messages have been taken.
     fine = f"{FINE}|order_is_kept|{'|'.join(WILLS)}"
+    # QoS 1 is delivered while the store is failing, so a crash can lose the record that it was sent.
+    fine += "|repetitions_have_a_reason: .* again without DUP"
     assert judge(Wrecks(recording, tmp_path / "found", seed, cuts // 3), but=fine) == []
 
 
