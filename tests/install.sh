@@ -19,6 +19,7 @@ missing_packages() {
     has npm || echo npm
     has cc || printf '%s\n' gcc libc6-dev
     has openssl || echo openssl
+    has git || echo git
     [ -e /usr/include/openssl/ssl.h ] || echo libssl-dev
     has ip || echo iproute2
     has chromium || has chromium-browser || has google-chrome || echo chromium
