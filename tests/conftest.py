@@ -70,3 +70,9 @@ def data_folder(tmp_path_factory: pytest.TempPathFactory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("STATE_DIRECTORY", str(tmp_path_factory.mktemp("state")))
         yield
+
+
+@pytest.fixture
+def no_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that count tasks or loop iterations: a busy machine adds some by using up time slices."""
+    monkeypatch.setattr("broker.hook.limits.TURN", 3600.0)

@@ -232,6 +232,7 @@ class Counting:
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.usefixtures("no_time_slice")
 @run_async
 async def test_nothing_in_the_path_of_a_message_makes_a_task_or_a_future(qos: int) -> None:
     async with memory_broker(BY_HAND) as broker:

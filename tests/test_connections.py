@@ -54,9 +54,9 @@ def arrive(broker: Broker, data: bytes) -> tuple[Wire, Client]:
     return wire, client
 
 
+@pytest.mark.usefixtures("no_time_slice")
 @run_async
-async def test_what_waits_for_nothing_gets_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.hook.limits.TURN", 3600.0)  # an expired time slice also starts a task
+async def test_what_waits_for_nothing_gets_no_task() -> None:
     async with memory_broker() as broker:
         tasks, peer = count_tasks(), Peer(broker)
         await peer.connect("c")
@@ -68,6 +68,7 @@ async def test_what_waits_for_nothing_gets_no_task(monkeypatch: pytest.MonkeyPat
         assert tasks == []
 
 
+@pytest.mark.usefixtures("no_time_slice")
 @run_async
 async def test_an_end_without_disconnect_gets_one() -> None:
     async with memory_broker() as broker:
@@ -78,6 +79,7 @@ async def test_an_end_without_disconnect_gets_one() -> None:
         assert tasks == ["serve_client"]
 
 
+@pytest.mark.usefixtures("no_time_slice")
 @run_async
 async def test_what_waits_goes_on_in_a_task_and_what_comes_later_behind_it() -> None:
     async with memory_broker() as broker:

@@ -69,6 +69,7 @@ def fate(folder: Path, files: dict[str, bytes], noted: list[str]) -> str:
     return "lost" if lost else "whole"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("journal", "synchronous", "fates"),
     [

@@ -38,6 +38,7 @@ def record(folder: Path, seed: int, fails: bool = False) -> Recording:
         return Recording(disk.recording, before)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", quick_first(1, [1, 2]))
 @pytest.mark.parametrize("fails", [False, True], ids=["syncs work", "some syncs fail"])
 def test_what_was_reported_is_there(tmp_path: Path, seed: int, fails: bool) -> None:

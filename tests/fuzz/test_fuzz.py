@@ -40,6 +40,7 @@ def test_what_was_found_stays_right(name: str) -> None:
             raise AssertionError(f"{path.relative_to(FOLDER)}: {base64.b64encode(data).decode()}") from error
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
 def test_the_seeds_are_right_and_reach_something(name: str) -> None:
     target = load(name)

@@ -24,6 +24,7 @@ from broker.packet.packets import (
     Unsuback,
     Unsubscribe,
 )
+from tests.effort import quick_first
 from tests.hook.made import hook
 from tests.lane.by_hand import joined
 from tests.peer import Clock, Peer, memory_broker, run_async
@@ -151,7 +152,7 @@ async def test_no_local_holds_for_retained_ones() -> None:
 
 
 @pytest.mark.parametrize("change", [b"new", b""], ids=["replaced", "deleted"])
-@pytest.mark.parametrize("feeders", [1, 9])
+@pytest.mark.parametrize("feeders", quick_first(1, [1, 9]))
 @run_async
 async def test_nothing_old_comes_after_something_newer(change: bytes, feeders: int) -> None:
     """All are changed while they are on their way; each topic ends with what is true now."""

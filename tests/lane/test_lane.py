@@ -142,6 +142,7 @@ async def test_much_at_once_arrives_as_it_came(cut: int, topics: str) -> None:
         assert three.sent() == publishes(*topics, payload=b"x" * 5_000, version=V3)
 
 
+@pytest.mark.usefixtures("no_time_slice")
 @run_async
 async def test_within_a_long_read_nobody_collects_answers_without_end() -> None:
     async with memory_broker(by_hand()) as broker:
