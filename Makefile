@@ -57,7 +57,7 @@ test-readable: test-env
 # uv keeps the pins it finds in the output file, except where the lower bounds need others.
 test-lowest: test-env $(BIN)/uv
 	$(PYTHON) -m venv $(LOWEST)
-	$(BIN)/python -m tests.lower_bounds > $(LOWEST)/bounds.txt
+	$(BIN)/python -m tests.support.lower_bounds > $(LOWEST)/bounds.txt
 	cp constraints.txt $(LOWEST)/constraints.txt
 	$(RESOLVE) --python $(LOWEST)/bin/python -c $(LOWEST)/bounds.txt -o $(LOWEST)/constraints.txt
 	$(call pinned,$(LOWEST)/constraints.txt) $(LOWEST)/bin/python $(PIP) install --editable '.[test]'

@@ -17,10 +17,8 @@ from types import MappingProxyType, TracebackType
 from typing import Any
 
 from broker import system
-from broker.client import Client
+from broker.assembly import assemble, open_store, transport_options
 from broker.config import VERSION, Config
-from broker.connections import Connections
-from broker.core import assemble, open_store, transport_options
 from broker.errors import (
     BrokerError,
     MqttError,
@@ -30,17 +28,19 @@ from broker.errors import (
 )
 from broker.gateway.arguments import check_callable, check_text, make_config, make_hooks, wrong_type
 from broker.gateway.local import LocalSubscription
-from broker.handle.deadlines import check_deadlines
-from broker.handle.disconnect import after_restart, due_work, end_session, finish
-from broker.handle.publish import check_store, set_expiry
 from broker.hook.base import Hold, HookBase, Notes
 from broker.hook.cancellation import cancel_task
-from broker.hook.stats import Stats, sys_values
+from broker.mqtt.client import Client
+from broker.mqtt.handlers.deadlines import check_deadlines
+from broker.mqtt.handlers.publish import check_store, set_expiry
+from broker.mqtt.server import Connections
+from broker.mqtt.session_lifecycle import after_restart, due_work, end_session, finish
 from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, property_block
 from broker.session.admission import check_room, needs_check
-from broker.store.memory import OwnNotes
+from broker.stats import Stats, sys_values
+from broker.store.notes import OwnNotes
 from broker.threads import (
     await_in_loop,
     block_on_loop,

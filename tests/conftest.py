@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from broker import Capacity
-from tests.effort import FULL_EXAMPLES, QUICK_EXAMPLES
+from tests.support.effort import FULL_EXAMPLES, QUICK_EXAMPLES
 
 if os.environ.get("PYBROKER_CAPACITY_FAST_LANE") == "false":  # daemons read it themselves
     Capacity.__init__.__kwdefaults__["fast_lane"] = False
@@ -75,4 +75,4 @@ def data_folder(tmp_path_factory: pytest.TempPathFactory):
 @pytest.fixture
 def no_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that count tasks or loop iterations: a busy machine adds some by using up time slices."""
-    monkeypatch.setattr("broker.hook.limits.TURN", 3600.0)
+    monkeypatch.setattr("broker.mqtt.client.TURN", 3600.0)

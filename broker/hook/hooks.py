@@ -12,14 +12,14 @@ from itertools import chain
 from types import CoroutineType
 from typing import Any, Final
 
+from broker.core.access import Verdicts
 from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError, StoreError
 from broker.hook.base import EVENTS, AuthStep, BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
-from broker.hook.begun import Begun, Later, awaiting, first_step
 from broker.hook.cancellation import wait_for_hook
 from broker.hook.context import HookContext, HookContexts
-from broker.hook.sound import (
+from broker.hook.eager import Begun, Later, awaiting, first_step
+from broker.hook.validation import (
     Method,
-    Verdicts,
     both,
     check_notification_result,
     check_verdict,

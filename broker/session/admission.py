@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from broker.errors import QuotaExceeded
 from broker.packet.message import Message
+from broker.session.context import Terms
 from broker.session.flow_control import queue_full_error
 from broker.session.session import Session
-from broker.session.terms import Terms
 from broker.store.budget import SMALL
 from broker.topic.subscription import Subscription
 from broker.topic.tree import Route

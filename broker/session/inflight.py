@@ -10,20 +10,10 @@ from typing import Any, ClassVar, Final
 
 from broker.errors import ProtocolError
 from broker.packet.enums import PacketType, Version
-from broker.packet.message import LAST_IDENTIFIER, Message, numbered_packets
-from broker.session.delivery import (
-    LONGEST_RUN,
-    NEXT,
-    RUN_BYTES,
-    SHORTEST_RUN,
-    WAIT_PUBACK,
-    WAIT_PUBREC,
-    Delivery,
-    ExactRuns,
-    HeldRun,
-    SentRun,
-    State,
-)
+from broker.packet.message import Message, numbered_packets
+from broker.packet.raw import LAST_IDENTIFIER
+from broker.session.delivery import NEXT, WAIT_PUBACK, WAIT_PUBREC, Delivery, State
+from broker.session.runs import LONGEST_RUN, RUN_BYTES, SHORTEST_RUN, ExactRuns, HeldRun, SentRun
 
 # Of all that have none, since most sessions never do; nothing may be put into these.
 NO_DELIVERIES: Final[deque[Any]] = deque(maxlen=0)

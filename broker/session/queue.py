@@ -8,9 +8,11 @@ from typing import Any, Final
 
 from broker.packet.enums import Version
 from broker.packet.message import Message
-from broker.session.delivery import Delivery, QueuedRun, SentRun, State
+from broker.session.context import NEVER, Link, Terms
+from broker.session.delivery import Delivery, State
 from broker.session.inflight import NO_DELIVERIES, Inflight, blank
-from broker.session.terms import NEVER, Link, PendingWill, Terms
+from broker.session.runs import QueuedRun, SentRun
+from broker.session.will import PendingWill
 
 # Looking for expired messages scans the whole queue, so a long queue is scanned less often.
 EXPIRY_SCAN_PAUSE_SECONDS: Final = 0.01  # for each 1,000 queued messages

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from broker.packet.message import Message
-from broker.session.delivery import Delivery, QueuedRun, read_packets
+from broker.session.context import NEVER
+from broker.session.delivery import Delivery
+from broker.session.runs import QueuedRun, read_packets
 from broker.session.session import Session
-from broker.session.terms import NEVER
 from broker.store.base import Row, Table
 from broker.store.journal import Journal
 from broker.store.rows import new_row
@@ -333,9 +334,7 @@ def run_row(run: StoredRun) -> Row:
 
 
 def part_row(part: Part) -> Row:
-    return new_row(
-        Row, ((part.record.id, part.stored.id, part.first, part.count, part.packet_id), ())
-    )
+    return new_row(Row, ((part.record.id, part.stored.id, part.first, part.count, part.packet_id), ()))
 
 
 def held_row(source: tuple[int, int, Message]) -> Row:

@@ -10,15 +10,19 @@ from typing import Any
 
 from broker.errors import MqttError
 from broker.packet.enums import Version
-from broker.packet.message import Message, bounds, text_size
-from broker.session.delivery import Delivery, QueuedRun, SentRun, State
+from broker.packet.message import Message, text_size
+from broker.packet.raw import bounds
+from broker.session.context import NEVER
+from broker.session.delivery import Delivery, State
 from broker.session.manager import SessionManager
 from broker.session.record import Part, SessionRecord, StoredRun
+from broker.session.runs import QueuedRun, SentRun
 from broker.session.session import FOR_EVER, Session
-from broker.session.terms import NEVER, PendingWill
+from broker.session.will import PendingWill
 from broker.store.base import DurableStore, Row, Table
 from broker.store.journal import Journal, MessageRecord
-from broker.store.memory import MemoryRetainedStore, NoteStore
+from broker.store.notes import NoteStore
+from broker.store.retained import MemoryRetainedStore
 from broker.store.rows import fault, message_of
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree

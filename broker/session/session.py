@@ -6,12 +6,15 @@ from collections.abc import Mapping
 from typing import Final
 
 from broker.packet.enums import PacketType, Version
-from broker.packet.message import LAST_IDENTIFIER, Message
+from broker.packet.message import Message
 from broker.packet.packets import Pubrel
-from broker.session.delivery import Delivery, HeldRun, SentRun, State
+from broker.packet.raw import LAST_IDENTIFIER
+from broker.session.context import NEVER, Link, Recorder, Terms
+from broker.session.delivery import Delivery, State
 from broker.session.inflight import NO_DELIVERIES, blank
 from broker.session.queue import NOTHING, Queue
-from broker.session.terms import NEVER, Link, PendingWill, Recorder, Terms
+from broker.session.runs import HeldRun, SentRun
+from broker.session.will import PendingWill
 from broker.store.budget import same
 from broker.topic.shared import Turn
 from broker.topic.subscription import Subscription, footprint

@@ -9,9 +9,10 @@ from typing import Any
 
 from broker.errors import MqttError
 from broker.packet.enums import Version
-from broker.packet.message import Message, bounds
+from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Publish
 from broker.packet.properties import Place, property_block, read_properties
+from broker.packet.raw import bounds
 from broker.packet.reader import PacketReader
 from broker.packet.wire import varint_bytes
 from broker.store.base import Encode, Row, Table

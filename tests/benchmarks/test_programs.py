@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools import require, require_tool
+from tests.support.tools import require, require_tool
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 PARTS = {"peers", "quiet", "scenarios", "tables"}  # of run.py and growth.py; hooked.py is run by it

@@ -16,7 +16,7 @@ from tests.end_to_end.certificates import Certificates
 from tests.end_to_end.mosquitto import READY, Place, Subscriber, pub, sub
 from tests.end_to_end.process import FREE, Daemon, daemon
 from tests.end_to_end.running import WAIT
-from tests.tools import require_tool
+from tests.support.tools import require_tool
 
 VERSIONS = pytest.mark.parametrize("version", ["mqttv31", "mqttv311", "mqttv5"])
 LARGE = 3 << 20  # bytes of the largest message here

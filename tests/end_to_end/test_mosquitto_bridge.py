@@ -8,8 +8,8 @@ import pytest
 
 from broker import Broker, HookBase
 from broker.packet.packets import Will
-from tests.peer import Peer, memory_broker, run_async
-from tests.tools import require_tool
+from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.tools import require_tool
 
 CONFIG = """\
 listener {edge_port} 127.0.0.1

@@ -12,12 +12,12 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.effort import quick_first
 from tests.end_to_end.certificates import Certificates
 from tests.end_to_end.conftest import Serve
 from tests.end_to_end.paho import connected
 from tests.end_to_end.running import WAIT, Recorder, Running
-from tests.tools import require, require_tool
+from tests.support.effort import quick_first
+from tests.support.tools import require, require_tool
 
 SCRIPT = Path(__file__).parent / "js" / "client.mjs"
 NAMES = {"tcp": "mqtt", "tls": "mqtts", "ws": "ws", "wss": "wss"}  # how MQTT.js calls the schemes

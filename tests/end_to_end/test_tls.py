@@ -13,7 +13,7 @@ from tests.end_to_end.certificates import Certificates
 from tests.end_to_end.conftest import Serve
 from tests.end_to_end.paho import TRANSPORTS, Paho, connected
 from tests.end_to_end.running import WAIT, Recorder, Running, take
-from tests.tools import require_tool
+from tests.support.tools import require_tool
 
 SCHEMES = pytest.mark.parametrize("scheme", ["tls", "wss"])
 

@@ -22,10 +22,10 @@ import trustme
 
 from broker import Broker, Config, HookBase, ReasonCode
 from broker.packet.packets import Publish
-from tests.peer import Peer, memory_broker, run_async
 from tests.spark import jvm
 from tests.spark.brokers import broker_with_dedup, read_all, subscribe
-from tests.tools import require_tool
+from tests.support.peer import Peer, memory_broker, run_async
+from tests.support.tools import require_tool
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 FILES = sorted(EXAMPLES.glob("*.py"))

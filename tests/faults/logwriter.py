@@ -14,7 +14,7 @@ from pathlib import Path
 
 from broker import MessageLog
 from broker.packet.packets import Puback, Publish, Pubrec, Pubrel
-from tests.peer import Peer, memory_broker
+from tests.support.peer import Peer, memory_broker
 
 CLIENTS = 4
 WINDOW = 20

@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from tests.tools import require_tool
+from tests.support.tools import require_tool
 
 SOURCE = Path(__file__).with_name("shim.c")
 HELD = -1  # as a delay: a sync that does not end

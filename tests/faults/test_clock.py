@@ -11,7 +11,7 @@ import pytest
 
 from tests.conformance.client import Raw
 from tests.faults.scene import Scene, rest, text, until
-from tests.tools import require
+from tests.support.tools import require
 
 LIBRARY = next(iter(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")), None)
 YEAR = 365 * 24 * 3600

@@ -21,10 +21,10 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import wire
-from tests.effort import case
 from tests.faults.daemon import WAIT, Restartable, restartable
 from tests.faults.killer import LOG_TAKES, PLACES, TAKES, VARIABLE, reachable
 from tests.hook.log.files import read_log
+from tests.support.effort import case
 
 SETTINGS = (
     *("dedup.enabled=true", "capacity.sys_interval=0", "store.fsync=normal"),

@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 
 from broker.__main__ import main
-from tests.effort import quick_first
 from tests.faults.daemon import ROOT, WAIT
 from tests.faults.scene import Scene, Sender
+from tests.support.effort import quick_first
 
 PAGE = 4096
 MESSAGES = 60  # queued in a session, and as many retained

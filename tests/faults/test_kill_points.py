@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import wire
-from tests.effort import case, quick_first
 from tests.faults import test_dedup as dedup
 from tests.faults.daemon import Restartable
 from tests.faults.history import Arrived
@@ -25,7 +24,8 @@ from tests.faults.killer import MISSING, PLACES, VARIABLE, Place, find, reachabl
 from tests.faults.peer import Peer
 from tests.faults.points import SETTINGS, TOPIC, Scene, ask, first, scene
 from tests.faults.test_kill_points_states import STATES
-from tests.peer import run_async
+from tests.support.effort import case, quick_first
+from tests.support.peer import run_async
 
 # ---- messages. What is left: what the subscriber gets before the publisher is back
 
@@ -337,6 +337,6 @@ def test_a_place_that_is_gone_is_no_silent_success(tmp_path: Path) -> None:
     with contextlib.closing(Restartable(tmp_path / "point.db", SETTINGS)) as broker:
         broker.launch(module="tests.faults.killer", **{VARIABLE: "commit of something: after"})
         assert broker.ended() == MISSING
-    place = Place("broker.router", "Router.route_by_pigeon")
+    place = Place("broker.core.router", "Router.route_by_pigeon")
     with pytest.raises(LookupError, match="route_by_pigeon is not there"):
         find(place)

@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 from tests.conformance import wire
-from tests.effort import case
 from tests.faults.crowd import look
 from tests.faults.daemon import WAIT
 from tests.faults.history import Arrived, Found
 from tests.faults.killer import reachable
 from tests.faults.peer import Peer
 from tests.faults.points import QUIET, TOPIC, Scene, ask, scene
-from tests.peer import run_async
+from tests.support.effort import case
+from tests.support.peer import run_async
 
 Probe = Callable[[Scene], Awaitable[bool]]
 

@@ -26,7 +26,7 @@ from tests.faults.daemon import ROOT, Restartable
 from tests.faults.scene import EVERY_CODE, WAIT, Patient, until
 from tests.faults.shim import Disk
 from tests.hook.log.files import offsets, open_lines
-from tests.tools import require_tool
+from tests.support.tools import require_tool
 
 KILLS = 25
 

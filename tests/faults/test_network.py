@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import wire
-from tests.effort import quick_first
 from tests.faults.net import WIRES, Net, net
 from tests.faults.peer import Peer, reset_on_close
-from tests.peer import run_async
+from tests.support.effort import quick_first
+from tests.support.peer import run_async
 
 every_wire = pytest.mark.parametrize("kind", quick_first(1, WIRES))
 both_versions = pytest.mark.parametrize("version", quick_first(1, [5, 4]))

@@ -18,12 +18,12 @@ from pathlib import Path
 
 import pytest
 
-from broker.store.repair import verify
-from tests.effort import quick_first
+from broker.store.repair.maintenance import verify
 from tests.faults.history import Acknowledged, Arrived, Event, History, Published, Tag
 from tests.faults.powerloss import CLIENTS, STORE, WILLS, aftermath, cut_off, drain, events, resumed, serving
 from tests.faults.recording import Folder, Recording, lay
 from tests.faults.shim import Disk
+from tests.support.effort import quick_first
 
 ROOT = Path(__file__).parent.parent.parent
 SYNC = 2  # milliseconds of one sync: long enough for others to come in between

@@ -7,7 +7,7 @@ from tests.faults.daemon import Restartable
 from tests.faults.history import Arrived, Killed
 from tests.faults.killer import TAKES, VARIABLE
 from tests.faults.points import TOPIC, Scene
-from tests.peer import run_async
+from tests.support.peer import run_async
 
 WINDOW = 7
 

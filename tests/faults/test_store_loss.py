@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.effort import quick_first
 from tests.faults.commits import OPEN, breaches
 from tests.faults.daemon import ROOT
 from tests.faults.recording import NOTES, Recording, lay
 from tests.faults.shim import Disk
+from tests.support.effort import quick_first
 
 INDEX = "broker.db-shm"  # the index of the WAL, which is no part of what is stored
 

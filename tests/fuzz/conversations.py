@@ -29,8 +29,8 @@ from broker.topic.match import match
 from tests.fuzz.pieces import Draw, record, split_records
 from tests.fuzz.rogue import FILTERS, TOPICS, Rogue
 from tests.fuzz.target import Target
-from tests.peer import Clock, Peer, memory_broker
-from tests.wire import turns, until
+from tests.support.peer import Clock, Peer, memory_broker
+from tests.support.wire import turns, until
 
 MOST = 40  # moves of one conversation
 FOR_EVER = 1_000_000.0  # seconds, longer than any session is kept

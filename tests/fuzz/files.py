@@ -23,8 +23,8 @@ from broker.store.sqlite import SqliteStore
 from tests.fuzz.conversations import Listening
 from tests.fuzz.pieces import Draw, record, split_records
 from tests.fuzz.target import Target
-from tests.peer import Clock, Peer, memory_broker
-from tests.wire import turns, until
+from tests.support.peer import Clock, Peer, memory_broker
+from tests.support.wire import turns, until
 
 MOST = 12  # changes to one file
 PAGE = 512  # bytes

@@ -36,9 +36,9 @@ from tests.fuzz.pieces import Draw, split_records
 from tests.fuzz.rogue import TOPICS, Rogue
 from tests.fuzz.target import Target
 from tests.fuzz.witness import Publisher, Subscriber, check
-from tests.peer import Clock, memory_broker
 from tests.store.make import FakeStore, HandWriter
-from tests.wire import turns
+from tests.support.peer import Clock, memory_broker
+from tests.support.wire import turns
 
 MOST = 40  # moves of one input
 # Choices under which a message may be dropped or forgotten though all do right, so not here.

@@ -9,6 +9,7 @@ from unittest import mock
 
 from broker.config import Protocol
 from broker.errors import MqttError
+from broker.mqtt.refusal import RETURN_CODES, connack_refusal, disconnect
 from broker.packet import packets as mqtt
 from broker.packet import reader as reader_module
 from broker.packet.codec import encode, fit
@@ -18,7 +19,6 @@ from broker.packet.packets import NO_PROPERTIES, Packet, Properties
 from broker.packet.properties import PROPERTIES, Place, Property
 from broker.packet.reader import MAXIMUM_PACKET_SIZE, PacketReader
 from broker.packet.wire import BINARY, STRING, STRING_PAIR, UINT8, UINT16, UINT32, VARINT, varint_bytes
-from broker.refusal import RETURN_CODES, connack_refusal, disconnect
 from tests.fuzz.pieces import Change, Piece
 from tests.fuzz.target import Target, chunks
 

@@ -11,9 +11,9 @@ import broker as package
 from broker import Broker, BrokerError, Capacity, Config, HookBase, MessageLog, NotAuthorized
 from broker.config import sections
 from broker.packet.packets import Connect, Disconnect, Publish
-from tests.broker_scenes import hangs, others
-from tests.peer import Peer, run_async
-from tests.wire import turns
+from tests.support.broker_scenes import hangs, others
+from tests.support.peer import Peer, run_async
+from tests.support.wire import turns
 
 ANY_PORT = "tcp://127.0.0.1:0"
 

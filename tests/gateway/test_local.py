@@ -13,8 +13,8 @@ from broker.gateway.local import LocalSubscription
 from broker.store.budget import ByteBudget
 from broker.topic.shared import Turn
 from broker.topic.subscription import Subscription
-from tests.peer import run_async
-from tests.wire import turns
+from tests.support.peer import run_async
+from tests.support.wire import turns
 
 ANY = Subscription("#")
 

@@ -31,7 +31,7 @@ from tests.hook.made import (
     hook,
     recorder,
 )
-from tests.peer import Peer, memory_broker, run_async, settle
+from tests.support.peer import Peer, memory_broker, run_async, settle
 
 
 def test_01__a_hook_provides_what_it_overrides() -> None:

@@ -31,7 +31,7 @@ from broker.packet.packets import (
     Will,
 )
 from tests.hook.made import QUICK, boom, hangs, hook, recorder, refusing
-from tests.peer import Peer, memory_broker, run_async, settle
+from tests.support.peer import Peer, memory_broker, run_async, settle
 
 
 @run_async

@@ -21,7 +21,7 @@ from broker.packet.packets import (
     Unsubscribe,
 )
 from tests.hook.made import boom, hook
-from tests.peer import Clock, Peer, memory_broker, run_async, settle
+from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 
 async def follow(event: str) -> list[Any]:

@@ -20,9 +20,9 @@ from broker import (
     Version,
 )
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Will
-from tests.durable import broken_disk, recovered
 from tests.hook.made import boom, hangs, hook, refusing
-from tests.peer import Peer, memory_broker, run_async
+from tests.support.durable import broken_disk, recovered
+from tests.support.peer import Peer, memory_broker, run_async
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])

@@ -9,7 +9,7 @@ from typing import Any
 from broker import Message, ReasonCode
 from broker.packet.packets import Connack, Connect, Disconnect, Will
 from tests.hook.made import CONTRACT, boom, hook, recorder
-from tests.peer import Clock, Peer, memory_broker, run_async, settle
+from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 
 @run_async

@@ -9,9 +9,9 @@ import pytest
 
 from broker import ReasonCode
 from broker.errors import StoreError
-from tests.durable import broken_disk, recovered, until
 from tests.hook.made import OF_THE_STORE, boom, hangs, hook
-from tests.peer import Peer, memory_broker, run_async
+from tests.support.durable import broken_disk, recovered, until
+from tests.support.peer import Peer, memory_broker, run_async
 
 
 @run_async

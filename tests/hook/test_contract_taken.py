@@ -23,7 +23,7 @@ from broker.hook.base import Hold
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish, Pubrec, Pubrel, Will
 from broker.packet.reader import PacketReader
 from tests.hook.made import boom, hook, recorder, refusing
-from tests.peer import Peer, memory_broker, run_async, settle
+from tests.support.peer import Peer, memory_broker, run_async, settle
 
 
 @run_async

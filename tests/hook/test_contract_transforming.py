@@ -9,7 +9,7 @@ import pytest
 from broker import Message, ReasonCode, Version
 from broker.packet.packets import Publish
 from tests.hook.made import QUICK, boom, hangs, hook
-from tests.peer import Peer, memory_broker, run_async
+from tests.support.peer import Peer, memory_broker, run_async
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])

@@ -26,8 +26,8 @@ from broker.config import Dedup as Settings
 from broker.errors import ImplementationSpecificError
 from broker.hook.dedup import claim_of, mark_of
 from broker.packet.packets import Puback, Publish
-from tests.durable import broken_disk, recovered
-from tests.peer import Peer, memory_broker, run_async
+from tests.support.durable import broken_disk, recovered
+from tests.support.peer import Peer, memory_broker, run_async
 
 REFUSED = ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
 ADA = ClientInfo("a", user_name="ada")

@@ -6,7 +6,7 @@ from broker import Config, Limits
 from broker.packet.packets import Publish
 from tests.hook.made import hook
 from tests.hook.test_mistakes import STYLES, in_style
-from tests.peer import Clock, Peer, memory_broker, run_async, settle
+from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 
 def expiry(seconds):

@@ -42,9 +42,9 @@ from broker.packet.packets import (
     Will,
 )
 from broker.store import journal as journals
-from tests.durable import until
 from tests.hook.log.files import Trouble, offsets, read_log, trouble
-from tests.peer import Peer, memory_broker, run_async, settle
+from tests.support.durable import until
+from tests.support.peer import Peer, memory_broker, run_async, settle
 
 KEYS = ("t", "q", "r", "d")
 

@@ -18,7 +18,7 @@ from broker.hook.hooks import Begun, Hooks
 from broker.packet.enums import Version
 from broker.packet.properties import PropertyBlocks, copied
 from tests.hook.made import hook
-from tests.peer import run_async
+from tests.support.peer import run_async
 
 WHO = ClientInfo("c")
 BLOCK = PropertyBlocks()[bytes.fromhex("0101 26 0001 61 0001 62")]

@@ -7,7 +7,7 @@ from broker import HookBase
 from broker.hook.base import EVENTS
 from broker.packet.packets import Publish
 from tests.hook.made import CONTRACT
-from tests.peer import Clock, Peer, memory_broker, run_async
+from tests.support.peer import Clock, Peer, memory_broker, run_async
 
 
 def test_table_lists_every_event_with_its_signature():

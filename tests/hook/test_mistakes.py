@@ -9,7 +9,7 @@ from broker import Broker, Capacity, Config, Dedup, HookBase, NotAuthorized, Pro
 from broker.errors import QuotaExceeded
 from broker.packet.packets import Puback, Publish, Unsuback, Unsubscribe, Will
 from tests.hook.made import NEVER_WAITS, hangs, hook
-from tests.peer import Peer, memory_broker, run_async
+from tests.support.peer import Peer, memory_broker, run_async
 
 STYLES = ["function", "coroutine", "suspends"]
 AUTHORIZING = [

@@ -7,7 +7,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.tools import require_tool
+from tests.support.tools import require_tool
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_SECONDS = 100

@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 from broker.packet.message import Message
 from broker.packet.packets import Pubrel
+from broker.session.context import Terms
 from broker.session.flow_control import FlowControl
 from broker.session.inflight import Inflight
 from broker.session.session import Session
-from broker.session.terms import Terms
 from broker.store.budget import ByteBudget
 from broker.topic.subscription import Subscription
-from tests.peer import Clock
+from tests.support.peer import Clock
 
 
 class Sent(NamedTuple):

@@ -13,8 +13,8 @@ from broker.session.delivery import State
 from broker.session.session import Session
 from broker.store.budget import SMALL
 from broker.topic.subscription import Subscription
-from tests.effort import examples
 from tests.session.make import Bench, FakeLink, message
+from tests.support.effort import examples
 
 PUBACK, PUBREC, PUBCOMP = PacketType.PUBACK, PacketType.PUBREC, PacketType.PUBCOMP
 SIZE = message(b"1").size  # bytes that each one-letter message counts

@@ -25,8 +25,8 @@ from broker.packet.packets import (
     Pubrel,
     Suback,
 )
-from tests.effort import examples
-from tests.peer import Peer, memory_broker, message_bytes, settle
+from tests.support.effort import examples
+from tests.support.peer import Peer, memory_broker, message_bytes, settle
 
 FOREVER = {"session_expiry_interval": 0xFFFFFFFF}
 

@@ -9,9 +9,9 @@ from broker import Version
 from broker.errors import QuotaExceeded
 from broker.packet.codec import encode
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
-from tests.broker_scenes import KEPT, config
-from tests.peer import Clock, Peer, memory_broker, message_bytes, run_async, settle
-from tests.wire import turns
+from tests.support.broker_scenes import KEPT, config
+from tests.support.peer import Clock, Peer, memory_broker, message_bytes, run_async, settle
+from tests.support.wire import turns
 
 LIMIT = 20_000
 

@@ -13,8 +13,8 @@ from broker.errors import ProtocolError
 from broker.packet.enums import PacketType
 from broker.session.delivery import NEXT, Delivery, State
 from broker.session.inflight import Inflight
-from tests.effort import examples
 from tests.session.make import in_flight, message
+from tests.support.effort import examples
 
 PUBACK, PUBREC, PUBCOMP = PacketType.PUBACK, PacketType.PUBREC, PacketType.PUBCOMP
 ACKS = (PUBACK, PUBREC, PUBCOMP)

@@ -9,12 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.session import manager as module
+from broker.session.context import NEVER
 from broker.session.manager import ALPHABET, Deadlines, SessionManager
 from broker.session.session import Session
-from broker.session.terms import NEVER, PendingWill
+from broker.session.will import PendingWill
 from broker.topic.subscription import Subscription
-from tests.effort import examples
 from tests.session.make import Bench, message
+from tests.support.effort import examples
 
 
 def manager_with(*client_ids: str) -> SessionManager:

@@ -9,20 +9,21 @@ from typing import Any
 
 import pytest
 
-from broker.core import Core
-from broker.handle import disconnect
+from broker.core.state import Core
+from broker.mqtt import session_lifecycle
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
+from broker.session.context import NEVER
 from broker.session.record import session_row
 from broker.session.session import FOR_EVER, Session
-from broker.session.terms import NEVER, PendingWill
+from broker.session.will import PendingWill
 from broker.store.base import Fsync, Row, Table
 from broker.store.schema import names as columns
 from broker.topic.subscription import Subscription
-from tests.peer import Clock
 from tests.session.make import FakeLink, Sent
 from tests.session.world import World
 from tests.store.make import FakeStore
+from tests.support.peer import Clock
 
 OFFSET = 1e9 - 100.0  # what the store's clock is ahead of the broker's
 PUBACK, PUBREC, PUBCOMP = PacketType.PUBACK, PacketType.PUBREC, PacketType.PUBCOMP
@@ -341,7 +342,7 @@ def test_a_will_that_comes_and_goes_within_a_batch_costs_nothing(world: World) -
         session = world.session("c")
         session.detach(session.link)
         session.set_will(None)
-        await disconnect.finish(disconnect.end_session(world.core, session))
+        await session_lifecycle.finish(session_lifecycle.end_session(world.core, session))
 
     world.run(scene())
     world.commit()
@@ -418,7 +419,7 @@ def test_a_session_that_is_over_is_not_there_while_its_will_is_asked_about(
     world.subscribe("c", Subscription(ALL, 2))
     world.cut("c")
     stores: list[FakeStore] = []
-    publish_will = disconnect.publish_will
+    publish_will = session_lifecycle.publish_will
 
     async def ask_first(core: Core, session: Session) -> None:
         for _ in range(5):
@@ -426,7 +427,7 @@ def test_a_session_that_is_over_is_not_there_while_its_will_is_asked_about(
         stores.append(copy.deepcopy(world.store))
         await publish_will(core, session)
 
-    monkeypatch.setattr(disconnect, "publish_will", ask_first)
+    monkeypatch.setattr(session_lifecycle, "publish_will", ask_first)
     world.end("c")
     monkeypatch.undo()
     again = World(stores[0], Clock(1.0), world.wall)

@@ -16,14 +16,14 @@ from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Pubrel
 from broker.session.delivery import State
 from broker.session.session import FOR_EVER, Session
-from broker.session.terms import PendingWill
+from broker.session.will import PendingWill
 from broker.store.base import Table
 from broker.topic.subscription import Subscription
-from tests.effort import examples
-from tests.peer import Clock
 from tests.session.make import Sent
 from tests.session.world import World
 from tests.store.make import FakeStore
+from tests.support.effort import examples
+from tests.support.peer import Clock
 
 CLIENTS = st.sampled_from(["ann", "bob", "cid"])
 CONNECTED = st.integers(0, 2)  # which one of those that are
@@ -493,4 +493,3 @@ def test_of_two_sessions_with_one_name_the_newer_counts(world: World) -> None:
     again.check_rows()
     assert [*store.rows[Table.SESSION]] == [number + 1000]
     again.forget()
-

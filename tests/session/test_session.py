@@ -10,10 +10,11 @@ import pytest
 from broker.packet.enums import PacketType
 from broker.packet.message import Message
 from broker.packet.packets import Pubrel
-from broker.session.delivery import Delivery, SentRun
+from broker.session.context import NEVER
+from broker.session.delivery import Delivery
 from broker.session.inflight import NO_ENTRIES, NO_HELD, Inflight
+from broker.session.runs import SentRun
 from broker.session.session import FOR_EVER
-from broker.session.terms import NEVER
 from broker.topic.subscription import Subscription
 from tests.session.make import Bench, FakeLink, Sent, message
 

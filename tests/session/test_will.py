@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from broker.packet.packets import NO_PROPERTIES, Connect, Will
-from broker.session.terms import NEVER, PendingWill, will_due, will_of
+from broker.session.context import NEVER
+from broker.session.will import PendingWill, will_due, will_of
 from tests.session.make import message
 
 

@@ -9,21 +9,30 @@ from itertools import chain
 from typing import Any
 from unittest import mock
 
-from broker import core as cores
+from broker import assembly
+from broker.assembly import assemble, open_store
 from broker.config import Capacity, Config, Limits, Store
-from broker.core import Core, assemble, open_store
-from broker.handle.disconnect import _keep_session, after_restart, due_work, end_session, finish, publish_will
+from broker.core.state import Core
+from broker.mqtt.session_lifecycle import (
+    _keep_session,
+    after_restart,
+    due_work,
+    end_session,
+    finish,
+    publish_will,
+)
 from broker.packet.message import Message
+from broker.session.context import NEVER
 from broker.session.delivery import Delivery
 from broker.session.record import record_session
 from broker.session.session import Session
-from broker.session.terms import NEVER, PendingWill
+from broker.session.will import PendingWill
 from broker.store import journal as journals
 from broker.store.base import Table
 from broker.topic.subscription import Subscription
-from tests.peer import Clock
 from tests.session.make import FakeLink
 from tests.store.make import FakeStore, HandWriter, loop_of
+from tests.support.peer import Clock
 
 
 class AtOnce(HandWriter):
@@ -48,7 +57,7 @@ class World:
         config = Config(
             store=Store(path="fake.db"), limits=Limits(**limits), capacity=Capacity(maximum_bytes=1 << 22)
         )
-        with mock.patch.object(cores, "SqliteStore", lambda *_: store):
+        with mock.patch.object(assembly, "SqliteStore", lambda *_: store):
             self.core: Core = assemble(config, (), clock, self._dropped, lambda _: iter(()))
         self.run(self._open())
 
@@ -100,7 +109,7 @@ class World:
         will: PendingWill | None = None,
         keeps_retain: bool = True,
     ) -> FakeLink:
-        """As handle/connect.py does it, without packets and hooks."""
+        """As mqtt/handlers/connect.py does it, without packets and hooks."""
         core = self.core
         session, present = core.sessions.get_or_create(client_id)
         if present and session.connected:

@@ -1,6 +1,6 @@
 """After all the coming and going every table is as it was, and so is the process.
 
-    pytest tests/soak --soak-seconds 600
+pytest tests/soak --soak-seconds 600
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from typing import Any
 
 import pytest
 
-from broker.handle.express import KEEP_ALIVES
-from broker.hook.identity import ASKED
-from broker.hook.limits import REMEMBERED
-from broker.lane.runs import MAXIMUM
+from broker.core.rate_limits import REMEMBERED
+from broker.mqtt.fastlane.connect import KEEP_ALIVES
+from broker.mqtt.fastlane.runs import MAXIMUM
+from broker.mqtt.identity import ASKED
 from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
@@ -78,9 +78,7 @@ class Subject:
         command, pipe = [sys.executable, "-m", "tests.soak.subject", str(store)], subprocess.PIPE
         self.log = store.with_suffix(".log")
         with open(self.log, "w") as log:
-            self.process = subprocess.Popen(
-                command, cwd=ROOT, stdin=pipe, stdout=pipe, stderr=log, text=True
-            )
+            self.process = subprocess.Popen(command, cwd=ROOT, stdin=pipe, stdout=pipe, stderr=log, text=True)
         self.ports: list[int] = self._line()
 
     def _line(self) -> Any:
@@ -103,7 +101,6 @@ class Subject:
         while differences(start, found := self.census()) and time.monotonic() < ends:
             time.sleep(0.5)
         return found
-
 
     def end(self) -> list[str]:
         """Stop it; the errors that it logged."""

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.tools import require_tool
+from tests.support.tools import require_tool
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -21,7 +21,7 @@ from spark.page.document import POLICY, document
 from spark.page.plots import logarithmic, runs, strip, times
 from spark.page.text import text
 from tests.spark.report_sample import EMPTY, MINUTE, NASTY, NOON, book, full, nasty
-from tests.tools import require_tool
+from tests.support.tools import require_tool
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from spark.session import ROOT
 from spark.tools.record import address_of, main, parser
 from tests.faults.daemon import free_port
 from tests.spark.brokers import broker_with_dedup
-from tests.tools import require_tool
+from tests.support.tools import require_tool
 
 WAIT = 30.0  # seconds
 

@@ -16,7 +16,7 @@ from broker.hook.log.names import closed_segment, closed_segments
 from spark.silver.sparkplug import decode
 from spark.tools import samples
 from spark.tools.samples import Options, messages, records
-from tests.broker_scenes import port_of
+from tests.support.broker_scenes import port_of
 
 FEW = Options(messages=4_000, devices=40, storms=2, changes_at=3_000)
 

@@ -14,7 +14,7 @@ from broker.packet.message import Message
 from broker.store import journal as journals
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table, levels_of
 from broker.store.journal import Journal
-from tests.peer import Clock
+from tests.support.peer import Clock
 
 Rows = dict[Table, dict[int, Row]]
 

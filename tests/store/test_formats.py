@@ -17,7 +17,6 @@ from broker.store import repair, rows, schema, sqlite
 from broker.store.base import Row, Table
 from broker.store.schema import FORMAT, MIGRATIONS
 from broker.store.sqlite import SqliteStore
-from tests.peer import Peer, memory_broker, run_async
 from tests.store.contents import (
     FIXED,
     FORMATS,
@@ -28,6 +27,7 @@ from tests.store.contents import (
     found_in,
     write_fixed,
 )
+from tests.support.peer import Peer, memory_broker, run_async
 
 EVERY, NEXT = range(1, FORMAT + 1), FORMAT + 1
 

@@ -12,8 +12,8 @@ from broker.errors import StoreError, StoreUnavailable
 from broker.packet.message import Message
 from broker.store.base import Batch, Fsync, Table
 from broker.store.journal import RETRY, Writer
-from tests.peer import run_async
 from tests.store.make import Bench, FakeStore, hold, row_of, with_bench
+from tests.support.peer import run_async
 
 # ---- a batch that fails
 

@@ -20,8 +20,8 @@ from hypothesis.stateful import (
 from broker.packet.message import Message
 from broker.store.base import Fsync, Table
 from broker.store.journal import RETRY
-from tests.effort import examples
 from tests.store.make import Bench, loop_of
+from tests.support.effort import examples
 
 TABLES = st.sampled_from([Table.SESSION, Table.DELIVERY])
 State = dict[tuple[Table, int], Any]

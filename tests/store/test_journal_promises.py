@@ -11,8 +11,8 @@ from broker.errors import BrokerError, QuotaExceeded, ReasonCode, StoreUnavailab
 from broker.packet.message import Message
 from broker.store.base import Fsync, StoreClock, Table, levels_of
 from broker.store.journal import NOTE, Journal
-from tests.peer import Clock, run_async
 from tests.store.make import Bench, hold, with_bench
+from tests.support.peer import Clock, run_async
 
 # ---- promises
 

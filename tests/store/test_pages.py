@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.store.pages import BadPage, Pages, Tree, entries, free_pages, record, varint
-from tests.effort import examples
+from broker.store.repair.pages import BadPage, Pages, Tree, entries, free_pages, record, varint
+from tests.support.effort import examples
 
 PLAIN = st.none() | st.integers(-(1 << 63), (1 << 63) - 1) | st.floats(allow_nan=False) | st.text(max_size=30)
 CELLS = PLAIN | st.binary(max_size=50) | st.integers(0, 30_000).map(bytes)

@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 
 from broker.errors import StoreError
-from broker.store import repair
 from broker.store.base import Batch, Row, Table
-from broker.store.repair import RULES, compact, dump, salvage, verify
+from broker.store.repair import maintenance
+from broker.store.repair.maintenance import RULES, compact, dump, verify
+from broker.store.repair.recovery import salvage
 from broker.store.schema import names
 from broker.store.sqlite import SqliteStore
 from tests.store.contents import (
@@ -88,7 +89,7 @@ def test_beside_a_store_that_is_open(fixed: Path, name: str) -> None:
     before = snapshot(fixed)
     lock = Path(f"{fixed}-lock").read_bytes()
     said = COMMANDS[name](fixed)
-    text = str(said.facts) if isinstance(said, repair.Verdict) else str(said)
+    text = str(said.facts) if isinstance(said, maintenance.Verdict) else str(said)
     assert ("message: 7 rows" if name == "verify" else '"later"') in text
     after = snapshot(fixed)
     assert {name: data for name, data in after.items() if "-shm" not in name} == {
@@ -136,7 +137,7 @@ def test_in_a_folder_that_may_not_be_written(fixed: Path, name: str, monkeypatch
 def test_a_store_that_changes_while_it_is_read_as_a_closed_one(
     fixed: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(repair, "meta", lambda db: (os.utime(fixed, (1, 1)), {})[1])
+    monkeypatch.setattr(maintenance, "meta", lambda db: (os.utime(fixed, (1, 1)), {})[1])
     with pytest.raises(StoreError, match="changed it meanwhile; try again"):
         COMMANDS[name](fixed)
 
@@ -293,7 +294,7 @@ def test_many_problems_are_not_all_told(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     rows = {number: Row(("a", 1, 0, "", None), (b"", b"")) for number in range(1, 200)}
     write_store(path, {Table.MESSAGE: rows})
-    assert len(verify(str(path)).problems) == repair.MOST + 1
+    assert len(verify(str(path)).problems) == maintenance.MOST + 1
 
 
 # ---- dump

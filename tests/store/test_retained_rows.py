@@ -10,7 +10,7 @@ import pytest
 from broker.packet.message import Message
 from broker.store.base import Table
 from broker.store.budget import ByteBudget
-from broker.store.memory import MemoryRetainedStore
+from broker.store.retained import MemoryRetainedStore
 from tests.store.make import Bench, with_bench
 
 

@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 
 from broker.errors import StoreError
-from broker.store import repair
 from broker.store.base import Batch, Row, Table
-from broker.store.pages import Pages
-from broker.store.repair import Salvaged, salvage, verify
+from broker.store.repair import recovery
+from broker.store.repair.maintenance import verify
+from broker.store.repair.pages import Pages
+from broker.store.repair.recovery import Salvaged, salvage
 from broker.store.sqlite import SqliteStore
 from tests.store.contents import (
     FIXED,
@@ -71,8 +72,8 @@ def test_a_disk_that_is_full(fixed: Path, new: Path, monkeypatch: pytest.MonkeyP
         db.execute("PRAGMA max_page_count = 9")
         return db
 
-    connect = repair.connect
-    monkeypatch.setattr(repair, "connect", small)
+    connect = recovery.connect
+    monkeypatch.setattr(recovery, "connect", small)
     with pytest.raises(StoreError, match=r"new\.db: .*full"):
         salvage(str(fixed), str(new))
     assert list(new.parent.glob("new*")) == []
@@ -111,12 +112,12 @@ Places = dict[tuple[str, int], set[int]]  # a row -> the pages on which somethin
 def places(large: tuple[Path, Found]) -> Places:
     found: Places = {}
     with closing(Pages(str(large[0]))) as pages:
-        free = repair.free_pages(pages)
+        free = recovery.free_pages(pages)
         for page in (page for page in range(1, pages.count + 1) if page not in free):
-            if pages.page(page)[0] != repair.LEAF:
+            if pages.page(page)[0] != recovery.LEAF:
                 continue
-            for entry in repair.entries(pages, page, set(), []):
-                if table := repair.WIDTHS.get(len(entry.cells)):
+            for entry in recovery.entries(pages, page, set(), []):
+                if table := recovery.WIDTHS.get(len(entry.cells)):
                     found[table.name.lower(), entry.id] = {page, *entry.more}
     assert found.keys() == large[1].keys()
     return found
@@ -249,7 +250,7 @@ def emptied(tmp_path: Path) -> tuple[Path, Found, list[int]]:
         "INSERT INTO delivery SELECT * FROM kept",
     )
     with closing(Pages(str(path))) as pages:
-        stale = [page for page in repair.free_pages(pages) if pages.page(page)[0] == repair.LEAF]
+        stale = [page for page in recovery.free_pages(pages) if pages.page(page)[0] == recovery.LEAF]
         assert len(stale) > 2
     return path, found_in(path), stale
 

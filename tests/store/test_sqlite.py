@@ -20,8 +20,8 @@ from broker.store import repair, schema, sqlite
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table
 from broker.store.schema import COLUMNS
 from broker.store.sqlite import SqliteStore
-from tests.effort import examples
 from tests.store.contents import FIXED, as_found, found_in, killed, message, numbers, opened, put, write_fixed
+from tests.support.effort import examples
 
 WAIT = 30.0  # seconds, for the start of an interpreter on a busy machine
 CLOCK = StoreClock(1.5, 2.5)

@@ -11,8 +11,8 @@ import pytest
 
 from broker import Broker, Config
 from broker.config import Transport
-from tests.peer import run_async
-from tests.wire import until
+from tests.support.peer import run_async
+from tests.support.wire import until
 
 KINDS = ("EpollConnection", "TcpConnection", "WebSocketConnection", "Client", "FrameReader")
 UPGRADE = (

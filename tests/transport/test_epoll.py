@@ -22,7 +22,7 @@ from broker.transport.base import CHUNK, Awake, Connection, TransportOptions, Tu
 from broker.transport.epoll import EVENTS, LONG, READ, TURN, EpollConnection, Poll
 from broker.transport.listen import SocketListener, listen
 from broker.transport.tcp import TcpConnection
-from tests.peer import run_async
+from tests.support.peer import run_async
 from tests.transport.sockets import FOREVER, read_size, receive, run, send, serving, turns
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="epoll is Linux's")

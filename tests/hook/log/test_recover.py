@@ -22,8 +22,8 @@ from broker.hook.log.names import OpenSegment, closed_segments, open_folder
 from broker.hook.log.recorder import Recorder, RecorderTerms
 from broker.hook.log.recover import lock, prepare, recover, take_epoch
 from broker.hook.log.segment import PART, Segment, open_lines, publish
-from tests.effort import examples
 from tests.hook.log.files import line_of, offsets, read_log, trouble, until, write_segments
+from tests.support.effort import examples
 
 AT = 1_700_000_000_000_000
 WHO = Publisher("c", 1, 5)

@@ -18,11 +18,11 @@ from broker.hook.log.line import MessageRecord, Publisher, format_message, sound
 from broker.hook.log.runs import Runs
 from broker.packet.codec import encode
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish
-from tests.effort import examples
 from tests.hook.conftest import MEMORY
 from tests.hook.log.files import read_log, trouble
 from tests.hook.log.test_line import properties
-from tests.peer import Peer, memory_broker, run_async
+from tests.support.effort import examples
+from tests.support.peer import Peer, memory_broker, run_async
 
 WHO = Publisher("c", 1, 5, "ada")
 topics = st.sampled_from(["t", "a/b", "\u00fc/\U0001f600", "x" * 300])

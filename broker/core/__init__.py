@@ -1,0 +1,1 @@
+"""Protocol-independent broker logic: shared state, routing, access control and rate limits."""

@@ -1,0 +1,102 @@
+"""Access control: cache the topics that hooks allow each client to publish to."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from typing import Final
+
+from broker.errors import MqttError, NotAuthorized
+from broker.hook.base import ClientInfo
+from broker.hook.context import HookContexts
+from broker.hook.validation import Method, raise_if_refusal, refusal_of, rubbish
+from broker.log_limiter import quote
+from broker.packet.message import ENCODED_TOPICS
+
+MOST: Final = 16_384  # cached permissions over all connections; the cache is cleared when full
+LONGEST: Final = 256  # longest cached topic, in bytes
+NONE: Final[set[bytes]] = set()  # shared; never modified
+
+
+class Verdicts:
+    """Caches the topics that `may_publish` allowed for each connection. Refusals are not cached.
+
+    The fast lane reads the sets directly, so topics are in wire format, including the length prefix.
+    Sets are cleared in place because the fast lane may hold a reference.
+    """
+
+    __slots__ = ("_allowed", "_contexts", "_count", "_forgotten", "_methods")
+
+    def __init__(self, methods: tuple[Method, ...], contexts: HookContexts) -> None:
+        """*methods* are the `may_publish` handlers."""
+        self._methods = methods
+        self._contexts = contexts
+        self._allowed: dict[ClientInfo, set[bytes]] = {}  # holds no empty sets
+        self._count = 0  # topics in all sets
+        self._forgotten = 0  # number of invalidations
+
+    def __len__(self) -> int:
+        """Return the number of cached permissions."""
+        return self._count
+
+    def of(self, client: ClientInfo) -> set[bytes]:
+        """Return the cached topics of *client*. The caller must not modify the set."""
+        return self._allowed.get(client, NONE)
+
+    def check(self, client: ClientInfo, topic_name: str) -> None:
+        """Raise MqttError unless the client may publish to the topic. Call the hooks on a cache miss."""
+        topic = ENCODED_TOPICS[topic_name]
+        if topic in self._allowed.get(client, NONE):
+            return
+        before = self._forgotten
+        self.ask(client, topic_name)
+        # If a hook called ask_again, the answers of earlier hooks may be out of date.
+        if before == self._forgotten and len(topic) <= LONGEST + 2:
+            self._remember(client, topic)
+
+    def ask(self, client: ClientInfo, topic_name: str) -> None:
+        """Like `check`, but without reading or updating the cache."""
+        for method in self._methods:
+            try:
+                found = self._contexts.select(client).run(method.call, client, topic_name)
+                if inspect.iscoroutine(found):
+                    found.close()
+                    raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
+            except MqttError:
+                raise
+            except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
+                raise refusal_of(method) from error
+            if found is False:
+                raise NotAuthorized(
+                    f"{quote(client.client_id)} may not publish to {quote(topic_name)}: "
+                    f"{method.hook}.may_publish returned False"
+                )
+            if found is not True:
+                raise_if_refusal(method, found)
+                raise rubbish(method, found, "bool")
+
+    def _remember(self, client: ClientInfo, topic: bytes) -> None:
+        if self._count >= MOST:
+            self.forget_all()
+        topics = self._allowed.get(client)
+        if topics is None:
+            topics = self._allowed[client] = set()
+        self._count -= len(topics)
+        topics.add(topic)
+        self._count += len(topics)
+
+    def forget(self, client: ClientInfo) -> None:
+        """Clear the cached permissions of one client."""
+        self._forgotten += 1
+        topics = self._allowed.pop(client, NONE)
+        self._count -= len(topics)
+        if topics:
+            topics.clear()
+
+    def forget_all(self) -> None:
+        """Clear the whole cache."""
+        self._forgotten += 1
+        for topics in self._allowed.values():
+            topics.clear()
+        self._allowed.clear()
+        self._count = 0

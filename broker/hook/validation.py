@@ -1,0 +1,214 @@
+"""Validate the values that hooks return, and report hooks that fail."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from math import isfinite
+from typing import Any, TypeVar
+
+from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
+from broker.hook.base import AuthStep, Hold
+from broker.packet.message import Message
+from broker.packet.properties import Place, property_block
+from broker.topic.name import check_topic_name
+
+log = logging.getLogger("broker.hook")
+
+T = TypeVar("T")
+Future = asyncio.Future[None]
+
+
+class Method:
+    """One hook's handler for one event."""
+
+    __slots__ = ("call", "event", "hook", "transforms", "warned")
+
+    def __init__(self, hook: str, event: str, call: Callable[..., Any], transforms: bool = False) -> None:
+        self.hook = hook
+        self.event = event
+        self.call = call
+        self.transforms = transforms  # its result replaces the message
+        self.warned = False  # an unexpected result has been logged
+
+
+def failed(method: Method) -> None:
+    log.exception("hook %s failed in %s", method.hook, method.event)
+
+
+def refusal_of(method: Method) -> ImplementationSpecificError:
+    """Log the exception being handled and return the error that refuses the request."""
+    failed(method)
+    return ImplementationSpecificError(f"hook {method.hook} failed in {method.event}")
+
+
+def rubbish(method: Method, value: Any, wanted: str) -> ImplementationSpecificError:
+    """Log an invalid result and return the error that refuses the request."""
+    log.error("%s.%s returned %.200r; expected a valid %s", method.hook, method.event, value, wanted)
+    return ImplementationSpecificError(f"{method.hook}.{method.event} did not return a valid {wanted}")
+
+
+def warn_once(method: Method, value: Any, advice: str) -> None:
+    """Log the first unexpected result of *method*. Most values are shown by type: they may hold secrets."""
+    if method.warned:
+        return
+    method.warned = True
+    shown = repr(value) if value is None or value is False else f"a value of type {type(value).__name__}"
+    log.warning("%s.%s returned %s, %s", method.hook, method.event, shown, advice)
+
+
+def is_refusal(value: Any) -> bool:
+    """Return True for False, an exception, an exception class or a ReasonCode that reports a failure."""
+    if isinstance(value, ReasonCode):
+        return value >= ReasonCode.UNSPECIFIED_ERROR
+    kind = value if isinstance(value, type) else type(value)
+    if kind.__name__ in ("bool", "bool_"):  # by name, to include the result of a NumPy comparison
+        return not value
+    return issubclass(kind, BaseException)
+
+
+def raise_if_refusal(method: Method, value: Any) -> None:
+    """Raise the MqttError that *value* stands for, if it is a refusal."""
+    if not is_refusal(value):
+        return
+    if isinstance(value, MqttError):
+        raise value.with_traceback(None)  # the hook may return the same object every time
+    text = f"{method.hook}.{method.event} returned {value!r}"
+    if isinstance(value, ReasonCode):
+        raise MqttError(text, value)
+    if value is AcknowledgeOnly:
+        raise AcknowledgeOnly(text)
+    if isinstance(value, type) and issubclass(value, MqttError):
+        raise MqttError(text, value.reason)
+    raise NotAuthorized(text)
+
+
+def check_verdict(method: Method, value: Any) -> None:
+    """Check the result of a handler that can only allow or refuse. Raise MqttError if it refuses."""
+    if value is None or value is True:
+        return
+    if isinstance(value, Message):
+        warn_once(method, value, "which is ignored; to change a message, return it from on_publish_received")
+        return
+    raise_if_refusal(method, value)
+    warn_once(method, value, "which is ignored, so the request is allowed; return False to refuse it")
+
+
+def check_notification_result(method: Method, value: Any) -> None:
+    """Warn if the handler of a notification tries to refuse."""
+    if value is not None and is_refusal(value):
+        warn_once(method, value, "which is ignored: this event is a notification and cannot refuse")
+
+
+def expect(kind: type[T], method: Method, value: Any) -> T:
+    """Return *value* if it has the required type. Raise MqttError for a refusal or any other value."""
+    if isinstance(value, kind):
+        return value
+    raise_if_refusal(method, value)
+    raise rubbish(method, value, kind.__name__)
+
+
+def sound_message(method: Method, value: Any) -> Message:
+    """Return *value* if it is a Message that can be encoded and stored, and reset its caches.
+
+    Raise MqttError otherwise. An invalid Topic Name gives 0x90, as it does for a client.
+    """
+    message = expect(Message, method, value)
+    payload: Any = message.payload
+    qos: Any = message.qos
+    retain: Any = message.retain
+    expires_at: Any = message.expires_at
+    try:
+        sound = isinstance(payload, bytes) and isinstance(qos, int) and qos in (0, 1, 2)
+        sound = sound and isinstance(retain, int) and retain in (0, 1)
+        sound = sound and isinstance(message.client_id, str)
+        sound = sound and (expires_at is None or isfinite(expires_at))
+        message.client_id.encode()
+        property_block(message.properties, Place.PUBLISH)
+        check_topic_name(message.topic_name)
+    except (AttributeError, TypeError, ValueError, KeyError, OverflowError) as error:
+        raise rubbish(method, value, "Message") from error
+    if not sound:
+        raise rubbish(method, value, "Message")
+    message.changed()
+    return message
+
+
+def fields_of(message: Message) -> tuple[Any, ...]:
+    """Return a snapshot of the message for `is_unchanged`."""
+    return (
+        message.topic_name,
+        message.payload,
+        message.qos,
+        message.retain,
+        message.client_id,
+        message.expires_at,
+    )
+
+
+def is_unchanged(message: Message, before: tuple[Any, ...]) -> bool:
+    """Return True if the message has not been modified in place since the snapshot *before*."""
+    topic_name, payload, qos, retain, client_id, expires_at = before
+    return (
+        message.topic_name is topic_name
+        and message.payload is payload
+        and message.qos is qos
+        and message.retain is retain
+        and message.client_id is client_id
+        and message.expires_at is expires_at
+        and (not message.properties if message.block is None else _is_current(message))
+    )
+
+
+def _is_current(message: Message) -> bool:
+    """Return True if the cached property block still matches the message's properties."""
+    return message.block is not None and message.properties == message.block.travels
+
+
+def settled(message: Message) -> Message:
+    """Discard the cached property block if a hook changed the properties, and return the message."""
+    if message.block is not None and not _is_current(message):
+        message.block = None
+    return message
+
+
+def sound_step(method: Method, step: AuthStep) -> AuthStep:
+    said: dict[str, Any] = {"authentication_data": step.data, "reason_string": step.reason_string}
+    said["user_property"] = list(step.user_properties) or None
+    try:
+        property_block({name: value for name, value in said.items() if value is not None}, Place.AUTH)
+    except (AttributeError, TypeError, ValueError, KeyError) as error:
+        raise rubbish(method, step, "AuthStep") from error
+    return step
+
+
+def sound_hold(method: Method, hold: Any) -> Hold:
+    if asyncio.iscoroutine(hold):
+        hold.close()
+    parts = parts_of(expect(Hold, method, hold))
+    if not all(part is None or asyncio.isfuture(part) for part in parts):
+        raise rubbish(method, hold, "Hold")
+    return hold  # type: ignore[no-any-return]
+
+
+def parts_of(hold: Hold) -> tuple[asyncio.Future[None] | None, asyncio.Future[None] | None]:
+    return hold.acknowledgement, hold.reading
+
+
+def both(one: asyncio.Future[None] | None, other: asyncio.Future[None] | None) -> asyncio.Future[None] | None:
+    """Return a future that waits for both optional futures."""
+    if one is None or other is None:
+        return one or other
+    both: Any = asyncio.gather(one, other)
+    return both  # type: ignore[no-any-return]
+
+
+def failure_of(until: Future) -> MqttError | None:
+    """Return the error of a completed future as a MqttError, or None if it succeeded."""
+    failure = None if until.cancelled() else until.exception()
+    if failure is None and not until.cancelled():
+        return None
+    if isinstance(failure, MqttError):
+        return failure
+    return ImplementationSpecificError(f"the future of a hook's Hold failed: {failure or 'it was cancelled'}")

@@ -1,0 +1,1 @@
+"""The MQTT front end: connections, packet handlers and the fast lane."""

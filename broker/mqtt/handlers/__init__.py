@@ -1,0 +1,1 @@
+"""Handlers for the MQTT control packets that clients send."""
