@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from broker.config import VERSION, Config
-from broker.core.rate_limits import Rate, Takeovers
+from broker.core.rate_limits import RateLimiter, TakeoverLimiter
 from broker.core.router import Router
 from broker.core.state import Core
 from broker.drop_log import DropLog
@@ -23,14 +23,14 @@ from broker.hook.inspection import check_hooks
 from broker.log_limiter import LogLimiter
 from broker.packet.message import Message
 from broker.packet.wire import Seen
-from broker.session.context import Terms
+from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
-from broker.session.locks import ClientTurns
+from broker.session.locks import ClientIdLocks
 from broker.session.manager import SessionManager
 from broker.session.restore import Restore
 from broker.session.session import Session
 from broker.stats import Stats
-from broker.store.base import DurableStore, levels_of
+from broker.store.base import DurableStore, parse_fsync_policy
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
@@ -42,10 +42,10 @@ from broker.transport.base import TransportOptions
 from broker.transport.tls import server_context
 
 UNLIMITED_MESSAGES = 1_000_000_000
-OVERHEAD = 300  # bytes that the objects around a message or a subscription take, about
+OBJECT_OVERHEAD_BYTES = 300  # bytes that the objects around a message or a subscription take, about
 
 
-def assemble(
+def build_core(
     config: Config,
     hooks: Sequence[HookBase],
     clock: Callable[[], float],
@@ -60,7 +60,11 @@ def assemble(
     tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, came_before=Seen().add)
     journal = make_journal(config, clock)
     retained = MemoryRetainedStore(
-        capacity.maximum_retained_messages, capacity.maximum_retained_bytes, budget, journal, 2 * OVERHEAD
+        capacity.maximum_retained_messages,
+        capacity.maximum_retained_bytes,
+        budget,
+        journal,
+        2 * OBJECT_OVERHEAD_BYTES,
     )
     flow = FlowControl(budget, clock, limits.maximum_queued_bytes, limits.stall_timeout)
     drop_log = DropLog(config, clock)
@@ -69,12 +73,12 @@ def assemble(
         drop_log.dropped(client_id, message, reason)
         count_drop(client_id, message, reason)
 
-    terms = Terms(
+    context = SessionContext(
         flow=flow,
         clock=clock,
         budget=budget,
         dropped=dropped,
-        overhead=OVERHEAD,
+        overhead=OBJECT_OVERHEAD_BYTES,
         maximum_queued_messages=limits.maximum_queued_messages or UNLIMITED_MESSAGES,
         maximum_queued_bytes=limits.maximum_queued_bytes,
         queue_full=limits.queue_full,
@@ -89,17 +93,17 @@ def assemble(
         journal=journal,
         tree=tree,
         retained=retained,
-        notes=NoteStore(budget, journal, OVERHEAD),
+        notes=NoteStore(budget, journal, OBJECT_OVERHEAD_BYTES),
         router=Router(tree, retained, dispatch_hooks, clock, dropped, config.protocol.shared_choice, flow),
         flow=flow,
         drop_log=drop_log,
         refusal_log=LogLimiter(logging.getLogger("broker.client"), clock),
-        sessions=SessionManager(terms),
-        turns=ClientTurns(),
+        sessions=SessionManager(context),
+        turns=ClientIdLocks(),
         clients={},
         users=Counter(),
-        connect_rate=Rate(capacity.maximum_connect_rate),
-        takeovers=Takeovers(limits.maximum_takeovers, limits.takeover_period),
+        connect_rate=RateLimiter(capacity.maximum_connect_rate),
+        takeovers=TakeoverLimiter(limits.maximum_takeovers, limits.takeover_period),
         leaving=set(),
         dropped=dropped,
         sys_messages=sys_messages,
@@ -119,7 +123,7 @@ def configured_hooks(config: Config) -> list[HookBase]:
 def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
     """The journal of the store that *config* names, which is not opened yet. Raises ConfigError."""
     store: DurableStore | None = None
-    levels = levels_of(config.store.fsync, config.store.fsync_for)
+    levels = parse_fsync_policy(config.store.fsync, config.store.fsync_for)
     if config.store.path not in ("", ":memory:"):
         store = SqliteStore(config.store.path, levels.lowest, f"pybroker {VERSION}")
     return Journal(store, levels, clock)
@@ -136,7 +140,9 @@ async def open_store(core: Core, wall: Callable[[], float]) -> list[Session]:
     if journal.started:
         raise BrokerError("a broker with a store starts once; make another one for the same file")
     noted = await acquire_in_thread(journal.store.open, journal.store.close)
-    journal.told = lambda failure: hooks.on_store_failed(failure) if failure else hooks.on_store_recovered()
+    journal.on_status_change = lambda failure: (
+        hooks.on_store_failed(failure) if failure else hooks.on_store_recovered()
+    )
     journal.still_held = hooks.still_held
     journal.start(noted, wall)
     restore = Restore(journal.store, journal, core.sessions, core.tree, core.retained, core.notes)

@@ -17,7 +17,7 @@ from types import MappingProxyType, TracebackType
 from typing import Any
 
 from broker import system
-from broker.assembly import assemble, open_store, transport_options
+from broker.assembly import build_core, open_store, transport_options
 from broker.config import VERSION, Config
 from broker.errors import (
     BrokerError,
@@ -32,15 +32,20 @@ from broker.hook.base import Hold, HookBase, Notes
 from broker.hook.cancellation import cancel_task
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.deadlines import check_deadlines
-from broker.mqtt.handlers.publish import check_store, set_expiry
-from broker.mqtt.server import Connections
-from broker.mqtt.session_lifecycle import after_restart, due_work, end_session, finish
+from broker.mqtt.handlers.publish import check_store_available, set_expiry
+from broker.mqtt.server import MqttServer
+from broker.mqtt.session_lifecycle import (
+    detach_restored_sessions,
+    due_session_tasks,
+    end_session,
+    maybe_await,
+)
 from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, property_block
 from broker.session.admission import check_room, needs_check
 from broker.stats import Stats, sys_values
-from broker.store.notes import OwnNotes
+from broker.store.notes import ScopedNotes
 from broker.threads import (
     await_in_loop,
     block_on_loop,
@@ -89,9 +94,11 @@ class Broker:
             check_callable(name, function)
         config = make_config(config, listen, store)
         self.config = config
-        self._core = assemble(config, make_hooks(hooks, config), clock, self._count_drop, self._sys_messages)
+        self._core = build_core(
+            config, make_hooks(hooks, config), clock, self._count_drop, self._sys_messages
+        )
         self._listeners: list[Listener] = []
-        self._connections = Connections(self._core)
+        self._mqtt_server = MqttServer(self._core)
         self._housekeeping: asyncio.Task[None] | None = None
         self._background: set[asyncio.Task[None]] = set()  # wills and ends of sessions that wait for hooks
         self._loop: asyncio.AbstractEventLoop | None = None  # set from start until stopped
@@ -126,7 +133,7 @@ class Broker:
             await asyncio.wait([self._stop])
         if self._loop is not None:
             raise BrokerError("the broker is started already")
-        self._connections.begin()
+        self._mqtt_server.start_accepting()
         self._stop = None
         self._stopping = asyncio.Event()
         self._loop = asyncio.get_running_loop()
@@ -150,11 +157,11 @@ class Broker:
             left = await open_store(self._core, self._wall)
             await self._core.hooks.init(self)
         except BaseException:
-            self._connections.open = False
+            self._mqtt_server.accepting = False
             await wait_despite_cancellation(asyncio.create_task(self._core.journal.stop()))
             raise
         try:
-            await after_restart(self._core, left)
+            await detach_restored_sessions(self._core, left)
             await self._bind()
         except BaseException:
             await wait_despite_cancellation(asyncio.create_task(self._abandon()))
@@ -163,14 +170,14 @@ class Broker:
             self._housekeeping = asyncio.create_task(self._keep_house())
 
     async def _bind(self) -> None:
-        options = replace(transport_options(self.config), turn=self._connections.turn)
+        options = replace(transport_options(self.config), turn=self._mqtt_server.loop_iteration)
         for url in self.config.listen:
-            listener = listen(url, options, self._connections.accept)
+            listener = listen(url, options, self._mqtt_server.accept)
             await listener.start()
             self._listeners.append(listener)
 
     async def _abandon(self) -> None:
-        self._connections.open = False
+        self._mqtt_server.accepting = False
         for listener in self._listeners:
             await listener.stop()
         self._listeners.clear()
@@ -210,7 +217,7 @@ class Broker:
         if loop := self._other_loop():
             await await_in_loop(loop, self.serve())
             return
-        if not self._connections.open:
+        if not self._mqtt_server.accepting:
             try:
                 await self.start()
             except StartInterrupted:
@@ -268,7 +275,7 @@ class Broker:
         try:
             await asyncio.shield(stop)
         except asyncio.CancelledError:
-            self._connections.give_up("no time left")
+            self._mqtt_server.abort_all("no time left")
             await asyncio.wait([stop])
             if stop.cancelled() and self._stop is stop and self._loop is not None:
                 self._stop = None  # a closing loop cancelled the task before its first step
@@ -287,14 +294,14 @@ class Broker:
             await self._stop_serving()
 
     async def _stop_serving(self) -> None:
-        self._connections.open = False
+        self._mqtt_server.accepting = False
         for listener in self._listeners:
             await listener.stop()
         if self._housekeeping is not None:
             self._housekeeping.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._housekeeping
-        await self._core.journal.settled(self.config.capacity.grace_time)
+        await self._core.journal.drain(self.config.capacity.grace_time)
         await self._drain()
         late = tuple(self._background)  # begun meanwhile by the program
         for task in late:
@@ -321,24 +328,24 @@ class Broker:
 
     async def _drain(self) -> None:
         """End every connection; those that are not gone after the grace time are dropped."""
-        goodbyes = {asyncio.create_task(self._let_go(client)) for client in self._connections}
+        goodbyes = {asyncio.create_task(self._let_go(client)) for client in self._mqtt_server}
         ends = asyncio.get_running_loop().time() + self.config.capacity.grace_time
         waiting = {*goodbyes, *self._background}
         try:
             await _until(waiting, ends)
-            waiting |= self._connections.tasks()
+            waiting |= self._mqtt_server.tasks()
             await _until(waiting, ends)
             waiting |= self._core.leaving
             await _until(waiting, ends)
         finally:
-            for task in waiting - self._connections.tasks():
+            for task in waiting - self._mqtt_server.tasks():
                 cancel_task(task)
-            self._connections.give_up("the grace time is over")
-        await asyncio.gather(*waiting, *self._connections.tasks(), return_exceptions=True)
+            self._mqtt_server.abort_all("the grace time is over")
+        await asyncio.gather(*waiting, *self._mqtt_server.tasks(), return_exceptions=True)
 
     async def _let_go(self, client: Client) -> None:
         """Say goodbye, to one whose socket is slow after it has taken what is queued."""
-        await client.drained()
+        await client.wait_drained()
         client.end(ServerShuttingDown("the broker is shutting down"), flush=True)
         await client.wait_closed()
 
@@ -380,16 +387,16 @@ class Broker:
     def _begin_sweep(self) -> list[asyncio.Task[None]]:
         """As `sweep`, without waiting: each will and each end that is due goes on by itself."""
         core, now = self._core, self._core.clock()
-        for client in self._connections:
+        for client in self._mqtt_server:
             check_deadlines(client, self.config.limits, now)
             session = client.session
-            if session is not None and session.disconnect_slow and session.link is client:
+            if session is not None and session.disconnect_slow and session.client is client:
                 session.disconnect_slow = False
                 client.end(MqttError("the session's queue is full", ReasonCode.QUOTA_EXCEEDED))
-        begun = [self._go_on(work) for work in due_work(core, now)]
+        begun = [self._go_on(work) for work in due_session_tasks(core, now)]
         core.retained.clean_expired(now)
-        core.sessions.drop_expired(now)
-        core.journal.see_to_clock()
+        core.sessions.drop_expired_messages(now)
+        core.journal.record_clock_jump()
         interval = self.config.capacity.sys_interval
         if interval and now - self._sys_at >= interval:
             self._sys_at = now
@@ -430,24 +437,24 @@ class Broker:
             call = self.publish(topic_name, payload, qos=qos, retain=retain, properties=properties)
             return await await_in_loop(loop, call)
         check_text("topic_name", topic_name)
-        self._connections.settle()
+        self._mqtt_server.flush_pending()
         check_topic_name(topic_name)
         message = self._local_message(topic_name, payload, qos, retain, properties)
         journal = self._core.journal
         journal.check_open()
         if qos and journal.failure is not None:
-            check_store(self._core, message)
-        terms = self._core.sessions.terms
-        if qos and needs_check(terms, message):
-            check_room(terms, self._core.tree.match(topic_name), message, None)
+            check_store_available(self._core, message)
+        context = self._core.sessions.context
+        if qos and needs_check(context, message):
+            check_room(context, self._core.tree.match(topic_name), message, None)
         held = None
-        if self._core.hooks.hears_taken:
+        if self._core.hooks.has_on_taken:
             held = self._core.hooks.on_taken(None, message, False, "program")
-        changes = journal.changes
+        changes = journal.change_count
         matched = await self._core.router.publish(message)
         delay = self._core.flow.delay_program() if self._core.flow.overflowed else None
         if qos:
-            await journal.settle(journal.promise(changes, topic_name), message)
+            await journal.wait_committed(journal.require_commit(changes, topic_name), message)
         await _released(held, qos)
         if delay is not None:
             await delay
@@ -488,7 +495,7 @@ class Broker:
             raise ProtocolError(f"qos must be 0, 1 or 2, got {qos!r}")
         if not isinstance(maximum, int | float):
             raise wrong_type("maximum", "a number of messages", maximum)
-        self._connections.settle()
+        self._mqtt_server.flush_pending()
         check_topic_filter(topic_filter)
         self._local_ids += 1
         share_name, bare = split_share(topic_filter)
@@ -504,31 +511,31 @@ class Broker:
         self._core.tree.subscribe(local, subscription)
         self._locals.add(local)
         if retained and not share_name:
-            found = self._core.retained.stretches(bare, self._core.clock())
+            found = self._core.retained.find_in_chunks(bare, self._core.clock())
             for message in chain(self._sys_messages(bare), *found):
                 local.deliver(as_message(message), subscription)
         return local
 
     def _unsubscribe_local(self, subscriber: LocalSubscription, topic_filter: str) -> None:
-        self._connections.settle()
+        self._mqtt_server.flush_pending()
         self._core.tree.unsubscribe(subscriber, topic_filter)
         self._locals.discard(subscriber)
 
     def notes(self, owner: str) -> Notes:
         """The small table of *owner*, a hook say: see Notes. Raises BrokerError before the store is open."""
         self._core.journal.check_open()
-        return OwnNotes(self._core.notes, owner)
+        return ScopedNotes(self._core.notes, owner)
 
     @property
     def clients(self) -> Mapping[str, Client]:
         """The connected clients by ClientID, live and read-only."""
-        call_in_loop(self._loop, self._connections.settle)
+        call_in_loop(self._loop, self._mqtt_server.flush_pending)
         return MappingProxyType(self._core.clients)
 
     @property
     def stats(self) -> Stats:
         """The counters."""
-        call_in_loop(self._loop, self._connections.settle)
+        call_in_loop(self._loop, self._mqtt_server.flush_pending)
         return self._core.stats
 
     async def disconnect(
@@ -547,14 +554,14 @@ class Broker:
             return await await_in_loop(loop, call)
         if not isinstance(reason, int):
             raise wrong_type("reason", "a ReasonCode", reason)
-        self._connections.settle()
+        self._mqtt_server.flush_pending()
         client = self._core.clients.get(client_id)
         if client is None:
             return False
         text = "disconnected by the broker's program"
         client.end(MqttError(text, reason, server_reference=server_reference))
-        task = self._connections.task(client)
-        if task is not None and asyncio.current_task() not in (task, client.extra.greeting):
+        task = self._mqtt_server.task_for(client)
+        if task is not None and asyncio.current_task() not in (task, client.optional.connect_hooks_task):
             await asyncio.wait([task], timeout=self.config.capacity.grace_time)
         return True
 
@@ -566,14 +573,14 @@ class Broker:
         if (loop := self._loop) and runs_in_other_thread(loop):
             block_on_loop(loop, partial(self.ask_again, client_id))
             return
-        self._connections.settle()
-        verdicts = self._core.hooks.verdicts
-        if verdicts is None:
+        self._mqtt_server.flush_pending()
+        permissions = self._core.hooks.permissions
+        if permissions is None:
             return
         if client_id is None:
-            verdicts.forget_all()
+            permissions.invalidate_all()
         elif client_id in self._core.clients:
-            verdicts.forget(self._core.clients[client_id].info)
+            permissions.invalidate(self._core.clients[client_id].info)
 
     async def delete_session(self, client_id: str) -> bool:
         """End the session of *client_id*, closing its connection first; False if there is none.
@@ -587,9 +594,9 @@ class Broker:
         if session is None:
             return False
         await self.disconnect(client_id)
-        async with self._core.turns.of(client_id):
+        async with self._core.turns.lock(client_id):
             if not session.connected:
-                await finish(end_session(self._core, session))
+                await maybe_await(end_session(self._core, session))
         return True
 
     # ---- $SYS
@@ -615,9 +622,9 @@ class Broker:
     def _publish_sys(self) -> None:
         """Live values to whoever subscribes; not retained, since a new subscriber gets them anyway."""
         for message in self._sys_messages("$SYS/#"):
-            if self._core.hooks.hears_taken:
-                self._core.hooks.note_taken(None, message, "sys")
-            if self._core.router.matches(message.topic_name):
+            if self._core.hooks.has_on_taken:
+                self._core.hooks.notify_taken(None, message, "sys")
+            if self._core.router.has_subscribers(message.topic_name):
                 self._core.router.route(message)
 
     # ---- drops

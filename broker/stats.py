@@ -1,11 +1,11 @@
-"""Counters, and what `$SYS` says."""
+"""Counters, and what `$SYS_PREFIX` says."""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import Final
 
-SYS: Final = "$SYS/broker/"
+SYS_PREFIX: Final = "$SYS/broker/"
 
 
 class Stats:
@@ -49,7 +49,7 @@ class Stats:
 
 
 def sys_values(stats: Stats, gauges: dict[str, int | str], now: float) -> dict[str, str]:
-    """Topic Name -> value of all of `$SYS/broker/...`; *gauges* are the sizes of this moment."""
+    """Topic Name -> value of all of `$SYS_PREFIX/broker/...`; *gauges* are the sizes of this moment."""
     values: dict[str, int | str] = {
         "uptime": int(now - stats.started_at),
         "connections/total": stats.connections,
@@ -64,4 +64,4 @@ def sys_values(stats: Stats, gauges: dict[str, int | str], now: float) -> dict[s
         **{f"dropped/{reason}": count for reason, count in sorted(stats.dropped.items())},
         **gauges,
     }
-    return {SYS + name: str(value) for name, value in values.items()}
+    return {SYS_PREFIX + name: str(value) for name, value in values.items()}

@@ -75,4 +75,4 @@ def data_folder(tmp_path_factory: pytest.TempPathFactory):
 @pytest.fixture
 def no_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that count tasks or loop iterations: a busy machine adds some by using up time slices."""
-    monkeypatch.setattr("broker.mqtt.client.TURN", 3600.0)
+    monkeypatch.setattr("broker.mqtt.client.TIME_SLICE_SECONDS", 3600.0)

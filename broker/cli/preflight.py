@@ -10,7 +10,7 @@ from broker import Config, system
 from broker.assembly import transport_options
 from broker.config.paths import IN_MEMORY
 from broker.errors import BrokerError, ConfigError, MqttError, StoreError
-from broker.store.repair.maintenance import looking
+from broker.store.repair.maintenance import open_read_only
 from broker.store.sqlite import check_format, is_empty
 from broker.topic.name import check_topic_filter
 from broker.transport.listen import Address, parse_address, uses_epoll
@@ -95,7 +95,7 @@ def _check_store(path: str) -> None:
         return
     if not os.access(path, os.R_OK | os.W_OK):
         raise StoreError(f"store.path: this user cannot write to {path}")
-    with looking(path) as database:
+    with open_read_only(path) as database:
         if not is_empty(database):
             check_format(database, path)
 

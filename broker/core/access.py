@@ -9,16 +9,17 @@ from typing import Final
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.context import HookContexts
-from broker.hook.validation import Method, raise_if_refusal, refusal_of, rubbish
+from broker.hook.validation import HookMethod, hook_failure_error, invalid_result_error, raise_if_refusal
 from broker.log_limiter import quote
 from broker.packet.message import ENCODED_TOPICS
 
-MOST: Final = 16_384  # cached permissions over all connections; the cache is cleared when full
-LONGEST: Final = 256  # longest cached topic, in bytes
-NONE: Final[set[bytes]] = set()  # shared; never modified
+# cached permissions over all connections; the cache is cleared when full
+MAX_CACHED_PERMISSIONS: Final = 16_384
+MAX_CACHED_TOPIC_BYTES: Final = 256  # longest cached topic, in bytes
+NO_TOPICS: Final[set[bytes]] = set()  # shared; never modified
 
 
-class Verdicts:
+class PermissionCache:
     """Caches the topics that `may_publish` allowed for each connection. Refusals are not cached.
 
     The fast lane reads the sets directly, so topics are in wire format, including the length prefix.
@@ -27,7 +28,7 @@ class Verdicts:
 
     __slots__ = ("_allowed", "_contexts", "_count", "_forgotten", "_methods")
 
-    def __init__(self, methods: tuple[Method, ...], contexts: HookContexts) -> None:
+    def __init__(self, methods: tuple[HookMethod, ...], contexts: HookContexts) -> None:
         """*methods* are the `may_publish` handlers."""
         self._methods = methods
         self._contexts = contexts
@@ -39,22 +40,22 @@ class Verdicts:
         """Return the number of cached permissions."""
         return self._count
 
-    def of(self, client: ClientInfo) -> set[bytes]:
+    def allowed_topics(self, client: ClientInfo) -> set[bytes]:
         """Return the cached topics of *client*. The caller must not modify the set."""
-        return self._allowed.get(client, NONE)
+        return self._allowed.get(client, NO_TOPICS)
 
     def check(self, client: ClientInfo, topic_name: str) -> None:
         """Raise MqttError unless the client may publish to the topic. Call the hooks on a cache miss."""
         topic = ENCODED_TOPICS[topic_name]
-        if topic in self._allowed.get(client, NONE):
+        if topic in self._allowed.get(client, NO_TOPICS):
             return
         before = self._forgotten
-        self.ask(client, topic_name)
+        self.check_uncached(client, topic_name)
         # If a hook called ask_again, the answers of earlier hooks may be out of date.
-        if before == self._forgotten and len(topic) <= LONGEST + 2:
+        if before == self._forgotten and len(topic) <= MAX_CACHED_TOPIC_BYTES + 2:
             self._remember(client, topic)
 
-    def ask(self, client: ClientInfo, topic_name: str) -> None:
+    def check_uncached(self, client: ClientInfo, topic_name: str) -> None:
         """Like `check`, but without reading or updating the cache."""
         for method in self._methods:
             try:
@@ -65,7 +66,7 @@ class Verdicts:
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
-                raise refusal_of(method) from error
+                raise hook_failure_error(method) from error
             if found is False:
                 raise NotAuthorized(
                     f"{quote(client.client_id)} may not publish to {quote(topic_name)}: "
@@ -73,11 +74,11 @@ class Verdicts:
                 )
             if found is not True:
                 raise_if_refusal(method, found)
-                raise rubbish(method, found, "bool")
+                raise invalid_result_error(method, found, "bool")
 
     def _remember(self, client: ClientInfo, topic: bytes) -> None:
-        if self._count >= MOST:
-            self.forget_all()
+        if self._count >= MAX_CACHED_PERMISSIONS:
+            self.invalidate_all()
         topics = self._allowed.get(client)
         if topics is None:
             topics = self._allowed[client] = set()
@@ -85,15 +86,15 @@ class Verdicts:
         topics.add(topic)
         self._count += len(topics)
 
-    def forget(self, client: ClientInfo) -> None:
+    def invalidate(self, client: ClientInfo) -> None:
         """Clear the cached permissions of one client."""
         self._forgotten += 1
-        topics = self._allowed.pop(client, NONE)
+        topics = self._allowed.pop(client, NO_TOPICS)
         self._count -= len(topics)
         if topics:
             topics.clear()
 
-    def forget_all(self) -> None:
+    def invalidate_all(self) -> None:
         """Clear the whole cache."""
         self._forgotten += 1
         for topics in self._allowed.values():

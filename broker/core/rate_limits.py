@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 
-REMEMBERED = 10_000  # ClientIDs whose takeovers are counted at one time
+MAX_TRACKED_CLIENT_IDS = 10_000  # ClientIDs whose takeovers are counted at one time
 
 
-class Rate:
+class RateLimiter:
     """At most *per_second* events a second on average, as many at once after a pause; 0: no limit."""
 
     __slots__ = ("_at", "_left", "_per_second")
@@ -32,7 +32,7 @@ class Rate:
 
 
 @dataclass(slots=True)
-class Quarrel:
+class TakeoverHistory:
     """The latest takeovers of one ClientID."""
 
     left: float  # takeovers that were still allowed after the last one
@@ -40,52 +40,53 @@ class Quarrel:
     told: bool = False  # a refusal has been reported
 
 
-class Takeovers:
-    """Connections that take a ClientID over from each other: *most* times in *seconds*; 0: no limit.
+class TakeoverLimiter:
+    """Connections that take a ClientID over from each other: *maximum* times in *period_seconds*; 0: no
+    limit.
 
     So many at once, and as many in each period on average. A storm begins with the first refusal and
-    is over when there was no takeover for one period. Of at most REMEMBERED ClientIDs; beyond that
-    those whose last takeover is the longest ago are forgotten.
+    is over when there was no takeover for one period. Of at most MAX_TRACKED_CLIENT_IDS ClientIDs; beyond
+    that those whose last takeover is the longest ago are forgotten.
     """
 
-    __slots__ = ("_quarrels", "most", "seconds")
+    __slots__ = ("_histories", "maximum", "period_seconds")
 
-    def __init__(self, most: int, seconds: float) -> None:
-        self.most = most
-        self.seconds = seconds
+    def __init__(self, maximum: int, period_seconds: float) -> None:
+        self.maximum = maximum
+        self.period_seconds = period_seconds
         # By the hash of the ClientID, which may be 65535 bytes long; in the order of the last takeover.
-        self._quarrels: OrderedDict[int, Quarrel] = OrderedDict()
+        self._histories: OrderedDict[int, TakeoverHistory] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._quarrels)
+        return len(self._histories)
 
     def allow(self, client_id: str, now: float) -> bool:
         """Whether *client_id* may be taken over at *now*, in seconds; if so it is counted."""
-        if not self.most:
+        if not self.maximum:
             return True
         self._forget(now)
         key = hash(client_id)
-        quarrel = self._quarrels.get(key) or Quarrel(self.most, now)
-        left = min(self.most, quarrel.left + (now - quarrel.at) * self.most / self.seconds)
+        history = self._histories.get(key) or TakeoverHistory(self.maximum, now)
+        left = min(self.maximum, history.left + (now - history.at) * self.maximum / self.period_seconds)
         if left < 1.0:
             return False
-        quarrel.left, quarrel.at = left - 1.0, now
-        self._quarrels[key] = quarrel
-        self._quarrels.move_to_end(key)
-        if len(self._quarrels) > REMEMBERED:
-            self._quarrels.popitem(last=False)
+        history.left, history.at = left - 1.0, now
+        self._histories[key] = history
+        self._histories.move_to_end(key)
+        if len(self._histories) > MAX_TRACKED_CLIENT_IDS:
+            self._histories.popitem(last=False)
         return True
 
-    def first_refusal(self, client_id: str) -> bool:
+    def should_log_refusal(self, client_id: str) -> bool:
         """Whether the refusal of just now is the first of its storm; True once."""
-        quarrel = self._quarrels[hash(client_id)]
-        told, quarrel.told = quarrel.told, True
+        history = self._histories[hash(client_id)]
+        told, history.told = history.told, True
         return not told
 
     def _forget(self, now: float) -> None:
         """Drop what is over. Costs only what is dropped."""
-        while self._quarrels:
-            key, oldest = next(iter(self._quarrels.items()))
-            if now - oldest.at < self.seconds:
+        while self._histories:
+            key, oldest = next(iter(self._histories.items()))
+            if now - oldest.at < self.period_seconds:
                 return
-            del self._quarrels[key]
+            del self._histories[key]

@@ -14,7 +14,7 @@ from broker.topic.shared import Choice, SharedGroup
 from broker.topic.subscription import Subscriber, Subscription
 from broker.topic.tree import SubscriptionTree
 
-Dropped = Callable[[str, Message | None, str], None]
+DropCallback = Callable[[str, Message | None, str], None]
 
 
 class Router:
@@ -26,7 +26,7 @@ class Router:
         retained: RetainedStore,
         hooks: Hooks,
         clock: Callable[[], float],
-        dropped: Dropped,
+        dropped: DropCallback,
         shared_choice: Choice = "round_robin",
         flow: FlowControl | None = None,
     ) -> None:
@@ -82,19 +82,19 @@ class Router:
 
     def _inspect(self, subscriber: Subscriber, message: Message, subscription: Subscription) -> None:
         """Deliver what the hooks make of *message*, if they allow it at all."""
-        allowed = self.inspected(subscriber.client_id, message)
+        allowed = self.apply_delivery_hooks(subscriber.client_id, message)
         if allowed is not None:
             subscriber.deliver(allowed, subscription)
 
-    def inspected(self, client_id: str, message: Message) -> Message | None:
+    def apply_delivery_hooks(self, client_id: str, message: Message) -> Message | None:
         """What `can_read` and `on_publish_deliver` leave of *message* for this client; None: nothing."""
         if not self._inspects:
             return message
         hooks = self._hooks
-        if hooks.checks_delivery and not hooks.can_read(client_id, message.topic_name):
+        if hooks.has_can_read and not hooks.can_read(client_id, message.topic_name):
             self._dropped(client_id, message, "not_authorized")
             return None
-        if not hooks.changes_delivery:
+        if not hooks.has_on_publish_deliver:
             return message
         changed = hooks.on_publish_deliver(client_id, message)
         if changed is None:
@@ -103,19 +103,19 @@ class Router:
             changed.original = message
         return changed
 
-    def matches(self, topic_name: str) -> bool:
+    def has_subscribers(self, topic_name: str) -> bool:
         """Whether any subscription matches *topic_name*."""
         route = self.tree.match(topic_name)
         return bool(route.direct or route.groups)
 
-    def hand_on(self, leaver: Subscriber, deliveries: Iterable[Any]) -> None:
+    def redistribute_shared(self, leaver: Subscriber, deliveries: Iterable[Any]) -> None:
         """Give shared messages that *leaver* will not complete to other members [MQTT5 4.8.2].
 
         *deliveries* have `message` and `share`, the full filter of the group. Nobody to take one: dropped.
         """
         for delivery in deliveries:
             message = delivery.message.original or delivery.message
-            group = self.tree.group(delivery.share)
+            group = self.tree.group(delivery.shared_filter)
             chosen = group.choose(message, leaver) if group is not None else None
             if message.expires_at is not None and message.expires_at <= self._clock():
                 self._dropped(leaver.client_id, message, "expired")
@@ -145,12 +145,12 @@ class Router:
 
         Raises MqttError when it cannot be stored; *owned* ones go above the limits of the built-in store.
         """
-        if self._hooks.stores_retained:
+        if self._hooks.has_store_retained:
             await self._hooks.store_retained(message)
         else:
-            self.retain_now(message, owned=owned)
+            self.retain_builtin(message, owned=owned)
 
-    def retain_now(self, message: Message, *, owned: bool = False) -> None:
+    def retain_builtin(self, message: Message, *, owned: bool = False) -> None:
         """As `retain`, in the built-in store, which never waits. Not while a hook stores them."""
         expired = message.expires_at is not None and message.expires_at <= self._clock()
         if not message.payload or expired:
@@ -168,16 +168,16 @@ class Router:
             self.route(message)
 
     async def find_retained(self, topic_filter: str) -> Iterator[list[Retained]]:
-        """The retained messages that match and have not expired; see RetainedStore.stretches."""
+        """The retained messages that match and have not expired; see RetainedStore.find_in_chunks."""
         now = self._clock()
-        if not self._hooks.keeps_retained:
-            return self.retained.stretches(topic_filter, now)
+        if not self._hooks.replaces_retained_store:
+            return self.retained.find_in_chunks(topic_filter, now)
         found = await self._hooks.get_retained(topic_filter)
         return iter([[m for m in found if m.expires_at is None or m.expires_at > now]])
 
     def still_retained(self, messages: list[Retained]) -> list[Retained]:
         """Those of *messages* that nobody replaced or deleted since they were found; $SYS is not stored."""
-        if self._hooks.keeps_retained:
+        if self._hooks.replaces_retained_store:
             return messages
         return [
             message

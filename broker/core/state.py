@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from broker.config import Config
-from broker.core.rate_limits import Rate, Takeovers
+from broker.core.rate_limits import RateLimiter, TakeoverLimiter
 from broker.core.router import Router
 from broker.drop_log import DropLog
 from broker.hook.hooks import Hooks
@@ -17,7 +17,7 @@ from broker.log_limiter import LogLimiter
 from broker.mqtt.client import Client
 from broker.packet.message import Message
 from broker.session.flow_control import FlowControl
-from broker.session.locks import ClientTurns
+from broker.session.locks import ClientIdLocks
 from broker.session.manager import SessionManager
 from broker.stats import Stats
 from broker.store.budget import ByteBudget
@@ -45,11 +45,11 @@ class Core:
     flow: FlowControl
     drop_log: DropLog
     refusal_log: LogLimiter  # for connections that end before CONNACK 0x00
-    turns: ClientTurns
+    turns: ClientIdLocks
     clients: dict[str, Client]
     users: Counter[str]  # connected clients by User Name
-    connect_rate: Rate
-    takeovers: Takeovers
+    connect_rate: RateLimiter
+    takeovers: TakeoverLimiter
     leaving: set[asyncio.Task[None]]  # what sees to the sessions of connections that are gone
     dropped: Callable[[str, Message | None, str], None]
     sys_messages: Callable[[str], Iterator[Message]]  # filter -> what `$SYS` says now

@@ -10,7 +10,7 @@ from types import TracebackType
 from broker.packet.message import Message
 from broker.store.budget import ByteBudget
 from broker.threads import call_in_loop
-from broker.topic.shared import Turn
+from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
 
 
@@ -48,7 +48,7 @@ class LocalSubscription:
         """Take *message* for the program; see topic.Subscriber."""
         if len(self._waiting) >= self._maximum:
             self._dropped(self.client_id, message, "queue_full")
-        elif not self._budget.take(message.size):
+        elif not self._budget.try_reserve(message.size):
             self._dropped(self.client_id, message, "memory")
         else:
             if message.qos > subscription.qos:  # [MQTT-3.8.4-8]
@@ -65,11 +65,11 @@ class LocalSubscription:
     def _release(self, size: int) -> None:
         if not self._closed:
             self._budgeted_bytes -= size
-            self._budget.give(size)
+            self._budget.release(size)
 
     def turn(self, message: Message, subscription: Subscription) -> int:
         """See topic.Subscriber."""
-        return Turn.READY if len(self._waiting) < self._maximum else Turn.REFUSES
+        return MemberReadiness.READY if len(self._waiting) < self._maximum else MemberReadiness.REFUSES
 
     def close(self) -> None:
         """End the subscription. The iterator still yields the messages that are waiting."""

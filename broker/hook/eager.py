@@ -10,7 +10,7 @@ from typing import Any
 from broker.hook.context import HookContext
 
 
-class Begun:
+class StartedCoroutine:
     """A coroutine that is suspended, or not started yet. Awaiting it runs the rest in *context*."""
 
     __slots__ = ("_context", "_coroutine", "_waits_for")
@@ -43,12 +43,12 @@ class Begun:
                 return done.value
 
 
-class Later:
+class PendingResult:
     """A pending result of the publish hooks. The owner must await it or call `close`."""
 
     __slots__ = ("_begun", "_rest")
 
-    def __init__(self, begun: Begun, rest: Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, begun: StartedCoroutine, rest: Coroutine[Any, Any, Any]) -> None:
         """*rest* awaits *begun* and then calls the remaining hooks."""
         self._begun = begun
         self._rest = rest
@@ -61,19 +61,21 @@ class Later:
         return self._rest.__await__()
 
 
-def first_step(coroutine: Coroutine[Any, Any, Any], context: HookContext) -> Any:
-    """Return the coroutine's result, or a Begun if it suspends. The caller has entered *context*."""
+def start_eagerly(coroutine: Coroutine[Any, Any, Any], context: HookContext) -> Any:
+    """Return the coroutine's result, or a StartedCoroutine if it suspends. The caller has entered
+    *context*.
+    """
     try:
-        return Begun(coroutine, coroutine.send(None), context)
+        return StartedCoroutine(coroutine, coroutine.send(None), context)
     except StopIteration as done:
         return done.value
 
 
-async def awaiting(result: Awaitable[Any]) -> Any:
+async def as_coroutine(result: Awaitable[Any]) -> Any:
     return await result
 
 
-class Rest(Coroutine[Any, Any, bool]):
+class ResumedCoroutine(Coroutine[Any, Any, bool]):
     """What is left of *work*, which waits for the first time: a task goes on with it, or cancels it there."""
 
     def __init__(self, work: Coroutine[Any, Any, bool], waits_for: Any) -> None:

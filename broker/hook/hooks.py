@@ -12,29 +12,29 @@ from itertools import chain
 from types import CoroutineType
 from typing import Any, Final
 
-from broker.core.access import Verdicts
+from broker.core.access import PermissionCache
 from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError, StoreError
 from broker.hook.base import EVENTS, AuthStep, BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
 from broker.hook.cancellation import wait_for_hook
 from broker.hook.context import HookContext, HookContexts
-from broker.hook.eager import Begun, Later, awaiting, first_step
+from broker.hook.eager import PendingResult, StartedCoroutine, as_coroutine, start_eagerly
 from broker.hook.validation import (
-    Method,
-    both,
+    HookMethod,
     check_notification_result,
     check_verdict,
-    expect,
-    failed,
-    fields_of,
+    combine_futures,
+    drop_stale_encoding,
+    hold_futures,
+    hook_failure_error,
+    invalid_result_error,
     is_refusal,
     is_unchanged,
-    parts_of,
-    refusal_of,
-    rubbish,
-    settled,
-    sound_hold,
-    sound_message,
-    sound_step,
+    log_hook_failure,
+    snapshot_fields,
+    validate_auth_step,
+    validate_hold,
+    validate_message,
+    validate_type,
     warn_once,
 )
 from broker.log_limiter import quote
@@ -46,10 +46,12 @@ log = logging.getLogger("broker.hook")
 EXPIRY_INTERVAL: Final = "message_expiry_interval"
 
 
-def overriders(hooks: Sequence[HookBase], event: str) -> tuple[Method, ...]:
+def methods_for_event(hooks: Sequence[HookBase], event: str) -> tuple[HookMethod, ...]:
     """Return the handlers for *event*, in the order of *hooks*."""
     return tuple(
-        Method(hook.id or type(hook).__name__, event, getattr(hook, event), event == "on_publish_received")
+        HookMethod(
+            hook.id or type(hook).__name__, event, getattr(hook, event), event == "on_publish_received"
+        )
         for hook in hooks
         if event in hook.provides
     )
@@ -74,8 +76,8 @@ class Hooks:
         self._clock = clock
         self._max_expiry_seconds = max_expiry_seconds  # limits.message_expiry_interval; 0 means no limit
         self._contexts = HookContexts()
-        self.in_place = False  # true while the caller runs in an I/O callback instead of a task
-        lists = {event: overriders(self._hooks, event) for event in EVENTS}
+        self.outside_task = False  # true while the caller runs in an I/O callback instead of a task
+        lists = {event: methods_for_event(self._hooks, event) for event in EVENTS}
         self._on_connect = lists["on_connect"]
         self._on_auth = lists["on_auth"]
         self._on_connected = lists["on_connected"]
@@ -88,7 +90,7 @@ class Hooks:
         self._on_accepted = lists["on_accepted"]
         # For each on_accepted handler, the earlier hooks to notify if it refuses.
         self._taken_back_before = tuple(
-            overriders(self._hooks[:at], "on_taken_back")
+            methods_for_event(self._hooks[:at], "on_taken_back")
             for at, hook in enumerate(self._hooks)
             if "on_accepted" in hook.provides
         )
@@ -115,35 +117,37 @@ class Hooks:
         self._last_held: asyncio.Future[None] | None = None  # the latest Hold.acknowledgement
         self._still_held = lists["still_held"]
         may_publish = lists["may_publish"]
-        self.verdicts = Verdicts(may_publish, self._contexts) if may_publish else None
+        self.permissions = PermissionCache(may_publish, self._contexts) if may_publish else None
         self._count(lists)
 
-    def _count(self, lists: dict[str, tuple[Method, ...]]) -> None:
+    def _count(self, lists: dict[str, tuple[HookMethod, ...]]) -> None:
         """Compute the flags that let hot paths skip events without handlers."""
-        self.need_task = any(inspect.iscoroutinefunction(each.call) for each in chain(*lists.values()))
-        self.hears_ends = bool(self._on_session_ended)
-        self.greets = bool(self._on_session_created or self._on_session_resumed or self._on_connected)
-        self.look = bool(self._hooks)  # connections need a ClientInfo
-        self.hears_disconnects = bool(self._on_disconnect)
+        self.has_async_hooks = any(inspect.iscoroutinefunction(each.call) for each in chain(*lists.values()))
+        self.has_on_session_ended = bool(self._on_session_ended)
+        self.observes_connects = bool(
+            self._on_session_created or self._on_session_resumed or self._on_connected
+        )
+        self.has_hooks = bool(self._hooks)  # connections need a ClientInfo
+        self.has_on_disconnect = bool(self._on_disconnect)
         self.authenticates = bool(self._on_connect)
         self.verifies_users = bool(self._on_connect or self._on_auth)
-        self.accepts = bool(self._on_accepted)
+        self.has_on_accepted = bool(self._on_accepted)
         self.inspects_publish = bool(self._on_message or self._on_accepted)
-        self.judges_publish = self.inspects_publish or self.verdicts is not None
+        self.checks_publish = self.inspects_publish or self.permissions is not None
         self.inspects_delivery = bool(self._on_publish_deliver or self._can_read)
-        self.changes_delivery = bool(self._on_publish_deliver)
-        self.checks_delivery = bool(self._can_read)
-        self.keeps_retained = bool(self._store_retained or self._get_retained)
-        self.stores_retained = bool(self._store_retained)
-        self.hears_taken = bool(self._on_taken)
-        self.hears_delivered = bool(self._on_delivered)
-        self.hears_subscribed = bool(self._on_subscribed)
-        self.hears_acknowledged = bool(self._on_acknowledged)
-        self.hears_runs = bool(self._on_taken_run)
+        self.has_on_publish_deliver = bool(self._on_publish_deliver)
+        self.has_can_read = bool(self._can_read)
+        self.replaces_retained_store = bool(self._store_retained or self._get_retained)
+        self.has_store_retained = bool(self._store_retained)
+        self.has_on_taken = bool(self._on_taken)
+        self.has_on_delivered = bool(self._on_delivered)
+        self.has_on_subscribed = bool(self._on_subscribed)
+        self.has_on_acknowledged = bool(self._on_acknowledged)
+        self.has_on_taken_run = bool(self._on_taken_run)
         # A hook with on_taken but no on_taken_run prevents handling messages in runs.
         single = any({"on_taken", "on_taken_run"} & hook.provides == {"on_taken"} for hook in self._hooks)
-        self.holds = any(hook.holds for hook in self._hooks if "on_taken" in hook.provides)
-        self.follows_messages = single or self.hears_delivered or self.hears_acknowledged
+        self.may_hold_acks = any(hook.holds for hook in self._hooks if "on_taken" in hook.provides)
+        self.observes_each_message = single or self.has_on_delivered or self.has_on_acknowledged
 
     async def init(self, broker: BrokerApi) -> None:
         """Start the hooks in order. If one raises, stop the earlier ones and re-raise."""
@@ -163,7 +167,7 @@ class Hooks:
 
     async def _stop(self, hooks: list[HookBase]) -> None:
         for hook in reversed(hooks):
-            await self._tell((Method(hook.id or type(hook).__name__, "stop", hook.stop),))
+            await self._tell((HookMethod(hook.id or type(hook).__name__, "stop", hook.stop),))
 
     # ---- publishing: authorize, then transform
 
@@ -186,9 +190,9 @@ class Hooks:
         self, context: HookContext, client: ClientInfo, message: Message
     ) -> Message | Awaitable[Message]:
         """Run the publish hooks until one suspends. This is a hot path, so `_begin` is inlined."""
-        before = fields_of(message)
+        before = snapshot_fields(message)
         methods = iter(self._on_message)
-        in_place = self.in_place
+        in_place = self.outside_task
         given = message
         changed = False
         deadline = message.expires_at
@@ -201,35 +205,35 @@ class Hooks:
                         result = self._begun(result, context)
                 else:
                     try:
-                        result = Begun(result, result.send(None), context)
+                        result = StartedCoroutine(result, result.send(None), context)
                     except StopIteration as done:
                         result = done.value
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
-                raise refusal_of(method) from error
-            if type(result) is Begun:
+                raise hook_failure_error(method) from error
+            if type(result) is StartedCoroutine:
                 rest = self._inspect_later(methods, method, result, client, message, interval, deadline)
-                return Later(result, rest)
+                return PendingResult(result, rest)
             if not method.transforms:
                 if result is not None:
                     check_verdict(method, result)
             elif not (result is message and is_unchanged(message, before)):
-                message = sound_message(method, result)
+                message = validate_message(method, result)
                 changed = True
-                before = fields_of(message)
+                before = snapshot_fields(message)
         if not self._transforms and not is_unchanged(message, before):
             changed = True  # on_publish modified the message in place
         if not changed:
             return message
-        message = self._update_expiry(settled(message), interval, deadline)
+        message = self._update_expiry(drop_stale_encoding(message), interval, deadline)
         return message.with_() if message is given else message
 
     async def _inspect_later(
         self,
-        methods: Iterator[Method],
-        method: Method,
-        begun: Begun,
+        methods: Iterator[HookMethod],
+        method: HookMethod,
+        begun: StartedCoroutine,
         client: ClientInfo,
         message: Message,
         interval: int | None,
@@ -241,7 +245,7 @@ class Hooks:
         for method in methods:
             result = await self._decide(method, client, message)
             message = _apply_publish_result(method, result, message)
-        return self._update_expiry(settled(message), interval, deadline)
+        return self._update_expiry(drop_stale_encoding(message), interval, deadline)
 
     def _update_expiry(self, message: Message, interval: int | None, deadline: float | None) -> Message:
         """Return *message* with the deadline that its Message Expiry Interval asks for.
@@ -266,8 +270,8 @@ class Hooks:
 
     async def on_publish(self, client: ClientInfo, message: Message) -> None:
         """Authorize a will at CONNECT, without transforming it."""
-        if self.verdicts is not None:
-            self.verdicts.ask(client, message.topic_name)
+        if self.permissions is not None:
+            self.permissions.check_uncached(client, message.topic_name)
         for method in self._on_publish:
             check_verdict(method, await self._decide(method, client, message))
 
@@ -282,7 +286,7 @@ class Hooks:
                 self._tell_now(before, client, message)
                 if isinstance(error, MqttError):
                     raise
-                raise refusal_of(method) from error
+                raise hook_failure_error(method) from error
 
     async def on_unsubscribe(self, client: ClientInfo, topic_filter: str) -> None:
         for method in self._on_unsubscribe:
@@ -292,10 +296,10 @@ class Hooks:
 
     async def on_subscribe(self, client: ClientInfo, request: SubscribeRequest) -> SubscribeRequest:
         for method in self._on_subscribe:
-            request = expect(SubscribeRequest, method, await self._decide(method, client, request))
+            request = validate_type(SubscribeRequest, method, await self._decide(method, client, request))
             numbers = request.qos in (0, 1, 2) and request.retain_handling in (0, 1, 2)
             if not numbers or not isinstance(request.topic_filter, str):
-                raise rubbish(method, request, "SubscribeRequest")
+                raise invalid_result_error(method, request, "SubscribeRequest")
         return request
 
     def on_publish_deliver(self, client_id: str, message: Message) -> Message | None:
@@ -304,11 +308,11 @@ class Hooks:
             try:
                 changed = self._contexts.initial.copy().run(method.call, client_id, message)
                 if changed is not message:
-                    changed = sound_message(method, changed)
+                    changed = validate_message(method, changed)
                     interval = message.properties.get(EXPIRY_INTERVAL)
                     message = self._update_expiry(changed, interval, message.expires_at)
             except (Exception, asyncio.CancelledError):  # raised by the hook itself
-                failed(method)
+                log_hook_failure(method)
                 return None
         return message
 
@@ -324,7 +328,7 @@ class Hooks:
                         warn_once(method, result, "so the message is not delivered; return True or False")
                     return False
             except (Exception, asyncio.CancelledError):
-                failed(method)
+                log_hook_failure(method)
                 return False
         return True
 
@@ -335,7 +339,7 @@ class Hooks:
         for provider in self._on_auth:
             step = await self._decide(provider, client, method, data)
             if step is not None:
-                return sound_step(provider, expect(AuthStep, provider, step))
+                return validate_auth_step(provider, validate_type(AuthStep, provider, step))
         raise BadAuthenticationMethod(f"no hook handles authentication method {quote(method)}")
 
     async def store_retained(self, message: Message) -> None:
@@ -349,9 +353,9 @@ class Hooks:
         try:
             found = await self._call(provider, topic_filter)
             messages: list[Any] = self._contexts.initial.copy().run(list, found)  # it may be a generator
-            return [sound_message(provider, message) for message in messages]
+            return [validate_message(provider, message) for message in messages]
         except Exception:
-            failed(provider)
+            log_hook_failure(provider)
             return ()
 
     # ---- notify all
@@ -386,15 +390,19 @@ class Hooks:
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:
-                raise refusal_of(method) from error
+                raise hook_failure_error(method) from error
             if found is not None:
-                found = sound_hold(method, found)
-                held = found if held is None else Hold(*map(both, parts_of(held), parts_of(found)))
+                found = validate_hold(method, found)
+                held = (
+                    found
+                    if held is None
+                    else Hold(*map(combine_futures, hold_futures(held), hold_futures(found)))
+                )
         if held is not None and held.acknowledgement is not None:
             self._last_held = held.acknowledgement
         return held
 
-    def note_taken(self, client: ClientInfo | None, message: Message, origin: Origin) -> None:
+    def notify_taken(self, client: ClientInfo | None, message: Message, origin: Origin) -> None:
         """Like `on_taken`, for a message that cannot be refused. A refusal is only logged."""
         try:
             self.on_taken(client, message, False, origin)
@@ -408,11 +416,11 @@ class Hooks:
             held = self._last_held = None
         for method in self._still_held:
             try:
-                found = sound_hold(method, Hold(self._call_now(method))).acknowledgement
+                found = validate_hold(method, Hold(self._call_now(method))).acknowledgement
             except Exception:
-                failed(method)
+                log_hook_failure(method)
             else:
-                held = both(held, found)
+                held = combine_futures(held, found)
         return held
 
     def on_taken_run(self, client: ClientInfo, packets: bytes, count: int) -> None:
@@ -445,7 +453,7 @@ class Hooks:
             try:
                 values |= {str(name): value for name, value in self._call_now(method).items()}
             except (Exception, asyncio.CancelledError):
-                failed(method)
+                log_hook_failure(method)
         return values
 
     def on_store_failed(self, failure: StoreError) -> None:
@@ -456,8 +464,8 @@ class Hooks:
 
     # ---- how a method is called
 
-    def _begin(self, method: Method, *args: Any) -> Any:
-        """Call *method* and return its result, or a Begun for `_wait` if it suspends.
+    def _begin(self, method: HookMethod, *args: Any) -> Any:
+        """Call *method* and return its result, or a StartedCoroutine for `_wait` if it suspends.
 
         A coroutine that never suspends needs no timeout. Outside a task the coroutine is not started yet,
         because it may use something that needs one, such as `asyncio.timeout`.
@@ -475,12 +483,14 @@ class Hooks:
         if not isinstance(result, CoroutineType):
             if not inspect.isawaitable(result):
                 return result
-            result = awaiting(result)
-        return Begun(result, None, context) if self.in_place else first_step(result, context)
+            result = as_coroutine(result)
+        return (
+            StartedCoroutine(result, None, context) if self.outside_task else start_eagerly(result, context)
+        )
 
-    async def _wait(self, begun: Begun) -> Any:
+    async def _wait(self, begun: StartedCoroutine) -> Any:
         """Await *begun* with the hook timeout. Outside a task, yield first so that the caller creates one."""
-        if self.in_place:
+        if self.outside_task:
             try:
                 await asyncio.sleep(0)
             except BaseException:
@@ -488,52 +498,52 @@ class Hooks:
                 raise
         return await wait_for_hook(begun, self._timeout)
 
-    async def _call(self, method: Method, *args: Any) -> Any:
+    async def _call(self, method: HookMethod, *args: Any) -> Any:
         result = self._begin(method, *args)
-        return await self._wait(result) if isinstance(result, Begun) else result
+        return await self._wait(result) if isinstance(result, StartedCoroutine) else result
 
-    async def _decide(self, method: Method, *args: Any) -> Any:
+    async def _decide(self, method: HookMethod, *args: Any) -> Any:
         try:
             return await self._call(method, *args)
         except MqttError:
             raise
         except Exception as error:
-            raise refusal_of(method) from error
+            raise hook_failure_error(method) from error
 
-    async def _decide_begun(self, method: Method, begun: Begun) -> Any:
+    async def _decide_begun(self, method: HookMethod, begun: StartedCoroutine) -> Any:
         try:
             return await self._wait(begun)
         except MqttError:
             raise
         except Exception as error:
-            raise refusal_of(method) from error
+            raise hook_failure_error(method) from error
 
-    async def _tell(self, methods: tuple[Method, ...], *args: Any) -> None:
+    async def _tell(self, methods: tuple[HookMethod, ...], *args: Any) -> None:
         for method in methods:
             try:
                 check_notification_result(method, await self._call(method, *args))
             except Exception:
-                failed(method)
+                log_hook_failure(method)
 
-    def _call_now(self, method: Method, *args: Any) -> Any:
+    def _call_now(self, method: HookMethod, *args: Any) -> Any:
         result = self._contexts.select(args[0] if args else None).run(method.call, *args)
         if isinstance(result, CoroutineType):
             result.close()
             raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
         return result
 
-    def _tell_now(self, methods: tuple[Method, ...], *args: Any) -> None:
+    def _tell_now(self, methods: tuple[HookMethod, ...], *args: Any) -> None:
         for method in methods:
             try:
                 check_notification_result(method, self._call_now(method, *args))
             except (Exception, asyncio.CancelledError):
-                failed(method)
+                log_hook_failure(method)
 
 
-def _apply_publish_result(method: Method, result: Any, message: Message) -> Message:
+def _apply_publish_result(method: HookMethod, result: Any, message: Message) -> Message:
     """Return the message for the next hook. Raise MqttError if *result* refuses it."""
     if method.transforms:
-        return sound_message(method, result)
+        return validate_message(method, result)
     check_verdict(method, result)
     return message
 

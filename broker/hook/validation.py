@@ -20,7 +20,7 @@ T = TypeVar("T")
 Future = asyncio.Future[None]
 
 
-class Method:
+class HookMethod:
     """One hook's handler for one event."""
 
     __slots__ = ("call", "event", "hook", "transforms", "warned")
@@ -33,23 +33,23 @@ class Method:
         self.warned = False  # an unexpected result has been logged
 
 
-def failed(method: Method) -> None:
+def log_hook_failure(method: HookMethod) -> None:
     log.exception("hook %s failed in %s", method.hook, method.event)
 
 
-def refusal_of(method: Method) -> ImplementationSpecificError:
+def hook_failure_error(method: HookMethod) -> ImplementationSpecificError:
     """Log the exception being handled and return the error that refuses the request."""
-    failed(method)
+    log_hook_failure(method)
     return ImplementationSpecificError(f"hook {method.hook} failed in {method.event}")
 
 
-def rubbish(method: Method, value: Any, wanted: str) -> ImplementationSpecificError:
+def invalid_result_error(method: HookMethod, value: Any, wanted: str) -> ImplementationSpecificError:
     """Log an invalid result and return the error that refuses the request."""
     log.error("%s.%s returned %.200r; expected a valid %s", method.hook, method.event, value, wanted)
     return ImplementationSpecificError(f"{method.hook}.{method.event} did not return a valid {wanted}")
 
 
-def warn_once(method: Method, value: Any, advice: str) -> None:
+def warn_once(method: HookMethod, value: Any, advice: str) -> None:
     """Log the first unexpected result of *method*. Most values are shown by type: they may hold secrets."""
     if method.warned:
         return
@@ -68,7 +68,7 @@ def is_refusal(value: Any) -> bool:
     return issubclass(kind, BaseException)
 
 
-def raise_if_refusal(method: Method, value: Any) -> None:
+def raise_if_refusal(method: HookMethod, value: Any) -> None:
     """Raise the MqttError that *value* stands for, if it is a refusal."""
     if not is_refusal(value):
         return
@@ -84,7 +84,7 @@ def raise_if_refusal(method: Method, value: Any) -> None:
     raise NotAuthorized(text)
 
 
-def check_verdict(method: Method, value: Any) -> None:
+def check_verdict(method: HookMethod, value: Any) -> None:
     """Check the result of a handler that can only allow or refuse. Raise MqttError if it refuses."""
     if value is None or value is True:
         return
@@ -95,26 +95,26 @@ def check_verdict(method: Method, value: Any) -> None:
     warn_once(method, value, "which is ignored, so the request is allowed; return False to refuse it")
 
 
-def check_notification_result(method: Method, value: Any) -> None:
+def check_notification_result(method: HookMethod, value: Any) -> None:
     """Warn if the handler of a notification tries to refuse."""
     if value is not None and is_refusal(value):
         warn_once(method, value, "which is ignored: this event is a notification and cannot refuse")
 
 
-def expect(kind: type[T], method: Method, value: Any) -> T:
+def validate_type(kind: type[T], method: HookMethod, value: Any) -> T:
     """Return *value* if it has the required type. Raise MqttError for a refusal or any other value."""
     if isinstance(value, kind):
         return value
     raise_if_refusal(method, value)
-    raise rubbish(method, value, kind.__name__)
+    raise invalid_result_error(method, value, kind.__name__)
 
 
-def sound_message(method: Method, value: Any) -> Message:
+def validate_message(method: HookMethod, value: Any) -> Message:
     """Return *value* if it is a Message that can be encoded and stored, and reset its caches.
 
     Raise MqttError otherwise. An invalid Topic Name gives 0x90, as it does for a client.
     """
-    message = expect(Message, method, value)
+    message = validate_type(Message, method, value)
     payload: Any = message.payload
     qos: Any = message.qos
     retain: Any = message.retain
@@ -128,14 +128,14 @@ def sound_message(method: Method, value: Any) -> Message:
         property_block(message.properties, Place.PUBLISH)
         check_topic_name(message.topic_name)
     except (AttributeError, TypeError, ValueError, KeyError, OverflowError) as error:
-        raise rubbish(method, value, "Message") from error
+        raise invalid_result_error(method, value, "Message") from error
     if not sound:
-        raise rubbish(method, value, "Message")
+        raise invalid_result_error(method, value, "Message")
     message.changed()
     return message
 
 
-def fields_of(message: Message) -> tuple[Any, ...]:
+def snapshot_fields(message: Message) -> tuple[Any, ...]:
     """Return a snapshot of the message for `is_unchanged`."""
     return (
         message.topic_name,
@@ -166,37 +166,39 @@ def _is_current(message: Message) -> bool:
     return message.block is not None and message.properties == message.block.travels
 
 
-def settled(message: Message) -> Message:
+def drop_stale_encoding(message: Message) -> Message:
     """Discard the cached property block if a hook changed the properties, and return the message."""
     if message.block is not None and not _is_current(message):
         message.block = None
     return message
 
 
-def sound_step(method: Method, step: AuthStep) -> AuthStep:
+def validate_auth_step(method: HookMethod, step: AuthStep) -> AuthStep:
     said: dict[str, Any] = {"authentication_data": step.data, "reason_string": step.reason_string}
     said["user_property"] = list(step.user_properties) or None
     try:
         property_block({name: value for name, value in said.items() if value is not None}, Place.AUTH)
     except (AttributeError, TypeError, ValueError, KeyError) as error:
-        raise rubbish(method, step, "AuthStep") from error
+        raise invalid_result_error(method, step, "AuthStep") from error
     return step
 
 
-def sound_hold(method: Method, hold: Any) -> Hold:
+def validate_hold(method: HookMethod, hold: Any) -> Hold:
     if asyncio.iscoroutine(hold):
         hold.close()
-    parts = parts_of(expect(Hold, method, hold))
+    parts = hold_futures(validate_type(Hold, method, hold))
     if not all(part is None or asyncio.isfuture(part) for part in parts):
-        raise rubbish(method, hold, "Hold")
+        raise invalid_result_error(method, hold, "Hold")
     return hold  # type: ignore[no-any-return]
 
 
-def parts_of(hold: Hold) -> tuple[asyncio.Future[None] | None, asyncio.Future[None] | None]:
+def hold_futures(hold: Hold) -> tuple[asyncio.Future[None] | None, asyncio.Future[None] | None]:
     return hold.acknowledgement, hold.reading
 
 
-def both(one: asyncio.Future[None] | None, other: asyncio.Future[None] | None) -> asyncio.Future[None] | None:
+def combine_futures(
+    one: asyncio.Future[None] | None, other: asyncio.Future[None] | None
+) -> asyncio.Future[None] | None:
     """Return a future that waits for both optional futures."""
     if one is None or other is None:
         return one or other
@@ -204,7 +206,7 @@ def both(one: asyncio.Future[None] | None, other: asyncio.Future[None] | None) -
     return both  # type: ignore[no-any-return]
 
 
-def failure_of(until: Future) -> MqttError | None:
+def future_error(until: Future) -> MqttError | None:
     """Return the error of a completed future as a MqttError, or None if it succeeded."""
     failure = None if until.cancelled() else until.exception()
     if failure is None and not until.cancelled():

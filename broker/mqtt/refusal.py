@@ -68,7 +68,7 @@ def check_first_bytes(data: bytes) -> None:
         raise UnknownProtocol("the client speaks HTTP on an MQTT listener: add a ws:// address to listen")
 
 
-def explain(error: MqttError, protocol: Protocol) -> dict[str, Any]:
+def error_properties(error: MqttError, protocol: Protocol) -> dict[str, Any]:
     """Reason String and User Properties that go with *error*."""
     properties: dict[str, Any] = {}
     if protocol.reason_strings and error.reason >= 0x80:
@@ -76,10 +76,10 @@ def explain(error: MqttError, protocol: Protocol) -> dict[str, Any]:
         properties["reason_string"] = text
     if error.user_properties:
         properties["user_property"] = list(error.user_properties)
-    return sendable(properties, Place.CONNACK)
+    return encodable_properties(properties, Place.CONNACK)
 
 
-def sendable(properties: dict[str, Any], place: Place) -> dict[str, Any]:
+def encodable_properties(properties: dict[str, Any], place: Place) -> dict[str, Any]:
     """*properties*, which a program gave, without those that no packet can carry."""
     found = {}
     for name, value in properties.items():
@@ -92,7 +92,7 @@ def sendable(properties: dict[str, Any], place: Place) -> dict[str, Any]:
     return found
 
 
-def connack_refusal(
+def encode_connack_refusal(
     error: MqttError, version: Version | None, limit: int | None, protocol: Protocol
 ) -> bytes | None:
     """The CONNACK that refuses with *error*; None where the standard has no answer but to close.
@@ -121,7 +121,7 @@ def _unsupported(level: int, protocol: Protocol) -> bytes:
     return b"\x20\x02\x00\x01" if in_form_3 else b"\x20\x03\x00\x84\x00"
 
 
-def disconnect(error: MqttError, limit: int | None, protocol: Protocol) -> bytes | None:
+def encode_disconnect(error: MqttError, limit: int | None, protocol: Protocol) -> bytes | None:
     """The DISCONNECT that tells a 5.0 client of *error*; None if not even that fits its *limit*."""
     reason, properties = _reason(error, DISCONNECT_CODES, protocol)
     return fit(Disconnect(reason, properties), Version.MQTT_5, limit)
@@ -131,7 +131,7 @@ def _reason(
     error: MqttError, allowed: frozenset[int], protocol: Protocol
 ) -> tuple[ReasonCode, dict[str, Any]]:
     reason = error.reason if error.reason in allowed else ReasonCode.UNSPECIFIED_ERROR
-    properties = explain(error, protocol)
+    properties = error_properties(error, protocol)
     if error.server_reference and reason in WITH_REFERENCE:
-        properties |= sendable({"server_reference": error.server_reference}, Place.CONNACK)
+        properties |= encodable_properties({"server_reference": error.server_reference}, Place.CONNACK)
     return reason, properties

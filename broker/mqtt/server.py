@@ -1,4 +1,4 @@
-"""Connections: all of one broker, from the accepted socket to the last trace of its client."""
+"""MqttServer: all of one broker, from the accepted socket to the last trace of its client."""
 
 from __future__ import annotations
 
@@ -12,38 +12,39 @@ from typing import Any
 from broker.core.state import Core
 from broker.errors import ServerShuttingDown
 from broker.hook.cancellation import cancel_task
-from broker.hook.eager import Rest
+from broker.hook.eager import ResumedCoroutine
 from broker.log_limiter import LogLimiter
-from broker.mqtt.client import Client, ClientTerms, no_lane
-from broker.mqtt.fastlane.connect import Express
-from broker.mqtt.fastlane.lane import Lane
-from broker.mqtt.handlers.disconnect import say_goodbye, serve_client
-from broker.mqtt.handlers.dispatch import dispatcher
-from broker.mqtt.handlers.publish import check_publish_topic, handle_publish, not_stored
+from broker.mqtt.client import Client, ClientContext, no_fast_lane
+from broker.mqtt.fastlane.connect import ConnectPath
+from broker.mqtt.fastlane.lane import FastLane
+from broker.mqtt.handlers.disconnect import handle_empty_disconnect, serve_client
+from broker.mqtt.handlers.dispatch import make_dispatcher
+from broker.mqtt.handlers.publish import check_publish_topic, handle_publish, reject_unstored_publish
 from broker.mqtt.output import Flusher
 from broker.packet.reader import Readers, TopicNames
-from broker.transport.base import Awake, Connection, Peer, Turn
+from broker.transport.base import Awake, Connection, LoopIteration, Peer
 
 log = logging.getLogger("broker")
 
 PUBLISH = 3  # the packet type, which the fast lane leaves alone while hooks inspect it
-OVERFLOW = 64  # connections above the maximum that are still read, so that CONNACK can say why
+# connections above the maximum that are still read, so that CONNACK can say why
+MAX_OVERFLOW_CONNECTIONS = 64
 
 
-class Connections:
+class MqttServer:
     """Every client that has a connection, and the task that serves it while it has something to say."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         names = TopicNames(core.config.protocol.disallowed_code_points == "reject")
-        lane = Lane(core, names, check_publish_topic, handle_publish)
-        self._terms = client_terms(core, names, lane, self._serve, self._goodbye)
-        self.settle = lane.judged.settle
+        lane = FastLane(core, names, check_publish_topic, handle_publish)
+        self._context = build_client_context(core, names, lane, self._serve, self._goodbye)
+        self.flush_pending = lane.precheck.flush_pending
         self._tasks: dict[Client, asyncio.Task[bool] | None] = {}
         self._addresses: Counter[str] = Counter()
         self._refusal_log = LogLimiter(log, core.clock)
-        self.open = False  # new ones are accepted
-        self.turn = Turn(Awake(core.config.capacity.stay_awake))
+        self.accepting = False  # new ones are accepted
+        self.loop_iteration = LoopIteration(Awake(core.config.capacity.stay_awake))
 
     def __len__(self) -> int:
         return len(self._tasks)
@@ -52,11 +53,11 @@ class Connections:
         """As they are now: some may go while the caller looks at others."""
         return iter(tuple(self._tasks))
 
-    def begin(self) -> None:
+    def start_accepting(self) -> None:
         """Accept clients. A Flusher that another loop left behind would wait for that loop."""
-        self.open, self._terms.flusher = True, Flusher(self.turn)
+        self.accepting, self._context.flusher = True, Flusher(self.loop_iteration)
 
-    def task(self, client: Client) -> asyncio.Task[bool] | None:
+    def task_for(self, client: Client) -> asyncio.Task[bool] | None:
         """The one that serves *client* at the moment."""
         return self._tasks.get(client)
 
@@ -69,15 +70,15 @@ class Connections:
         core, capacity = self._core, self._core.config.capacity
         core.stats.connections += 1
         peer, most = connection.peer, capacity.maximum_connections_per_address
-        too_many = len(self._tasks) >= capacity.maximum_connections + OVERFLOW
-        if too_many or (most and self._fills(_host(peer), most)) or not self.open:
+        too_many = len(self._tasks) >= capacity.maximum_connections + MAX_OVERFLOW_CONNECTIONS
+        if too_many or (most and self._fills(_host(peer), most)) or not self.accepting:
             core.stats.connections_refused += 1
             self._log_refusal(peer, too_many)
             connection.abort()
             return
-        client = Client(connection, self._terms)
-        if core.hooks.look:
-            client.look(peer)
+        client = Client(connection, self._context)
+        if core.hooks.has_hooks:
+            client.create_info(peer)
         self._count(client, 1)
         self._tasks[client] = None
         connection.attach(client)
@@ -87,7 +88,7 @@ class Connections:
     def _log_refusal(self, peer: Peer, broker_is_full: bool) -> None:
         """Log why a connection is closed before anything is read from it."""
         level = logging.WARNING
-        if self.open:
+        if self.accepting:
             setting = "maximum_connections" if broker_is_full else "maximum_connections_per_address"
             limit = getattr(self._core.config.capacity, setting)
             cause = f"too many connections (capacity.{setting} = {limit})"
@@ -102,17 +103,17 @@ class Connections:
 
     def _count(self, client: Client, step: int) -> None:
         """*client* is one more, or one less: its bytes, and its address if that matters to anybody."""
-        self._core.budget.take_anyway(step * client.cost)
+        self._core.budget.reserve(step * client.idle_memory_bytes)
         if self._core.config.capacity.maximum_connections_per_address:
             host = _host(client.peer)
             self._addresses[host] += step
             if not self._addresses[host]:
                 del self._addresses[host]
 
-    def give_up(self, why: str) -> None:
+    def abort_all(self, why: str) -> None:
         """Drop every connection at once; one that is seen off has had its time, too."""
         for client, task in tuple(self._tasks.items()):
-            if client.over and task is not None:
+            if client.read_finished and task is not None:
                 cancel_task(task)
             client.abort(ServerShuttingDown(why))
             client.cancel()
@@ -125,10 +126,10 @@ class Connections:
         publishers with a plain hook 16 and 12 (mqttload connect, fanin; CPython 3.11).
         """
         work, hooks = serve_client(self._core, client, data), self._core.hooks
-        if not data or hooks.need_task:
+        if not data or hooks.has_async_hooks:
             self._spawn(client, work)
             return
-        before, hooks.in_place = hooks.in_place, True
+        before, hooks.outside_task = hooks.outside_task, True
         try:
             waits_for = work.send(None)
         except StopIteration as done:
@@ -137,18 +138,18 @@ class Connections:
         except (Exception, asyncio.CancelledError) as error:
             self._failed(client, error)
         else:
-            task = self._spawn(client, Rest(work, waits_for))
-            client.task = None if client.over else task
+            task = self._spawn(client, ResumedCoroutine(work, waits_for))
+            client.task = None if client.read_finished else task
         finally:
-            hooks.in_place = before
+            hooks.outside_task = before
 
     def _goodbye(self, client: Client) -> None:
         """*client*, which nobody serves, has sent DISCONNECT and nothing else."""
-        client.serving = 1
+        client.read_state = 1
         try:
-            waits = say_goodbye(self._core, client)
+            waits = handle_empty_disconnect(self._core, client)
         except Exception as error:
-            client.fail_inside(error, "end of a connection")
+            client.abort_on_internal_error(error, "end of a connection")
             self._forget(client)
         else:
             if waits is None:
@@ -177,8 +178,8 @@ class Connections:
     def _forget(self, client: Client) -> None:
         del self._tasks[client]
         self._count(client, -1)
-        if self._core.hooks.verdicts is not None:
-            self._core.hooks.verdicts.forget(client.info)
+        if self._core.hooks.permissions is not None:
+            self._core.hooks.permissions.invalidate(client.info)
 
 
 async def _gone(waits: Awaitable[None]) -> bool:
@@ -191,16 +192,16 @@ def _host(peer: Peer) -> str:
     return "" if peer.transport == "unix" else peer.address.rpartition(":")[0]
 
 
-def client_terms(
+def build_client_context(
     core: Core,
     names: TopicNames,
-    lane: Lane,
+    lane: FastLane,
     serve: Callable[[Client, bytes], None],
     goodbye: Callable[[Client], None],
-) -> ClientTerms:
-    express = Express(core, goodbye)
-    fast, watched = core.config.capacity.fast_lane, core.hooks.inspects_publish and not lane.judged.open
-    return ClientTerms(
+) -> ClientContext:
+    connect_path = ConnectPath(core, goodbye)
+    fast, watched = core.config.capacity.fast_lane, core.hooks.inspects_publish and not lane.precheck.enabled
+    return ClientContext(
         limits=core.config.limits,
         protocol=core.config.protocol,
         clock=core.clock,
@@ -209,11 +210,11 @@ def client_terms(
         journal=core.journal,
         readers=Readers(core.config.limits.maximum_packet_size, names, PUBLISH if watched else -1),
         dropped=core.dropped,
-        dispatch=dispatcher(core),
+        dispatch=make_dispatcher(core),
         serve=serve,
-        lane=lane.take if lane.open and fast else no_lane,
-        offers_again=lane.judged.open and core.hooks.need_task,
-        express=express.take if express.open and fast else None,
-        delivered=core.hooks.on_delivered if core.hooks.hears_delivered else None,
-        not_stored=partial(not_stored, core),
+        fast_lane=lane.consume if lane.enabled and fast else no_fast_lane,
+        retry_fast_lane_in_task=lane.precheck.enabled and core.hooks.has_async_hooks,
+        fast_connect=connect_path.consume if connect_path.enabled and fast else None,
+        on_delivered=core.hooks.on_delivered if core.hooks.has_on_delivered else None,
+        reject_unstored=partial(reject_unstored_publish, core),
     )

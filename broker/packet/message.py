@@ -17,11 +17,11 @@ from broker.packet.properties import (
     text_size,
     travelling,
 )
-from broker.packet.raw import LAST_IDENTIFIER as LAST_IDENTIFIER
-from broker.packet.raw import bounds as bounds
-from broker.packet.raw import halves as halves
+from broker.packet.raw import MAX_PACKET_ID as LAST_IDENTIFIER
+from broker.packet.raw import convert_publishes as rewrite
+from broker.packet.raw import packet_bounds as bounds
+from broker.packet.raw import packet_id_bytes as halves
 from broker.packet.raw import renumber, renumber_each, topic_size
-from broker.packet.raw import rewrite as rewrite
 from broker.packet.wire import Seen, TopicNames, string_bytes, varint_bytes
 
 # The names from packet.raw and packet.properties are also part of this module's public interface.

@@ -10,17 +10,17 @@ from broker.packet.properties import (
 )
 from broker.packet.wire import varint_bytes
 
-LAST_IDENTIFIER: Final = 65535
+MAX_PACKET_ID: Final = 65535
 
 
 @cache
-def halves() -> tuple[bytes, bytes]:
+def packet_id_bytes() -> tuple[bytes, bytes]:
     """The high and the low bytes of all Packet Identifiers, by identifier."""
-    numbers = range(LAST_IDENTIFIER + 1)
+    numbers = range(MAX_PACKET_ID + 1)
     return bytes(number >> 8 for number in numbers), bytes(number & 0xFF for number in numbers)
 
 
-def bounds(data: bytes, at: int) -> tuple[int, int]:
+def packet_bounds(data: bytes, at: int) -> tuple[int, int]:
     """Where the body of the packet at *at* begins and ends; an end of 0: its length is not there or not ours.
 
     It may end behind *data*. A length of more than two bytes, or one that is longer than needed, is not ours.
@@ -36,14 +36,14 @@ def bounds(data: bytes, at: int) -> tuple[int, int]:
     return start, start + length
 
 
-def rewrite(stretch: bytes, five: bool, qos: int, to_five: bool, to_qos: int) -> bytes:
+def convert_publishes(stretch: bytes, five: bool, qos: int, to_five: bool, to_qos: int) -> bytes:
     """PUBLISH packets of one version and QoS as those of another; *to_qos* is *qos* or lower.
 
     *stretch* has no flags but *qos*, and properties of less than 128 bytes, which 3.x does not get.
     """
     out, at, first_byte = bytearray(), 0, bytes((0x30 | to_qos << 1,))
     while at < len(stretch):
-        start, at = bounds(stretch, at)
+        start, at = packet_bounds(stretch, at)
         topic_end = start + 2 + (stretch[start] << 8 | stretch[start + 1])
         block_at = topic_end + (2 if qos else 0)
         payload_at = block_at + 1 + stretch[block_at] if five else block_at
@@ -61,7 +61,7 @@ def topic_size(name: bytes) -> int:
 
 def renumber(packets: bytes, size: int, offset: int, first: int) -> bytes:
     """*packets* of *size* bytes each, with the identifiers from *first* on, which stand at *offset*."""
-    high, low = halves()
+    high, low = packet_id_bytes()
     count = len(packets) // size
     out = bytearray(packets)
     out[offset::size] = high[first : first + count]
@@ -73,7 +73,7 @@ def renumber_each(packets: bytes, first: int) -> bytes:
     """The same for packets of any size."""
     out, at = bytearray(packets), 0
     while at < len(packets):
-        start, at = bounds(packets, at)
+        start, at = packet_bounds(packets, at)
         place = start + 2 + (packets[start] << 8 | packets[start + 1])
         out[place] = first >> 8
         out[place + 1] = first & 0xFF

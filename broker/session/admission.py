@@ -7,54 +7,66 @@ from typing import Any, Final
 
 from broker.errors import QuotaExceeded
 from broker.packet.message import Message
-from broker.session.context import Terms
+from broker.session.context import SessionContext
 from broker.session.flow_control import queue_full_error
 from broker.session.session import Session
-from broker.store.budget import SMALL
+from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.topic.subscription import Subscription
 from broker.topic.tree import Route
 
 CHECKED_POLICIES: Final = ("slow_publishers", "refuse")
 
 
-def is_selective(terms: Terms) -> bool:
+def is_selective(context: SessionContext) -> bool:
     """Return True if even a small message may be refused at the moment."""
-    if terms.queue_full == "slow_publishers":
-        return bool(terms.flow.congested) or terms.budget.used > terms.budget.pressure_from
-    return terms.queue_full == "refuse"
+    if context.queue_full == "slow_publishers":
+        return bool(context.flow.congested) or context.budget.used > context.budget.pressure_from
+    return context.queue_full == "refuse"
 
 
-def needs_check(terms: Terms, message: Message) -> bool:
+def needs_check(context: SessionContext, message: Message) -> bool:
     """Return False if `check_room` can be skipped."""
-    return is_selective(terms) or (len(message.payload) > SMALL and terms.queue_full in CHECKED_POLICIES)
+    return is_selective(context) or (
+        len(message.payload) > SMALL_MESSAGE_BYTES and context.queue_full in CHECKED_POLICIES
+    )
 
 
-def check_room(terms: Terms, route: Route[Any], message: Message, publisher: Session | None) -> None:
+def check_room(
+    context: SessionContext, route: Route[Any], message: Message, publisher: Session | None
+) -> None:
     """Raise QuotaExceeded if a recipient that `limits.queue_full` protects has no room for the message.
 
     "refuse" protects every session. "slow_publishers" protects the sessions that are consuming.
     """
-    recipients = _protected_sessions(terms, route.direct, message)
+    recipients = _protected_sessions(context, route.direct, message)
     for group in route.groups:
-        members = _protected_sessions(terms, [subscription for _, subscription in group], message)
+        members = _protected_sessions(context, [subscription for _, subscription in group], message)
         if len(members) == len(group) > 0:
-            recipients.append(min(members, key=lambda member: (not member.has_room(message), member.bytes)))
+            recipients.append(
+                min(members, key=lambda member: (not member.has_room(message), member.message_bytes))
+            )
     for session in recipients:
-        if terms.queue_full == "refuse":
+        if context.queue_full == "refuse":
             if not session.has_room(message):
                 raise queue_full_error(session.client_id, session.describe_full_limit())
         elif publisher is not None:
-            terms.flow.check_relay(publisher, session)
-    cost = message.size + terms.overhead
+            context.flow.check_relay(publisher, session)
+    cost = message.size + context.overhead
     # A client that keeps up is sent a small message however little memory is left.
-    needed = sum(cost for session in recipients if session.bytes or cost > SMALL or not session.connected)
-    budget = terms.budget
-    if needed and not (budget.has(needed) if terms.queue_full == "refuse" else budget.has_reserve(needed)):
+    needed = sum(
+        cost
+        for session in recipients
+        if session.message_bytes or cost > SMALL_MESSAGE_BYTES or not session.connected
+    )
+    budget = context.budget
+    if needed and not (
+        budget.has_room(needed) if context.queue_full == "refuse" else budget.has_reserve(needed)
+    ):
         raise QuotaExceeded(f"memory limit reached (capacity.maximum_bytes = {budget.maximum})")
 
 
 def _protected_sessions(
-    terms: Terms, subscriptions: Iterable[Subscription], message: Message
+    context: SessionContext, subscriptions: Iterable[Subscription], message: Message
 ) -> list[Session]:
     sessions = []
     for subscription in subscriptions:
@@ -64,6 +76,6 @@ def _protected_sessions(
         effective = subscription.own if session.client_id == message.client_id else subscription
         if effective is None or not effective.qos:
             continue
-        if terms.queue_full == "refuse" or terms.flow.is_consuming(session):
+        if context.queue_full == "refuse" or context.flow.is_consuming(session):
             sessions.append(session)
     return sessions

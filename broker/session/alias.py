@@ -10,7 +10,7 @@ from broker.errors import ProtocolError, QuotaExceeded, TopicAliasInvalid
 from broker.packet.packets import Publish
 from broker.store.budget import ByteBudget
 
-LONGEST_NAME: Final = 1024  # characters of a Topic Name that gets an alias from us: they are kept
+MAX_ALIASED_TOPIC_CHARS: Final = 1024  # characters of a Topic Name that gets an alias from us: they are kept
 
 
 class InboundAliases:
@@ -44,14 +44,14 @@ class InboundAliases:
 
     def _set(self, alias: int, topic_name: str) -> None:
         growth = len(topic_name) - len(self.names.get(alias, ""))
-        if growth > 0 and not self._budget.has(growth):
+        if growth > 0 and not self._budget.has_room(growth):
             raise QuotaExceeded("the byte budget of the broker is spent")
-        self._budget.take_anyway(growth)
+        self._budget.reserve(growth)
         self.names[alias] = topic_name
 
     def clear(self) -> None:
         """The connection is gone."""
-        self._budget.give(sum(map(len, self.names.values())))
+        self._budget.release(sum(map(len, self.names.values())))
         self.names.clear()
 
 
@@ -73,7 +73,7 @@ class OutboundAliases:
         alias = self._aliases.get(topic_name)
         if alias is not None:
             return alias, False
-        if len(topic_name) > LONGEST_NAME:
+        if len(topic_name) > MAX_ALIASED_TOPIC_CHARS:
             return 0, True
         if len(self._aliases) < self._maximum:
             return len(self._aliases) + 1, True

@@ -16,7 +16,7 @@ from broker.topic.subscription import Subscription
 NEVER: Final = float("inf")
 
 
-class Link(Protocol):
+class SessionClient(Protocol):
     """What a session needs of the client that is connected to it."""
 
     def publish(
@@ -34,21 +34,21 @@ class Link(Protocol):
         It leaves when batch *after* of the journal is committed; 0: at once.
         """
 
-    def publish_queued(self, session: Any) -> bool:
+    def publish_queued_run(self, session: Any) -> bool:
         """Send what the queue of *session*, which is `ready`, begins with in one piece; False: one by one."""
 
     def send(self, packet: Pubrel, after: int = 0) -> None:
         """Queue a control packet; never dropped. *after* is as in `publish`."""
 
-    def fits(self, message: Message, qos: int, identifiers: tuple[int, ...]) -> bool:
+    def fits_packet_size(self, message: Message, qos: int, identifiers: tuple[int, ...]) -> bool:
         """Whether the client's Maximum Packet Size allows the PUBLISH of *message*."""
 
     @property
-    def keeps_retain(self) -> bool:
+    def supports_retain_as_published(self) -> bool:
         """It knows Retain As Published: 3.x does not, whoever made the subscription."""
 
     @property
-    def handling(self) -> bool:
+    def handler_running(self) -> bool:
         """True while a handler is running or waiting, so that no further packet is read."""
 
     @property
@@ -56,43 +56,43 @@ class Link(Protocol):
         """Its socket takes no more: QoS 1 and 2 had better wait in the session."""
 
 
-class Recorder(Protocol):
+class SessionRecorder(Protocol):
     """What a session tells a durable store: every change of its state, before anybody else sees it."""
 
-    whole: bool
+    is_persistent: bool
 
     @property
-    def stored(self) -> bool:
+    def is_committed(self) -> bool:
         """Whether the session would be there after a crash in this moment."""
 
-    def note(self) -> None:
+    def save_session(self) -> None:
         """Will, deadlines, owner or interval have changed."""
 
-    def subscribed(self, subscription: Subscription) -> None: ...
+    def save_subscription(self, subscription: Subscription) -> None: ...
 
-    def unsubscribed(self, topic_filter: str) -> None: ...
+    def delete_subscription(self, topic_filter: str) -> None: ...
 
-    def kept(self, delivery: Delivery) -> None: ...
+    def add_delivery(self, delivery: Delivery) -> None: ...
 
-    def stepped(self, delivery: Delivery) -> int:
+    def update_delivery(self, delivery: Delivery) -> int:
         """It was sent or released; gives the batch that must be committed before that leaves, or 0."""
 
-    def unstored(self, delivery: Delivery) -> int:
+    def uncommitted_batch(self, delivery: Delivery) -> int:
         """The batch of its last change, if that is not committed yet, else 0."""
 
-    def gone(self, delivery: Delivery) -> int:
-        """It is not ours any more; as `stepped`."""
+    def delete_delivery(self, delivery: Delivery) -> int:
+        """It is not ours any more; as `update_delivery`."""
 
     @property
-    def takes_runs(self) -> bool:
+    def supports_runs(self) -> bool:
         """Whether it can be told of many messages at once."""
 
-    def kept_run(self, run: Any, stored: Any, packet_id: int = 0) -> Any:
+    def add_run(self, run: Any, stored: Any, packet_id: int = 0) -> Any:
         """The session owns the messages of a QueuedRun: see record.Part."""
 
-    def held(self, packet_id: int, message: Message) -> None: ...
+    def add_held(self, packet_id: int, message: Message) -> None: ...
 
-    def let_go(self, packet_id: int, message: Message) -> None: ...
+    def delete_held(self, packet_id: int, message: Message) -> None: ...
 
 
 def _nobody(session: Any) -> None:
@@ -100,17 +100,17 @@ def _nobody(session: Any) -> None:
 
 
 @dataclass(slots=True, kw_only=True)
-class Terms:
+class SessionContext:
     """What all sessions of one broker share."""
 
     clock: Callable[[], float]
     budget: ByteBudget
     flow: FlowControl
     dropped: Callable[[str, Message | None, str], None]  # client_id, message, reason
-    expiring: Callable[[Any], None] = _nobody  # `queue_expires_at` of a session came nearer
+    schedule_queue_expiry: Callable[[Any], None] = _nobody  # `queue_expires_at` of a session came nearer
     overhead: int = 0  # bytes that the objects around a message or subscription take, in the budget
     maximum_queued_messages: int = 1000
     maximum_queued_bytes: int = 1 << 26  # queued, in flight and held, of one session
     queue_full: str = "drop_newest"
     queue_qos_0: bool = False
-    turnover: int = 0  # grows when a connection takes or leaves a session
+    connection_generation: int = 0  # grows when a connection takes or leaves a session

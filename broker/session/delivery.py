@@ -10,7 +10,7 @@ from broker.packet.enums import PacketType
 from broker.packet.message import Message
 
 
-class State(IntEnum):
+class DeliveryState(IntEnum):
     """What an outbound message waits for."""
 
     QUEUED = 0
@@ -20,15 +20,16 @@ class State(IntEnum):
     DONE = 4
 
 
-WAIT_PUBACK: Final = State.WAIT_PUBACK  # read for each message
-WAIT_PUBREC: Final = State.WAIT_PUBREC
-DONE: Final = State.DONE
+WAIT_PUBACK: Final = DeliveryState.WAIT_PUBACK  # read for each message
+WAIT_PUBREC: Final = DeliveryState.WAIT_PUBREC
+DONE: Final = DeliveryState.DONE
 # Every legal step; all else is a ProtocolError. A PUBACK or PUBREC of 0x80 or more ends it at once.
-NEXT: Final = {
-    (State.WAIT_PUBACK, PacketType.PUBACK): State.DONE,  # QoS 1 [4.3.2]
-    (State.WAIT_PUBREC, PacketType.PUBREC): State.WAIT_PUBCOMP,  # QoS 2 [4.3.3]: we answer PUBREL
-    (State.WAIT_PUBCOMP, PacketType.PUBREC): State.WAIT_PUBCOMP,  # PUBREC again: PUBREL again
-    (State.WAIT_PUBCOMP, PacketType.PUBCOMP): State.DONE,
+TRANSITIONS: Final = {
+    (DeliveryState.WAIT_PUBACK, PacketType.PUBACK): DeliveryState.DONE,  # QoS 1 [4.3.2]
+    # QoS 2 [4.3.3]: we answer PUBREL
+    (DeliveryState.WAIT_PUBREC, PacketType.PUBREC): DeliveryState.WAIT_PUBCOMP,
+    (DeliveryState.WAIT_PUBCOMP, PacketType.PUBREC): DeliveryState.WAIT_PUBCOMP,  # PUBREC again: PUBREL again
+    (DeliveryState.WAIT_PUBCOMP, PacketType.PUBCOMP): DeliveryState.DONE,
 }
 
 
@@ -36,57 +37,57 @@ NEXT: Final = {
 class Delivery:
     """One QoS 1 or 2 message on its way to one session.
 
-    *share* is the full filter of the shared subscription that chose this session, or empty.
-    *counted* says that it holds a slot of the current connection's Receive Maximum, *requested* that
+    *shared_filter* is the full filter of the shared subscription that chose this session, or empty.
+    *holds_slot* says that it holds a slot of the current connection's Receive Maximum, *from_subscribe* that
     it is a retained message which a SUBSCRIBE asked for: then *retain* holds for every version.
-    *record*, *row* and *batch* are what a durable store knows it by; the batch is that of its last change.
+    *record*, *row_id* and *batch* are what a durable store knows it by; the batch is that of its last change.
     """
 
     message: Message
     qos: int
     retain: bool
-    identifiers: tuple[int, ...]
-    share: str
+    subscription_ids: tuple[int, ...]
+    shared_filter: str
     packet_id: int
-    state: State
-    counted: bool
-    requested: bool
+    state: DeliveryState
+    holds_slot: bool
+    from_subscribe: bool
     record: Any
-    row: int
+    row_id: int
     batch: int
-    number: int  # of all that its session was ever sent
+    sequence: int  # of all that its session was ever sent
 
     def __init__(  # by hand, as in Publish
         self,
         message: Message,
         qos: int,
         retain: bool,
-        identifiers: tuple[int, ...] = (),
-        share: str = "",
+        subscription_ids: tuple[int, ...] = (),
+        shared_filter: str = "",
         packet_id: int = 0,
-        state: State = State.QUEUED,
-        counted: bool = False,
-        requested: bool = False,
-        number: int = 0,
+        state: DeliveryState = DeliveryState.QUEUED,
+        holds_slot: bool = False,
+        from_subscribe: bool = False,
+        sequence: int = 0,
     ) -> None:
         self.message = message
         self.qos = qos
         self.retain = retain
-        self.identifiers = identifiers
-        self.share = share
+        self.subscription_ids = subscription_ids
+        self.shared_filter = shared_filter
         self.packet_id = packet_id
         self.state = state
-        self.counted = counted
-        self.requested = requested
+        self.holds_slot = holds_slot
+        self.from_subscribe = from_subscribe
         self.record = None
-        self.row = 0
+        self.row_id = 0
         self.batch = 0
-        self.number = number
+        self.sequence = sequence
 
     @property
-    def plain(self) -> bool:
+    def can_join_run(self) -> bool:
         """Whether a SentRun can say all there is to know of it."""
-        more = self.retain or self.identifiers or self.share or self.record
+        more = self.retain or self.subscription_ids or self.shared_filter or self.record
         return self.qos == 1 and not more and self.message.expires_at is None
 
     def revoke(self) -> None:

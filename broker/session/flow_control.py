@@ -22,7 +22,7 @@ from typing import Any, Final, Protocol
 
 from broker.errors import QuotaExceeded
 from broker.log_limiter import LogLimiter, quote
-from broker.store.budget import RESERVE, ByteBudget
+from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
 
 log = logging.getLogger("broker.flow")
 
@@ -94,7 +94,7 @@ class FlowControl:
     def limit_bytes(self) -> int:
         """The backlog above which a subscriber is congested. It shrinks when memory is short."""
         if self._budget.used > self._budget.pressure_from:
-            return min(RESERVE, self._maximum_bytes)
+            return min(CLIENT_RESERVE_BYTES, self._maximum_bytes)
         return self._maximum_bytes
 
     def _describe_limit(self) -> str:

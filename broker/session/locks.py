@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 
 
-class ClientTurns:
+class ClientIdLocks:
     """Serialises what may wait between "is there a session" and "it is mine now". Holds only ids in use."""
 
     def __init__(self) -> None:
@@ -16,12 +16,12 @@ class ClientTurns:
         """Whether nobody has the turn of *client_id*: who does not wait needs none then."""
         return client_id not in self._waiting
 
-    def of(self, client_id: str) -> Turn:
+    def lock(self, client_id: str) -> ClientIdLock:
         """Wait for the turn of *client_id*; turns are given in the order they were asked for."""
-        return Turn(self._waiting, client_id)
+        return ClientIdLock(self._waiting, client_id)
 
 
-class Turn:
+class ClientIdLock:
     """`async with` it. Costs next to nothing while nobody else has it: every CONNECT takes one."""
 
     __slots__ = ("_client_id", "_waiting")

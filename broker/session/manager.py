@@ -8,15 +8,16 @@ import string
 from collections.abc import Callable, Collection, Iterator
 
 from broker.packet.message import text_size
-from broker.session.context import NEVER, Terms
+from broker.session.context import NEVER, SessionContext
 from broker.session.session import Session
 
-AT_ONCE = 10_000  # queued messages that one look at their deadlines may go through
-OVERHEAD = 900  # bytes that a session and its tables take in the budget, about: 250, and more with a store
+MAX_MESSAGES_PER_SWEEP = 10_000  # queued messages that one look at their deadlines may go through
+# bytes that a session and its tables take in the budget, about: 250, and more with a store
+SESSION_OVERHEAD_BYTES = 900
 ALPHABET = string.digits + string.ascii_letters
 
 
-class Deadlines:
+class DeadlineHeap:
     """Sessions by the time at which something about them is due.
 
     An entry is only a reminder: *when* of the session itself decides, so moving a deadline needs no
@@ -28,7 +29,7 @@ class Deadlines:
         self._heap: list[tuple[float, int, Session]] = []
         self._noted = 0
 
-    def note(self, session: Session, sessions: Collection[Session]) -> None:
+    def schedule(self, session: Session, sessions: Collection[Session]) -> None:
         """The deadline of *session* was set; *sessions* are all that exist."""
         when = self._when(session)
         if when != NEVER:
@@ -51,13 +52,15 @@ class Deadlines:
 class SessionManager:
     """All sessions. Deadlines wait in a heap, so that a look at them costs only what is due."""
 
-    def __init__(self, terms: Terms) -> None:
-        self.terms = terms
+    def __init__(self, context: SessionContext) -> None:
+        self.context = context
         self._sessions: dict[str, Session] = {}
-        self._ends = Deadlines(lambda session: session.ends_at)
-        self._wills = Deadlines(lambda session: session.will_due)
-        self._queues = Deadlines(lambda session: session.queue_expires_at)
-        terms.expiring = lambda session: self._queues.note(session, self._sessions.values())
+        self._ends = DeadlineHeap(lambda session: session.expires_at)
+        self._wills = DeadlineHeap(lambda session: session.will_due)
+        self._queues = DeadlineHeap(lambda session: session.queue_expires_at)
+        context.schedule_queue_expiry = lambda session: self._queues.schedule(
+            session, self._sessions.values()
+        )
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -78,13 +81,13 @@ class SessionManager:
 
     def create(self, client_id: str) -> Session:
         """A new, empty session in the place of whatever was there."""
-        session = self._sessions[client_id] = Session(client_id, self.terms)
+        session = self._sessions[client_id] = Session(client_id, self.context)
         return session
 
     @staticmethod
-    def cost(client_id: str, user_name: str | None) -> int:
+    def empty_session_bytes(client_id: str, user_name: str | None) -> int:
         """The bytes that a session with nothing in it takes of the budget."""
-        return text_size(client_id) + text_size(user_name or "") + OVERHEAD
+        return text_size(client_id) + text_size(user_name or "") + SESSION_OVERHEAD_BYTES
 
     def delete(self, session: Session) -> bool:
         """Forget *session*, still full; False when it was gone or replaced already."""
@@ -100,24 +103,24 @@ class SessionManager:
             if client_id not in self._sessions:
                 return client_id
 
-    def note_deadlines(self, session: Session) -> None:
+    def schedule_deadlines(self, session: Session) -> None:
         """To be called after `ends_at` or `will_due` of *session* was set."""
-        self._ends.note(session, self._sessions.values())
-        self._wills.note(session, self._sessions.values())
+        self._ends.schedule(session, self._sessions.values())
+        self._wills.schedule(session, self._sessions.values())
 
-    def due_wills(self, now: float) -> list[Session]:
+    def pop_due_wills(self, now: float) -> list[Session]:
         """The sessions whose will is due; each is returned once."""
         return [session for session in self._wills.pop_due(now) if session.will is not None]
 
-    def drop_expired(self, now: float) -> None:
+    def drop_expired_messages(self, now: float) -> None:
         """Drop queued messages that have expired by *now*. Costs only what is due, and not all at once."""
-        left = AT_ONCE
+        left = MAX_MESSAGES_PER_SWEEP
         for session in self._queues.pop_due(now):
             if left > 0:
                 left -= len(session.queue)
                 session.drop_expired()
             else:  # the next time
-                self.terms.expiring(session)
+                self.context.schedule_queue_expiry(session)
 
     def clean_expired(self, now: float) -> list[Session]:
         """The sessions whose life is over [MQTT-4.1.0-2], each returned once, for the caller to end.

@@ -11,13 +11,13 @@ from typing import Any
 from broker.errors import MqttError
 from broker.packet.enums import Version
 from broker.packet.message import Message, text_size
-from broker.packet.raw import bounds
+from broker.packet.raw import packet_bounds
 from broker.session.context import NEVER
-from broker.session.delivery import Delivery, State
+from broker.session.delivery import Delivery, DeliveryState
 from broker.session.manager import SessionManager
-from broker.session.record import Part, SessionRecord, StoredRun
+from broker.session.record import SessionRecord, StoredRun, StoredRunPart
 from broker.session.runs import QueuedRun, SentRun
-from broker.session.session import FOR_EVER, Session
+from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.session.will import PendingWill
 from broker.store.base import DurableStore, Row, Table
 from broker.store.journal import Journal, MessageRecord
@@ -29,7 +29,7 @@ from broker.topic.tree import SubscriptionTree
 
 log = logging.getLogger("broker.store")
 
-TURN = 1000  # rows that are read before others have a turn
+ROWS_PER_STEP = 1000  # rows that are read before others have a turn
 
 
 class Restore:
@@ -79,12 +79,12 @@ class Restore:
             try:
                 if says := fault(table, number, row):
                     raise ValueError(says)
-                self._journal.known(number)
+                self._journal.mark_id_used(number)
                 readers[table](number, row if row.blobs else row.values)
             except (KeyError, ValueError, TypeError, MqttError) as error:
                 log.error("%s: row %d of %s left out: %r", self._store.path, number, table.name, error)
                 self.orphans.append((table, number))
-            if count % TURN == 0:
+            if count % ROWS_PER_STEP == 0:
                 yield
 
     def _rows(self, tables: Iterable[Table]) -> Iterator[tuple[Table, int, Row]]:
@@ -106,18 +106,18 @@ class Restore:
         for table, number in self.orphans:
             self._journal.delete(table, number)
         for record in self._changed:
-            record.note()
+            record.save_session()
         for number, message in self._messages.items():
             if not message.record.references:
                 self._journal.delete(Table.MESSAGE, number)
         for number, run in self._runs.items():
-            if not run.stored.references:
+            if not run.stored_run.references:
                 self._journal.delete(Table.RUN, number)
         sessions, retained = len(self._by_row), len(self._retained)
         log.info("%s: %d sessions, %d retained messages", self._store.path, sessions, retained)
 
     def _message(self, number: int, row: Any) -> None:
-        message = self._messages[number] = message_of(row, self._journal.offset)
+        message = self._messages[number] = message_of(row, self._journal.clock_offset)
         message.record = MessageRecord(self._journal, number)
 
     def _run(self, number: int, row: Any) -> None:
@@ -136,11 +136,11 @@ class Restore:
         if (older := self._sessions.get(client_id)) is not None:
             self._leave_out(older)
         session = self._sessions.create(client_id)
-        session.charge(self._sessions.cost(client_id, user_name))
+        session.reserve_fixed_bytes(self._sessions.empty_session_bytes(client_id, user_name))
         session.user_name, session.expiry_interval = user_name, interval
         session.version = Version(version)
-        offset = self._journal.offset
-        session.ends_at = NEVER if ends_at is None else ends_at - offset
+        offset = self._journal.clock_offset
+        session.expires_at = NEVER if ends_at is None else ends_at - offset
         if will in self._messages:
             session.set_will(PendingWill(self._take(will), delay))
             session.will_due = NEVER if will_due is None else will_due - offset
@@ -148,12 +148,14 @@ class Restore:
         if will is not None and session.will is None:
             log.error("%s: the will of %.100r is not there", self._store.path, client_id)
             self._changed.append(record)
-        session.recorder, session.state = record, record if whole else None
+        session.recorder, session.state_recorder = record, record if whole else None
         self._by_row[number] = (session, record)
-        unseen = (ends_at is None and interval != FOR_EVER) or (will is not None and will_due is None)
+        unseen = (ends_at is None and interval != NEVER_EXPIRES_INTERVAL) or (
+            will is not None and will_due is None
+        )
         if connected or unseen or not whole:
             self.connected.append(session)
-        self._sessions.note_deadlines(session)
+        self._sessions.schedule_deadlines(session)
 
     def _leave_out(self, older: Session) -> None:
         """Another session has its ClientID: what a salvage found in a page that was not in use any more."""
@@ -175,16 +177,16 @@ class Restore:
         subscription = Subscription(
             topic_filter, qos, bool(no_local), bool(as_published), handling, identifiers, share_name
         )
-        record.restored_subscription(number, topic_filter)
-        session.state = None  # the store knows of it already
+        record.restore_subscription(number, topic_filter)
+        session.state_recorder = None  # the store knows of it already
         session.subscribe(subscription)
-        session.state = record
+        session.state_recorder = record
         self._tree.subscribe(session, subscription)
 
     def _delivery(self, number: int, values: tuple[Any, ...]) -> None:
         owner, message, qos, retain, requested, identifiers, share, packet_id, state = values
         session, record = self._by_row[owner]
-        if state and not session.inflight.is_free(packet_id):
+        if state and not session.inflight.ids_are_free(packet_id):
             raise ValueError(f"a second delivery with identifier {packet_id}")
         delivery = Delivery(
             self._take(message),
@@ -193,10 +195,10 @@ class Restore:
             tuple(map(int, identifiers.split(","))) if identifiers else (),
             share,
             packet_id,
-            State(state),
-            requested=bool(requested),
+            DeliveryState(state),
+            from_subscribe=bool(requested),
         )
-        delivery.record, delivery.row = record, number
+        delivery.record, delivery.row_id = record, number
         _charge(session, delivery.message)
         _put_back(session, delivery)
 
@@ -204,22 +206,22 @@ class Restore:
         owner, run, first, count, packet_id = values
         session, record = self._by_row[owner]
         inflight, restored = session.inflight, self._runs[run]
-        if first + count > restored.stored.count:
-            raise ValueError(f"{count} messages from {first} of a run that has {restored.stored.count}")
-        if packet_id and not inflight.is_free(packet_id, count):
+        if first + count > restored.stored_run.count:
+            raise ValueError(f"{count} messages from {first} of a run that has {restored.stored_run.count}")
+        if packet_id and not inflight.ids_are_free(packet_id, count):
             raise ValueError(f"a second delivery with identifier {packet_id} or one behind it")
-        self._journal.known(number + count - 1)
-        waiting = restored.queued(first, count, session.terms.overhead)
-        part = Part(record, restored.stored, number, first, count, packet_id, 0)
+        self._journal.mark_id_used(number + count - 1)
+        waiting = restored.to_queued_run(first, count, session.context.overhead)
+        part = StoredRunPart(record, restored.stored_run, number, first, count, packet_id, 0)
         if packet_id:
-            session.bytes += waiting.cost
-            session.terms.budget.take_anyway(waiting.cost)
-            packets = waiting.numbered(waiting.five, packet_id)
-            sent = SentRun(packet_id, count, packets, waiting.cost, waiting.client_id, waiting.five, 0.0)
-            sent.part = part
-            session.table().restore_run(sent)
+            session.message_bytes += waiting.cost
+            session.context.budget.reserve(waiting.cost)
+            packets = waiting.with_packet_ids(waiting.is_v5, packet_id)
+            sent = SentRun(packet_id, count, packets, waiting.cost, waiting.client_id, waiting.is_v5, 0.0)
+            sent.stored_part = part
+            session.ensure_inflight().restore_run(sent)
         else:
-            waiting.part = part
+            waiting.stored_part = part
             session.enqueue_run(waiting)
 
     def _held(self, number: int, values: tuple[Any, ...]) -> None:
@@ -227,14 +229,14 @@ class Restore:
         session, record = self._by_row[owner]
         if packet_id in session.inflight.held or message not in self._messages:
             raise ValueError(f"a second message with identifier {packet_id}, or none")
-        record.restored_held(number, packet_id)
+        record.restore_held(number, packet_id)
         held = self._take(message)
-        session.table().hold(packet_id, held)
+        session.ensure_inflight().hold(packet_id, held)
         _charge(session, held)
 
     def _retain(self, number: int, values: tuple[Any, ...]) -> None:
         topic_name = self._messages[values[0]].topic_name
-        if self._retained.holds(topic_name):
+        if self._retained.has_topic(topic_name):
             raise ValueError(f"a second retained message of {topic_name!r:.100}")
         self._retained.restore(number, self._take(values[0]))
 
@@ -243,41 +245,43 @@ class RestoredRun:
     """Packets of one publisher as the store has them, and where in them each begins."""
 
     def __init__(self, journal: Journal, number: int, row: Row) -> None:
-        (packets,), (count, client_id, five, size, place) = row.blobs, row.values
+        (packets,), (count, client_id, is_v5, size, place) = row.blobs, row.values
         self._ends = [0]
         self._sizes = [0]  # of the messages up to each
         for _ in range(count):
-            start, end = bounds(packets, self._ends[-1])
+            start, end = packet_bounds(packets, self._ends[-1])
             topic_end = start + 2 + (packets[start] << 8 | packets[start + 1])
-            taken = text_size(packets[start + 2 : topic_end].decode()) + end - topic_end - 2 - five
+            taken = text_size(packets[start + 2 : topic_end].decode()) + end - topic_end - 2 - is_v5
             self._ends.append(end)
             self._sizes.append(self._sizes[-1] + taken)
-        whole = QueuedRun(packets, count, bool(five), client_id, 0, 0, size, place)
-        self.stored = StoredRun(journal, whole, number)
+        whole = QueuedRun(packets, count, bool(is_v5), client_id, 0, 0, size, place)
+        self.stored_run = StoredRun(journal, whole, number)
 
-    def queued(self, first: int, count: int, overhead: int) -> QueuedRun:
+    def to_queued_run(self, first: int, count: int, overhead: int) -> QueuedRun:
         """*count* of them from the one numbered *first* on, in a queue."""
-        run, end = self.stored, first + count
+        run, end = self.stored_run, first + count
         packets = run.packets[self._ends[first] : self._ends[end]]
         cost = self._sizes[end] - self._sizes[first] + count * overhead
-        return QueuedRun(packets, count, run.five, run.client_id, cost, overhead, run.size, run.place)
+        return QueuedRun(
+            packets, count, run.is_v5, run.client_id, cost, overhead, run.packet_size, run.packet_id_offset
+        )
 
 
 def _charge(session: Session, message: Message) -> None:
     """Count *message* as the session does, above the limits if it must be."""
-    cost = message.size + session.terms.overhead
-    session.bytes += cost
-    session.terms.budget.take_anyway(cost)
+    cost = message.size + session.context.overhead
+    session.message_bytes += cost
+    session.context.budget.reserve(cost)
 
 
 def _put_back(session: Session, delivery: Delivery) -> None:
     """Into the queue or in flight, in the order of the rows."""
-    if delivery.state is not State.QUEUED:
-        session.table().restore(delivery)
+    if delivery.state is not DeliveryState.QUEUED:
+        session.ensure_inflight().restore(delivery)
         return
     session.enqueue(delivery)
     session.queued_qos_0 += delivery.qos == 0
     expires_at = delivery.message.expires_at
     if expires_at is not None and expires_at < session.queue_expires_at:
         session.queue_expires_at = expires_at
-        session.terms.expiring(session)
+        session.context.schedule_queue_expiry(session)

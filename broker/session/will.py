@@ -16,7 +16,7 @@ class PendingWill:
     delay: int = 0
 
 
-def will_of(packet: Connect) -> PendingWill | None:
+def will_from_connect(packet: Connect) -> PendingWill | None:
     """The will that *packet* carries. Its message expiry starts at publication, not here."""
     will = packet.will
     if will is None:
@@ -33,6 +33,6 @@ def will_of(packet: Connect) -> PendingWill | None:
     return PendingWill(message, delay)
 
 
-def will_due(will: PendingWill, left_at: float, session_ends_at: float) -> float:
+def will_deadline(will: PendingWill, left_at: float, session_ends_at: float) -> float:
     """When the will is to be published: after its delay, or with the session if that ends earlier."""
     return min(left_at + will.delay, session_ends_at)

@@ -11,7 +11,7 @@ from broker.packet.message import Message, Retained
 from broker.topic.match import match
 from broker.topic.name import split_share
 
-REMEMBERED = 10_000  # Topic Names whose level is remembered
+MAX_CACHED_TOPICS = 10_000  # Topic Names whose level is remembered
 
 
 class RetainedStore(Protocol):
@@ -23,13 +23,13 @@ class RetainedStore(Protocol):
         A message that is *owned* (its PUBREC was sent) is stored even above the limits.
         """
 
-    def check(self, message: Message) -> int:
+    def check_quota(self, message: Message) -> int:
         """The bytes by which `put` would grow the store. Raises QuotaExceeded if that is too much."""
 
     def delete(self, topic_name: str) -> None:
         """Forget the message of *topic_name*, if there is one."""
 
-    def stretches(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
+    def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
         """All messages that match and have not expired by *now*, by stretches of the search; some have none.
 
         A step costs little, whatever the filter. Between two steps a message may be replaced or deleted: see
@@ -116,46 +116,46 @@ class DurableStore(Protocol):
         """Note that the stop was a clean one, and give the lock back."""
 
 
-Encode = Callable[[Any], Row]  # what is to be stored -> its row, called when the batch is closed
+RowEncoder = Callable[[Any], Row]  # what is to be stored -> its row, called when the batch is closed
 
 
-class Levels:
+class FsyncPolicy:
     """How durable a message of each topic must be before it is acknowledged."""
 
     def __init__(self, default: Fsync, by_filter: tuple[tuple[str, Fsync], ...] = ()) -> None:
         self.default = default
-        self.by_topic = bool(by_filter)  # not the same for all
+        self.varies_by_topic = bool(by_filter)  # not the same for all
         self._by_filter = by_filter
         self._known: dict[str, Fsync] = {}
         asked = {default, *(level for _, level in by_filter)}
         # Commits that nobody waits for: without any sync only if no message asks for more.
         self.lowest = Fsync.NEVER if asked == {Fsync.NEVER} else Fsync.NORMAL
 
-    def of(self, topic_name: str) -> Fsync:
+    def level_for(self, topic_name: str) -> Fsync:
         """The level of the first filter that matches, else the default."""
         if not self._by_filter:
             return self.default
         level = self._known.get(topic_name)
         if level is None:
             found = (level for topic_filter, level in self._by_filter if match(topic_filter, topic_name))
-            if len(self._known) >= REMEMBERED:
+            if len(self._known) >= MAX_CACHED_TOPICS:
                 self._known.clear()
             level = self._known[topic_name] = next(found, self.default)
         return level
 
 
-def levels_of(fsync: str, fsync_for: tuple[str, ...]) -> Levels:
+def parse_fsync_policy(fsync: str, fsync_for: tuple[str, ...]) -> FsyncPolicy:
     """*fsync_for* are texts `filter=level`; the last `=` divides."""
     pairs = (text.rpartition("=") for text in fsync_for)
     by_filter = tuple((split_share(name)[1], Fsync[level.upper()]) for name, _, level in pairs)
-    return Levels(Fsync[fsync.upper()], by_filter)
+    return FsyncPolicy(Fsync[fsync.upper()], by_filter)
 
 
-class Waiter(Protocol):
+class CommitWaiter(Protocol):
     """Somebody who has promised nothing until a batch is committed."""
 
-    def committed(self, number: int) -> bool:
+    def on_commit(self, number: int) -> bool:
         """Every batch up to *number* is as durable as asked for; whether it waits for a later one."""
 
-    def not_committed(self, number: int, failure: Exception) -> bool:
-        """Batch *number* could not be written, and its changes will be tried again; as `committed`."""
+    def on_commit_failed(self, number: int, failure: Exception) -> bool:
+        """Batch *number* could not be written, and its changes will be tried again; as `on_commit`."""

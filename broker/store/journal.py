@@ -13,22 +13,32 @@ from typing import Any
 
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
 from broker.packet.message import Message
-from broker.store.base import Batch, DurableStore, Encode, Fsync, Levels, StoreClock, Table, Waiter
+from broker.store.base import (
+    Batch,
+    CommitWaiter,
+    DurableStore,
+    Fsync,
+    FsyncPolicy,
+    RowEncoder,
+    StoreClock,
+    Table,
+)
 from broker.store.rows import made, message_row
 
 log = logging.getLogger("broker.store")
 
-RETRY = 1.0  # seconds between two tries while the store cannot be written
-NOTE = 1.0  # seconds between two notes of the clock
-STOP = 10.0  # seconds that a stop waits for the disk
-GIVE_WAY = 0.001  # seconds after which a busy event loop lets the writer have the interpreter
-GIVEN = 0.0001  # seconds for which it does
+RETRY_SECONDS = 1.0  # seconds between two tries while the store cannot be written
+CLOCK_RECORD_SECONDS = 1.0  # seconds between two notes of the clock
+STOP_TIMEOUT_SECONDS = 10.0  # seconds that a stop waits for the disk
+# seconds after which a busy event loop lets the writer have the interpreter
+GIL_YIELD_INTERVAL_SECONDS = 0.001
+GIL_YIELD_SECONDS = 0.0001  # seconds for which it does
 
 # Rows by which a copy of a message is acknowledged after a restart, and nobody hears of it again.
-CLAIMS = frozenset({Table.HELD, Table.NOTE})
+DEDUPLICATING_TABLES = frozenset({Table.HELD, Table.NOTE})
 MESSAGE = Table.MESSAGE  # a member of an enumeration takes longer to be looked up
 
-Changes = dict[Table, dict[int, "tuple[Encode, Any] | None"]]
+Changes = dict[Table, dict[int, "tuple[RowEncoder, Any] | None"]]
 
 
 class MessageRecord:
@@ -47,26 +57,30 @@ class Journal:
 
     Belongs to the event loop's thread. There is no timer: a batch is closed when the writer is free, so
     it is as large as what came meanwhile. What is put and deleted again in the same batch is never
-    written. Whoever may not say something before it is stored asks `promise` for the number of the
-    batch and waits with `wait`; all of them are told in `_release`, and nowhere else.
+    written. Whoever may not say something before it is stored asks `require_commit` for the number of the
+    batch and waits with `add_waiter`; all of them are told in `_release`, and nowhere else.
 
     Without a store nothing is ever put, and nobody waits.
     """
 
-    def __init__(self, store: DurableStore | None, levels: Levels, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, store: DurableStore | None, fsync_policy: FsyncPolicy, clock: Callable[[], float]
+    ) -> None:
         self.store = store
-        self.levels = levels
+        self.fsync_policy = fsync_policy
         self._clock = clock
         self._wall: Callable[[], float] = lambda: 0.0
-        self.offset = 0.0  # what the store's clock is ahead of ours
-        self.number = 1  # of the open batch
-        self.changes = 0  # puts and deletes, ever: whoever compares two looks knows whether there were any
-        self.done = 0  # the newest batch that is committed, and with it all before
-        self.latest = 0  # the newest batch with changes that is not committed; 0: all are
+        self.clock_offset = 0.0  # what the store's clock is ahead of ours
+        self.open_batch = 1  # of the open batch
+        # puts and deletes, ever: whoever compares two looks knows whether there were any
+        self.change_count = 0
+        self.committed_batch = 0  # the newest batch that is committed, and with it all before
+        self.pending_batch = 0  # the newest batch with changes that is not committed; 0: all are
         self.ready = False  # the store is open, and all of it is in memory
-        self.gate = 0  # while set: whatever is routed now leaves after this batch
+        self.delivery_gate_batch = 0  # while set: whatever is routed now leaves after this batch
         self.failure: StoreError | None = None
-        self.told: Callable[[StoreError | None], None] = lambda failure: None  # of a failure, and of its end
+        # of a failure, and of its end
+        self.on_status_change: Callable[[StoreError | None], None] = lambda failure: None
         self.still_held: Callable[[], asyncio.Future[None] | None] = lambda: None  # what hooks keep elsewhere
         self.commits = self.rows = self.failures = 0
         self._last_id = 0
@@ -76,10 +90,10 @@ class Journal:
         self._fsync = Fsync.NEVER
         self._on_its_way: tuple[Changes, Fsync] = ({}, Fsync.NEVER)
         self._failed: dict[MessageRecord, list[Any]] = {}  # while waiters are told: what holds a message
-        self._waiting: dict[Waiter, None] = {}
+        self._waiting: dict[CommitWaiter, None] = {}
         self._noted_at, self._note_due = 0.0, True
         self._ahead = 0.0  # what the wall clock is ahead of ours, as noted last
-        self._writer: Writer | None = None
+        self._writer: WriterThread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._busy = False  # the writer has a batch, or will have it when `_until` is done
         self._until: asyncio.Future[None] | None = None
@@ -96,10 +110,10 @@ class Journal:
         assert self.store is not None
         self._wall, now = wall, wall()
         time = now if noted is None else noted.time + max(0.0, now - noted.wall)
-        self.offset = time - self._clock()
-        self._message_row = partial(message_row, offset=self.offset)
+        self.clock_offset = time - self._clock()
+        self._message_row = partial(message_row, offset=self.clock_offset)
         self._loop = asyncio.get_running_loop()
-        self._writer = Writer(self.store, self._loop, self._written)
+        self._writer = WriterThread(self.store, self._loop, self._written)
         self._writer.start()
 
     async def stop(self) -> None:
@@ -109,7 +123,7 @@ class Journal:
         if writer is None:
             return
         try:
-            async with asyncio.timeout(STOP):
+            async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
                 await self._idle(writer)
                 self._busy = True
                 self._note_due = True
@@ -122,9 +136,9 @@ class Journal:
             await writer.close()  # release the lock even if the event loop is closing
             raise
         except TimeoutError:
-            log.error("the disk has not answered for %g s: stopped without it", STOP)
+            log.error("the disk has not answered for %g s: stopped without it", STOP_TIMEOUT_SECONDS)
 
-    async def _idle(self, writer: Writer) -> None:
+    async def _idle(self, writer: WriterThread) -> None:
         while self._until is not None:
             await asyncio.wait([self._until])
             await asyncio.sleep(0)  # `_held_no_more` is called
@@ -136,7 +150,7 @@ class Journal:
         return self._loop is not None
 
     @property
-    def writes(self) -> bool:
+    def has_store(self) -> bool:
         """Whether there is a store."""
         return self.store is not None
 
@@ -154,7 +168,7 @@ class Journal:
 
     # ---- changes
 
-    def known(self, number: int) -> None:
+    def mark_id_used(self, number: int) -> None:
         """The store has a row *number* already."""
         self._last_id = max(self._last_id, number)
 
@@ -163,13 +177,13 @@ class Journal:
         self._last_id += count
         return self._last_id - count + 1
 
-    def put(self, table: Table, number: int, encode: Encode, source: Any, *, new: bool = False) -> None:
+    def put(self, table: Table, number: int, encode: RowEncoder, source: Any, *, new: bool = False) -> None:
         """Write the row that *encode* makes of *source* when the batch is closed; *new*: none is there."""
         if new:
             self._fresh[table].add(number)
         self._open[table][number] = (encode, source)
-        self.changes += 1
-        self.latest = self.number
+        self.change_count += 1
+        self.pending_batch = self.open_batch
         if not (self._due or self._busy):
             self._schedule()
 
@@ -179,14 +193,14 @@ class Journal:
         if number in fresh:
             fresh.remove(number)
             del self._open[table][number]
-            self.changes += 1
+            self.change_count += 1
             return
         self._open[table][number] = None
-        self.changes += 1
-        self.latest = self.number
+        self.change_count += 1
+        self.pending_batch = self.open_batch
         self._schedule()
 
-    def refer(self, message: Message) -> int:
+    def add_reference(self, message: Message) -> int:
         """One more holds *message*; gives its row."""
         record = message.record
         if record is None or record.journal is not self:
@@ -206,7 +220,7 @@ class Journal:
             new = record.id not in pending
             self.put(Table.MESSAGE, record.id, self._message_row, message, new=new)
 
-    def let_go(self, message: Message) -> None:
+    def remove_reference(self, message: Message) -> None:
         """One less holds *message*; its row goes with the last."""
         record = message.record
         record.references -= 1
@@ -215,48 +229,51 @@ class Journal:
 
     # ---- promises
 
-    def promise(self, before: int, topic_name: str | None = None) -> int:
+    def require_commit(self, before: int, topic_name: str | None = None) -> int:
         """The batch that must be committed before what changed since *before* is acknowledged; 0: none.
 
-        *before* is an earlier look at `changes`. The batch becomes as durable as *topic_name* asks for.
+        *before* is an earlier look at `change_count`. The batch becomes as durable as *topic_name* asks for.
         """
-        if self.changes == before:
+        if self.change_count == before:
             return 0
-        if self.latest != self.number:
-            return self.latest
-        level = self.levels.default if topic_name is None else self.levels.of(topic_name)
+        if self.pending_batch != self.open_batch:
+            return self.pending_batch
+        level = self.fsync_policy.default if topic_name is None else self.fsync_policy.level_for(topic_name)
         if level > self._fsync:
             self._fsync = level
-        return self.number
+        return self.open_batch
 
-    def wait(self, waiter: Waiter) -> None:
+    def add_waiter(self, waiter: CommitWaiter) -> None:
         """Tell *waiter* of every commit until it says that it waits no more."""
         self._waiting[waiter] = None
         self._schedule()
 
-    def see_to_clock(self) -> None:
+    def record_clock_jump(self) -> None:
         """Note it when the wall clock has jumped: or the jump would count as time that we were not there."""
-        if self._writer is not None and abs(self._wall() - self._clock() - self._ahead) > NOTE:
+        if (
+            self._writer is not None
+            and abs(self._wall() - self._clock() - self._ahead) > CLOCK_RECORD_SECONDS
+        ):
             self._note_due = True
             self._schedule()
 
-    async def settle(self, number: int, message: Message | None = None) -> None:
+    async def wait_committed(self, number: int, message: Message | None = None) -> None:
         """Wait for the commit of batch *number*. Raises StoreUnavailable when it fails.
 
         Then *message*, which is what was to be stored, is taken back.
         """
-        if number > self.done:
+        if number > self.committed_batch:
             self.check_open()
             future = asyncio.get_running_loop().create_future()
             revoke = None if message is None else partial(self.revoke, message)
-            self.wait(Settling(number, future, revoke))
+            self.add_waiter(FutureWaiter(number, future, revoke))
             await future
 
-    async def settled(self, seconds: float) -> None:
+    async def drain(self, seconds: float) -> None:
         """Let what is on its way get to the disk, for *seconds* at most."""
         with contextlib.suppress(StoreUnavailable, TimeoutError):
             async with asyncio.timeout(seconds):
-                await self.settle(self.latest)
+                await self.wait_committed(self.pending_batch)
 
     # ---- the writer
 
@@ -272,20 +289,20 @@ class Journal:
         if self._busy or self._writer is None:
             return
         if not (any(self._open.values()) or self._note_due or self.failure):  # all of it was deleted again
-            self.number += 1
+            self.open_batch += 1
             self._fsync = Fsync.NEVER
-            self._release(self.number - 1)
+            self._release(self.open_batch - 1)
             return
         self._busy = True
         self._submit(self._writer, self._close_batch())
 
-    def _submit(self, writer: Writer, batch: Batch) -> None:
-        """Have it committed; with CLAIMS when what hooks were told of is where they keep it.
+    def _submit(self, writer: WriterThread, batch: Batch) -> None:
+        """Have it committed; with DEDUPLICATING_TABLES when what hooks were told of is where they keep it.
 
         Else a kill in between would leave a message that is acknowledged, since its copy is, and that
         they never had.
         """
-        until = None if CLAIMS.isdisjoint(batch.rows) else self.still_held()
+        until = None if DEDUPLICATING_TABLES.isdisjoint(batch.rows) else self.still_held()
         if until is not None:
             self._until = until
             until.add_done_callback(partial(self._held_no_more, writer, batch))
@@ -294,7 +311,7 @@ class Journal:
         if not self._giving_way:
             self._give_way()
 
-    def _held_no_more(self, writer: Writer, batch: Batch, until: asyncio.Future[None]) -> None:
+    def _held_no_more(self, writer: WriterThread, batch: Batch, until: asyncio.Future[None]) -> None:
         self._until = None
         error = None if until.cancelled() else until.exception()
         if error is None:
@@ -305,17 +322,17 @@ class Journal:
 
     def _close_batch(self) -> Batch:
         now = self._clock()
-        batch = Batch(self.number, self._fsync)
+        batch = Batch(self.open_batch, self._fsync)
         batch.rows = {table: made(changes) for table, changes in self._open.items() if changes}
-        if self._note_due or now - self._noted_at >= NOTE:
-            batch.clock = StoreClock(now + self.offset, self._wall())
+        if self._note_due or now - self._noted_at >= CLOCK_RECORD_SECONDS:
+            batch.clock = StoreClock(now + self.clock_offset, self._wall())
             self._noted_at, self._note_due = now, False
             self._ahead = batch.clock.wall - now
         self._on_its_way = (self._open, self._fsync)
         self._open = {table: {} for table in Table}
         self._fresh = {table: set() for table in Table}
         self._fsync = Fsync.NEVER
-        self.number += 1
+        self.open_batch += 1
         return batch
 
     def _give_way(self) -> None:
@@ -328,8 +345,8 @@ class Journal:
         self._giving_way = False
         if self._busy and writer is not None and loop is not None:
             self._giving_way = True
-            writer.let_work(GIVEN)
-            loop.call_later(GIVE_WAY, self._give_way)
+            writer.let_work(GIL_YIELD_SECONDS)
+            loop.call_later(GIL_YIELD_INTERVAL_SECONDS, self._give_way)
 
     def _written(self, batch: Batch, failure: StoreError | None) -> None:
         """The writer is done with *batch*, in the event loop's thread."""
@@ -344,19 +361,19 @@ class Journal:
         recovered, self.failure = self.failure is not None, None
         if recovered:
             log.warning("the store can be written again")
-            self.told(None)
+            self.on_status_change(None)
         self._release(batch.number)
         if any(self._open.values()) or self._waiting:
             self._hand_over()
 
     def _release(self, number: int) -> None:
         """THE place where promises are kept: all that waited for batch *number* may go out now."""
-        self.done = number
-        if self.latest <= number:
-            self.latest = 0
-        self._tell(lambda waiter: waiter.committed(number))
+        self.committed_batch = number
+        if self.pending_batch <= number:
+            self.pending_batch = 0
+        self._tell(lambda waiter: waiter.on_commit(number))
 
-    def _tell(self, tell: Callable[[Waiter], bool]) -> None:
+    def _tell(self, tell: Callable[[CommitWaiter], bool]) -> None:
         """Tell each waiter, in order; one that breaks waits no more, and keeps no other from hearing it."""
         for waiter in tuple(self._waiting):
             try:
@@ -378,24 +395,24 @@ class Journal:
             self._open[table] = {**before, **self._open[table]}
         self._fsync = max(self._fsync, fsync)
         if any(self._open.values()):
-            self.latest = self.number
+            self.pending_batch = self.open_batch
 
     def _fail(self, number: int, failure: StoreError, changes: Changes) -> None:
         self.failures += 1
         first = self.failure is None
         if first:
             log.error("%s; until it can be written again, what needs the store is refused", failure)
-            self.told(failure)
+            self.on_status_change(failure)
         self.failure = failure
         for table in (Table.DELIVERY, Table.RETAINED):
             for _, source in filter(None, changes[table].values()):
                 self._failed.setdefault(source.message.record, []).append(source)
         error = StoreUnavailable(failure)
-        self._tell(lambda waiter: waiter.not_committed(number, error))
+        self._tell(lambda waiter: waiter.on_commit_failed(number, error))
         self._failed.clear()
         # At once for the first time: a commit that failed in its sync stands in the file until the next one
         # takes its place, and a crash would bring back what was refused.
-        asyncio.get_running_loop().call_later(0 if first else RETRY, self._hand_over)
+        asyncio.get_running_loop().call_later(0 if first else RETRY_SECONDS, self._hand_over)
 
     def revoke(self, message: Message) -> None:
         """While waiters are told of a failure: *message*, which is refused now, leaves what held it."""
@@ -407,13 +424,13 @@ class Journal:
         if self.store is not None and not self.ready:
             raise BrokerError(f"the store {self.store.path} is not open: start the broker first")
 
-    def check(self) -> None:
+    def check_writable(self) -> None:
         """Raises StoreUnavailable while the store cannot be written."""
         if self.failure is not None:
             raise StoreUnavailable(self.failure)
 
 
-class Settling:
+class FutureWaiter:
     """A coroutine that waits for one batch."""
 
     def __init__(self, number: int, future: asyncio.Future[None], revoke: Callable[[], None] | None) -> None:
@@ -421,14 +438,14 @@ class Settling:
         self.future = future
         self._revoke = revoke
 
-    def committed(self, number: int) -> bool:
+    def on_commit(self, number: int) -> bool:
         if number < self._number:
             return True
         if not self.future.done():
             self.future.set_result(None)
         return False
 
-    def not_committed(self, number: int, failure: Exception) -> bool:
+    def on_commit_failed(self, number: int, failure: Exception) -> bool:
         if number < self._number:
             return True
         if self._revoke is not None:
@@ -438,7 +455,7 @@ class Settling:
         return False
 
 
-class Writer(threading.Thread):
+class WriterThread(threading.Thread):
     """The thread that commits: one batch at a time, each answered in the event loop's thread."""
 
     def __init__(

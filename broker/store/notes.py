@@ -38,24 +38,24 @@ class NoteStore:
     @property
     def durable(self) -> bool:
         """Whether they outlive the process."""
-        return self._journal.writes
+        return self._journal.has_store
 
     def restore(self, number: int, key: str, value: bytes) -> None:
         """A note that the durable store has in row *number*. Raises ValueError for a second one of *key*."""
         if key in self._notes:
             raise ValueError(f"a second note {key!r:.100}")
         self._notes[key] = Note(key, value, number)
-        self._budget.take_anyway(self._cost(key, value))
+        self._budget.reserve(self._cost(key, value))
 
     def check(self) -> None:
         """Raises StoreUnavailable while the store cannot be written."""
-        self._journal.check()
+        self._journal.check_writable()
 
     def get(self, key: str) -> bytes | None:
         note = self._notes.get(key)
         return None if note is None else note.value
 
-    def of(self, prefix: str) -> list[tuple[str, bytes]]:
+    def items_with_prefix(self, prefix: str) -> list[tuple[str, bytes]]:
         """All whose key begins with *prefix*, as they were put first. Cost: a look at all there are."""
         return [(key, note.value) for key, note in self._notes.items() if key.startswith(prefix)]
 
@@ -64,29 +64,29 @@ class NoteStore:
         journal = self._journal
         note = self._notes.get(key)
         if note is None:
-            number = journal.new_id() if journal.writes else 0
+            number = journal.new_id() if journal.has_store else 0
             note = self._notes[key] = Note(key, value, number)
-            self._budget.take_anyway(self._cost(key, value))
+            self._budget.reserve(self._cost(key, value))
             new = True
         else:
-            self._budget.take_anyway(len(value) - len(note.value))
+            self._budget.reserve(len(value) - len(note.value))
             note.value, new = value, False
-        if journal.writes:
+        if journal.has_store:
             journal.put(Table.NOTE, note.number, note_row, note, new=new)
 
     def delete(self, key: str) -> None:
         """Forget it, if it is there."""
         note = self._notes.pop(key, None)
         if note is not None:
-            self._budget.give(self._cost(key, note.value))
-            if self._journal.writes:
+            self._budget.release(self._cost(key, note.value))
+            if self._journal.has_store:
                 self._journal.delete(Table.NOTE, note.number)
 
     def _cost(self, key: str, value: bytes) -> int:
         return len(key) + len(value) + self._overhead
 
 
-class OwnNotes:
+class ScopedNotes:
     """The notes of one *owner* in the table of all."""
 
     def __init__(self, store: NoteStore, owner: str) -> None:
@@ -114,4 +114,4 @@ class OwnNotes:
 
     def items(self) -> list[tuple[str, bytes]]:
         at = len(self._prefix)
-        return [(key[at:], value) for key, value in self._store.of(self._prefix)]
+        return [(key[at:], value) for key, value in self._store.items_with_prefix(self._prefix)]

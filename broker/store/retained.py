@@ -54,7 +54,7 @@ class MemoryRetainedStore:
         overhead: int = 0,
     ) -> None:
         """*overhead* is what a message takes of *budget* besides its own bytes."""
-        self._journal = journal if journal is not None and journal.writes else None
+        self._journal = journal if journal is not None and journal.has_store else None
         self._rows: dict[str, int] = {}  # in the journal, by Topic Name
         self._unstored = WeakValueDictionary[str, RetainedRow]()  # while the journal has them
         self._maximum_messages = maximum_messages
@@ -79,15 +79,15 @@ class MemoryRetainedStore:
             self._note(self._journal, message)
         self._keep(message, growth, stored is None)
 
-    def room(self, size: int) -> int:
+    def free_slots(self, size: int) -> int:
         """How many more messages of *size* bytes together can be put without asking for each; 0: ask."""
         free = self._budget.maximum - self._budget.used - size
         if self._journal is not None or self.size + size > self._maximum_bytes or free < 0:
             return 0
         return min(self._maximum_messages - len(self._index), free // (self._overhead or 1))
 
-    def put_plain(self, messages: list[Plain]) -> None:
-        """As `put` of each of *messages*, for which there is `room`."""
+    def put_encoded(self, messages: list[Plain]) -> None:
+        """As `put` of each of *messages*, for which there is `free_slots`."""
         index, changes, growth, count = self._index, self._changes, 0, len(self._index)
         for message in messages:
             changes += 1
@@ -95,12 +95,12 @@ class MemoryRetainedStore:
             growth += plain_size(message[0])
             if before is not None:
                 growth -= retained_size(before[1])
-        self._budget.take_anyway(growth + (len(index) - count) * self._overhead)
+        self._budget.reserve(growth + (len(index) - count) * self._overhead)
         self._changes = changes
         self.size += growth
 
     def _keep(self, message: Message, growth: int, is_new: bool) -> None:
-        self._budget.take_anyway(growth + is_new * self._overhead)
+        self._budget.reserve(growth + is_new * self._overhead)
         self._changes += 1
         self._index.set(message.topic_name, (self._changes, message.bare()))
         self.size += growth
@@ -114,16 +114,16 @@ class MemoryRetainedStore:
         new = number is None
         if number is None:
             number = self._rows[topic_name] = journal.new_id()
-        journal.refer(message)
+        journal.add_reference(message)
         before, last = as_message(old[1]) if old else None, self._unstored.get(topic_name)
-        if last is not None and last.batch == journal.number and last.message.qos == 1:
+        if last is not None and last.batch == journal.open_batch and last.message.qos == 1:
             before = last.before  # they are refused together
-        source = self._unstored[topic_name] = RetainedRow(self, message.bare(), before, journal.number)
+        source = self._unstored[topic_name] = RetainedRow(self, message.bare(), before, journal.open_batch)
         journal.put(Table.RETAINED, number, retained_row, source, new=new)
         if old is not None:
-            journal.let_go(as_message(old[1]))
+            journal.remove_reference(as_message(old[1]))
 
-    def holds(self, topic_name: str) -> bool:
+    def has_topic(self, topic_name: str) -> bool:
         """Whether *topic_name* has a retained message."""
         return topic_name in self._index
 
@@ -155,7 +155,7 @@ class MemoryRetainedStore:
             ]
             heapq.heapify(self._deadlines)
 
-    def check(self, message: Message) -> int:
+    def check_quota(self, message: Message) -> int:
         """The bytes by which `put` would grow the store. Raises QuotaExceeded if that is too much."""
         stored = self._index.get(message.topic_name)
         growth = message.size - (0 if stored is None else retained_size(stored[1]))
@@ -167,7 +167,7 @@ class MemoryRetainedStore:
             raise QuotaExceeded(f"{self._maximum_messages} retained messages are stored")
         if growth > 0 and self.size + growth > self._maximum_bytes:
             raise QuotaExceeded(f"{self._maximum_bytes} bytes of retained messages are stored")
-        if growth > 0 and not self._budget.has(growth + is_new * self._overhead):
+        if growth > 0 and not self._budget.has_room(growth + is_new * self._overhead):
             raise QuotaExceeded("the byte budget of the broker is spent")
 
     def delete(self, topic_name: str) -> None:
@@ -176,11 +176,11 @@ class MemoryRetainedStore:
         if old is not None:
             if self._journal is not None:
                 self._journal.delete(Table.RETAINED, self._rows.pop(topic_name))
-                self._journal.let_go(as_message(old[1]))
+                self._journal.remove_reference(as_message(old[1]))
             self.size -= retained_size(old[1])
-            self._budget.give(retained_size(old[1]) + self._overhead)
+            self._budget.release(retained_size(old[1]) + self._overhead)
 
-    def stretches(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
+    def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
         """See RetainedStore. What is changed from now on is left out: a subscriber has it as a live one."""
         return self._stretches(topic_filter, now, self._changes)
 

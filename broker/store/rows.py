@@ -12,10 +12,10 @@ from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Publish
 from broker.packet.properties import Place, property_block, read_properties
-from broker.packet.raw import bounds
+from broker.packet.raw import packet_bounds
 from broker.packet.reader import PacketReader
 from broker.packet.wire import varint_bytes
-from broker.store.base import Encode, Row, Table
+from broker.store.base import Row, RowEncoder, Table
 from broker.store.schema import COLUMNS
 from broker.topic.name import check_topic_filter, check_topic_name, split_share
 
@@ -49,7 +49,7 @@ RANGES: dict[str, tuple[int, int]] = {
 STATES = {(0, 0), (1, 0), (2, 0), (1, 1), (2, 2), (2, 3)}  # QoS and State of a delivery
 
 
-def made(changes: dict[int, tuple[Encode, Any] | None]) -> dict[int, Row | None]:
+def made(changes: dict[int, tuple[RowEncoder, Any] | None]) -> dict[int, Row | None]:
     """The rows to be written, or None to delete. One that cannot be made keeps no other from the file."""
     rows: dict[int, Row | None] = {}
     for number, change in changes.items():
@@ -149,9 +149,9 @@ def _delivery_fault(row: Row) -> str:
 
 def _run_fault(row: Row) -> str:
     """Its packets are what a client may send of QoS 1, without a flag or a property."""
-    (packets,), (count, _, five, size, place) = row.blobs, row.values
+    (packets,), (count, _, is_v5, size, place) = row.blobs, row.values
     reader = PacketReader(strict=False, from_client=False)
-    reader.version = Version.MQTT_5 if five else Version.MQTT_3_1_1
+    reader.version = Version.MQTT_5 if is_v5 else Version.MQTT_3_1_1
     number = 0
     for packet in reader.feed(packets):
         if not isinstance(packet, Publish) or (packet.qos, packet.dup, packet.retain) != (1, False, False):
@@ -163,7 +163,7 @@ def _run_fault(row: Row) -> str:
     if reader.error is not None or reader.partial or number != count:
         return f"there are {number} whole packets of {count}"
     if size or place:
-        start, end = bounds(packets, 0)
+        start, end = packet_bounds(packets, 0)
         topic_end = start + 2 + int.from_bytes(packets[start : start + 2], "big")
         alike = all(packets[at : at + place] == packets[:place] for at in range(0, len(packets), size or 1))
         if (size, place, size * count) != (end, topic_end, len(packets)) or not alike:

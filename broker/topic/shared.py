@@ -14,7 +14,7 @@ S = TypeVar("S", bound=Subscriber)
 Choice = Literal["round_robin", "sticky", "hash"]
 
 
-class Turn(IntEnum):
+class MemberReadiness(IntEnum):
     """How well a member can take a message now; the lowest is chosen."""
 
     READY = 0  # connected, the packet fits, and (QoS above 0) a slot is free
@@ -83,7 +83,7 @@ class SharedGroup(Generic[S]):
         that *key* decides. *excluding* passes over one member, for messages that it gives up.
         """
         ring, start = self._ring, self._start(choice, key)
-        chosen, best, place = None, int(Turn.REFUSES), start
+        chosen, best, place = None, int(MemberReadiness.REFUSES), start
         for at in chain(range(start, len(ring)), range(min(start, len(ring)))):  # a racing leave shrinks it
             member = ring[at]
             if member is None or member[0] is excluding:
@@ -91,7 +91,7 @@ class SharedGroup(Generic[S]):
             turn = member[0].turn(message, member[1])
             if turn < best:
                 chosen, best, place = member, turn, at
-                if turn == Turn.READY:
+                if turn == MemberReadiness.READY:
                     break
         if chosen is not None:
             self._next = place + 1

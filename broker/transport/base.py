@@ -113,7 +113,7 @@ class Awake:
                 self._pause = min(2 * self._pause, LONGEST_PAUSE)
 
 
-class Turn:
+class LoopIteration:
     """The turn of the event loop in which a Poll reads its connections; one for all listeners of a broker.
 
     What was read leads to writes, and all of them wait for its end: one write for each connection. If they
@@ -216,7 +216,7 @@ class Reader(Protocol):
     """
 
     @property
-    def serving(self) -> int:
+    def read_state(self) -> int:
         """Whether something that was taken may not be done with yet."""
 
     def take(self, data: bytes) -> bytes:
@@ -322,7 +322,7 @@ class TransportOptions:
     """What the listeners of one broker share."""
 
     engine: Literal["auto", "epoll", "asyncio"] = "auto"  # what moves the bytes of sockets; auto: epoll
-    turn: Turn = field(default_factory=Turn)
+    turn: LoopIteration = field(default_factory=LoopIteration)
     ssl_context: ssl.SSLContext | None = None
     backlog: int = 1024
     handshake_timeout: float = 10.0  # seconds for TLS, and again for the HTTP upgrade

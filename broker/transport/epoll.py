@@ -15,7 +15,16 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final
 
-from broker.transport.base import CHUNK, Octets, Peer, Peers, Reader, Turn, keep_memory, unpacked_address
+from broker.transport.base import (
+    CHUNK,
+    LoopIteration,
+    Octets,
+    Peer,
+    Peers,
+    Reader,
+    keep_memory,
+    unpacked_address,
+)
 
 READ: Final = 0x1  # EPOLLIN and EPOLLOUT, which select has on Linux only
 WRITE: Final = 0x4
@@ -44,7 +53,7 @@ class Poll:
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, peer: Callable[[str], Peer],
-        linger: float, turn: Turn, long: bool,
+        linger: float, turn: LoopIteration, long: bool,
     ) -> None:  # fmt: skip
         """*peer* makes a Peer of an address; *linger* is in seconds; *long*: there may be long reads."""
         self.loop, self.linger, self._one_turn = loop, linger, turn
@@ -347,7 +356,7 @@ class EpollConnection:
         reader = self._reader
         if not unread and reader is not None:
             data = reader.take(data)
-            if reader.serving:
+            if reader.read_state:
                 self._poll.others_wait = True
             if not data or self._state & CLOSING:
                 if size >= CHUNK or self._state & FAST:
@@ -372,7 +381,7 @@ class EpollConnection:
         reader, state = self._reader, self._state
         if size >= CHUNK:
             keep_memory()
-        if reader is None or reader.serving or size < CHUNK // 4 or self._rest.out is not None:
+        if reader is None or reader.read_state or size < CHUNK // 4 or self._rest.out is not None:
             self._state &= ~FAST
         elif size >= CHUNK and not state & (EOF | CLOSING | MUTE | FAST) and self._poll.may_be_fast(self):
             self._state |= FAST
@@ -380,7 +389,7 @@ class EpollConnection:
     def is_behind(self) -> bool:
         """Be FAST no more; whether much of what was read may still be held."""
         self._state &= ~FAST
-        return self._rest.unread > 0 or (self._reader is not None and self._reader.serving > 0)
+        return self._rest.unread > 0 or (self._reader is not None and self._reader.read_state > 0)
 
     def _end_of_stream(self) -> None:
         """The peer writes no more. Our side stays open, so that answers can still leave."""

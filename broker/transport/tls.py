@@ -135,7 +135,7 @@ class TlsConnection:
         "peer",
     )  # fmt: skip
 
-    serving = True  # as a Reader: what it was given may still be here
+    read_state = True  # as a Reader: what it was given may still be here
 
     def __init__(self, raw: RawConnection, context: ssl.SSLContext) -> None:
         self.peer = raw.peer

@@ -205,7 +205,7 @@ class WebSocketConnection:
         "_timer", "peer", "pongs_skipped", "subprotocol",
     )  # fmt: skip
 
-    serving = True  # as a Reader: what it was given may still be here
+    read_state = True  # as a Reader: what it was given may still be here
 
     def __init__(
         self, raw: RawConnection, options: TransportOptions, subprotocol: str | None, rest: bytes = b""

@@ -23,7 +23,7 @@ WILL = wire.will("w", b"gone", qos=1)
 def test_x3_01__no_whole_connect_in_time(server: Server, length: int) -> None:
     """Ten seconds by default, counted from the beginning, whatever trickles in."""
     client = server.client(4)
-    server.wait_until(lambda: len(server.broker._connections) == 1)
+    server.wait_until(lambda: len(server.broker._mqtt_server) == 1)
     server.advance(6, step=0.5)
     client.send(connect()[:length])
     server.settle()
@@ -36,7 +36,7 @@ def test_x3_01__no_whole_connect_in_time(server: Server, length: int) -> None:
 def test_x3_01__just_in_time(serve: Serve) -> None:
     server = serve(connect_timeout=3.0)
     client, late = server.client(4), server.client(4)
-    server.wait_until(lambda: len(server.broker._connections) == 2)
+    server.wait_until(lambda: len(server.broker._mqtt_server) == 2)
     server.advance(2.9, step=0.5)
     client.connect("c", reason=0)
     server.advance(0.6, step=0.1)

@@ -15,8 +15,8 @@ from unittest.mock import patch
 import pytest
 
 from broker import Broker, Capacity, Config, Limits, Message, Version
-from broker.mqtt.handlers.subscribe import TOGETHER
-from broker.mqtt.output import BURST
+from broker.mqtt.handlers.subscribe import BATCHED_MESSAGES_PER_COST
+from broker.mqtt.output import FLUSH_THRESHOLD_BYTES
 from broker.packet.enums import PacketType
 from broker.packet.packets import (
     Disconnect,
@@ -35,8 +35,8 @@ from broker.packet.packets import (
     Unsubscribe,
     Will,
 )
-from broker.session.inflight import LAST_IDENTIFIER
-from broker.session.manager import AT_ONCE
+from broker.session.inflight import MAX_PACKET_ID
+from broker.session.manager import MAX_MESSAGES_PER_SWEEP
 from broker.session.session import Session
 from broker.topic.subscription import Subscription
 from broker.transport.memory import MemoryConnection
@@ -150,7 +150,7 @@ async def test_many_clients_that_are_fed_at_the_same_time_leave_turns_to_others(
         await turns(3)
         async with Most(lambda: stats.publish_sent) as sent:
             await until(lambda: stats.publish_sent == 40 * 2000)
-        most = 40 * 6 * TOGETHER
+        most = 40 * 6 * BATCHED_MESSAGES_PER_COST
         assert sent.most <= most, "four times TOGETHER for each, and some more while few are fed"
         await turns()
         assert stats.feeding == 0
@@ -234,7 +234,7 @@ async def test_what_is_kept_has_no_encoded_frames() -> None:
                 await peer.connect(f"{version}-{qos}")
                 await peer.subscribe("a/#", qos=qos)
                 assert [(await peer.expect(Publish)).qos for _ in range(3)] == [qos] * 3
-        stored = [*chain.from_iterable(broker._core.retained.stretches("#", 0))]
+        stored = [*chain.from_iterable(broker._core.retained.find_in_chunks("#", 0))]
         waiting = [delivery.message for delivery in away.queue]
         assert len(stored) == len(waiting) == 3
         assert [each._frames for each in stored + waiting] == [None] * 6
@@ -254,7 +254,7 @@ async def test_expired_messages_make_room_in_a_full_queue() -> None:
         await broker.publish("t", b"fresh", qos=1)
         assert [d.message.payload for d in away.queue] == [b"0", b"2", b"4", b"6", b"8", b"fresh"]
         assert broker.stats.dropped == {"expired": 5}
-        assert message_bytes(broker) == away.bytes
+        assert message_bytes(broker) == away.message_bytes
 
 
 @run_async
@@ -292,7 +292,7 @@ async def test_queues_that_expire_all_at_once_are_swept_in_slices() -> None:
         while message_bytes(broker):
             await broker.sweep()
             dropped = broker.stats.dropped["expired"]
-            assert before < dropped <= before + AT_ONCE + 1000
+            assert before < dropped <= before + MAX_MESSAGES_PER_SWEEP + 1000
             before, sweeps = dropped, sweeps + 1
         assert (before, sweeps) == (30_000, 3)
         assert not any(session.queue for session in sessions)
@@ -357,7 +357,8 @@ async def test_one_read_of_many_small_packets_gives_others_a_turn(raw: bytes, co
         await peer.connect("p")
         stats = broker.stats
         before = stats.messages_received
-        with patch("broker.mqtt.client.TURN", 0.001):  # a fast machine does most of one read in ten
+        # a fast machine does most of one read in ten
+        with patch("broker.mqtt.client.TIME_SLICE_SECONDS", 0.001):
             async with Most(lambda: stats.messages_received) as work:
                 peer.send_raw(raw * count)
                 await until(lambda: stats.messages_received - before == count)
@@ -399,12 +400,12 @@ def test_with_every_identifier_in_use_a_message_waits() -> None:
     """A client that answers PUBREC and never PUBCOMP collects them over its connections."""
     bench = Bench(budget=1 << 30, maximum_queued_messages=10)
     bench.attach(window=65535)
-    for packet_id in range(1, LAST_IDENTIFIER + 1):
+    for packet_id in range(1, MAX_PACKET_ID + 1):
         bench.deliver(b"", qos=2)
         bench.session.acknowledge(packet_id, PacketType.PUBREC, 0)
     bench.detach()
     link = bench.attach(window=65535)
-    assert len(link.take()) == LAST_IDENTIFIER, "a PUBREL for each, which takes no slot of the window"
+    assert len(link.take()) == MAX_PACKET_ID, "a PUBREL for each, which takes no slot of the window"
     bench.deliver(b"late", qos=2)
     assert (link.take(), bench.queued()) == ([], [b"late"])
 
@@ -417,7 +418,7 @@ def test_what_is_in_flight_counts_for_the_bytes_of_a_session() -> None:
         bench.detach()
         link = bench.attach(window=65535)
     assert len(link.payloads()) == 10
-    assert bench.session.bytes == bench.budget.used == 1000
+    assert bench.session.message_bytes == bench.budget.used == 1000
     assert bench.drops == [(b"x" * 99, "queue_full")] * 15
 
 
@@ -476,9 +477,9 @@ async def test_a_filter_is_given_back_with_its_subscription_and_refused_without_
         assert (await peer.subscribe("x" * 5000)).reason_codes == [0]
         assert budget.used >= before + 5000
         others = budget.maximum - budget.used
-        budget.take_anyway(others)
+        budget.reserve(others)
         assert (await peer.subscribe("x" * 5000, "y")).reason_codes == [0, 0x97], "a held one stays"
-        budget.give(others)
+        budget.release(others)
         peer.send(Unsubscribe(2, ["x" * 5000]))
         await peer.expect(Unsuback)
         assert budget.used == before
@@ -490,12 +491,12 @@ async def test_the_filters_of_one_packet_are_counted_together() -> None:
         budget, peer = broker._core.budget, Peer(broker)
         await peer.connect("c")
         others = budget.maximum - budget.used - 100_000
-        budget.take_anyway(others)
+        budget.reserve(others)
         suback = await peer.subscribe(*(f"{number}/" + "+/" * 100 + "#" for number in range(20)))
         assert suback.reason_codes == [0] * 3 + [0x97] * 17, "each takes some thirty thousand"
         assert budget.used <= budget.maximum
         assert (await peer.subscribe("+/" * 100 + "#", "t")).reason_codes == [0x97, 0], "a small one has room"
-        budget.give(others)
+        budget.release(others)
 
 
 @run_async
@@ -507,11 +508,11 @@ async def test_a_will_is_given_back_when_it_is_replaced_or_deleted() -> None:
         for size in (50_000, 10_000):
             peer = Peer(broker)
             await peer.connect("c", clean_start=False, will=Will("w", b"p" * size), properties=KEPT)
-            await until(lambda: len(broker._connections) == 1)
+            await until(lambda: len(broker._mqtt_server) == 1)
             assert without + size <= budget.used <= without + size + 1000
         peer.send(Disconnect())
         await settle(broker, "c")
-        while broker._connections:
+        while broker._mqtt_server:
             await asyncio.sleep(0)
         assert budget.used == without - MemoryConnection.cost
 
@@ -534,7 +535,7 @@ async def test_what_blocked_sockets_hold_is_in_the_budget() -> None:
         await turns()
         held = sum(client._connection.pending() for client in broker._core.clients.values())
         assert 0 < held <= broker._core.budget.used
-        assert held <= (1 << 20) + 10 * (BURST + 20_000), "one burst each above the maximum"
+        assert held <= (1 << 20) + 10 * (FLUSH_THRESHOLD_BYTES + 20_000), "one burst each above the maximum"
         assert broker.stats.dropped["memory"] > 0
         for number, reader in enumerate(readers):
             reader.drop()

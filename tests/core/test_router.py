@@ -12,7 +12,7 @@ from broker.hook.hooks import Hooks
 from broker.session.delivery import Delivery
 from broker.store.budget import ByteBudget
 from broker.store.retained import MemoryRetainedStore
-from broker.topic.shared import Turn
+from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 from tests.support.peer import Clock, run_async
@@ -21,7 +21,7 @@ from tests.support.peer import Clock, run_async
 class Subscriber:
     """Writes down what it is given."""
 
-    def __init__(self, client_id: str, says: int = Turn.READY) -> None:
+    def __init__(self, client_id: str, says: int = MemberReadiness.READY) -> None:
         self.client_id = client_id
         self.says = says
         self.got: list[tuple[Message, Subscription]] = []
@@ -48,7 +48,9 @@ class Bench:
         assert message is not None
         self.drops.append((client_id, message.payload, reason))
 
-    def add(self, client_id: str, *filters: str, says: int = Turn.READY, **options: Any) -> Subscriber:
+    def add(
+        self, client_id: str, *filters: str, says: int = MemberReadiness.READY, **options: Any
+    ) -> Subscriber:
         made = Subscriber(client_id, says)
         for topic_filter in filters:
             self.subscribe(made, topic_filter, **options)
@@ -59,7 +61,7 @@ class Bench:
         self.tree.subscribe(subscriber, Subscription(topic_filter, share_name=share, **options))
 
     def stored(self) -> dict[str, bytes]:
-        found = self.kept.stretches("#", self.clock())
+        found = self.kept.find_in_chunks("#", self.clock())
         return {each.topic_name: each.payload for stretch in found for each in stretch}
 
 
@@ -80,7 +82,7 @@ def test_nobody_matches() -> None:
     bench = Bench()
     bench.add("a", "t")
     assert bench.router.route(Message("u")) is False
-    assert bench.router.matches("u") is False and bench.router.matches("t") is True
+    assert bench.router.has_subscribers("u") is False and bench.router.has_subscribers("t") is True
     assert bench.drops == [], "nobody was there to lose it"
 
 
@@ -130,7 +132,7 @@ def test_one_member_of_each_group_and_everybody_else() -> None:
 
 def test_a_group_that_cannot_take_it() -> None:
     bench = Bench()
-    bench.add("1", "$share/g/t", says=Turn.REFUSES)
+    bench.add("1", "$share/g/t", says=MemberReadiness.REFUSES)
     assert bench.router.route(Message("t", b"x")) is True
     assert bench.drops == [("", b"x", "no_shared_member")]
 
@@ -145,27 +147,27 @@ def test_the_choice_is_a_setting(choice: str, members: int) -> None:
 
 
 def delivery(payload: bytes, share: str = "$share/g/t") -> Delivery:
-    return Delivery(Message("t", payload, 1), 1, False, share=share)
+    return Delivery(Message("t", payload, 1), 1, False, shared_filter=share)
 
 
 def test_what_a_member_gives_up_goes_to_the_others_in_order() -> None:
     bench = Bench()
     leaver, other = bench.add("leaver", "$share/g/t"), bench.add("other", "$share/g/t", qos=1)
-    bench.router.hand_on(leaver, [delivery(b"%d" % number) for number in range(5)])
+    bench.router.redistribute_shared(leaver, [delivery(b"%d" % number) for number in range(5)])
     assert (leaver.got, other.payloads()) == ([], [b"0", b"1", b"2", b"3", b"4"])
     assert other.got[0][1].qos == 1, "by the other one's own subscription"
 
 
-@pytest.mark.parametrize("others", [[], [Turn.REFUSES]])
+@pytest.mark.parametrize("others", [[], [MemberReadiness.REFUSES]])
 def test_with_nobody_else_it_stays_with_a_member_and_is_lost_with_the_last(others: list[int]) -> None:
     bench = Bench()
     leaver = bench.add("leaver", "$share/g/t")
     for number, says in enumerate(others):
         bench.add(str(number), "$share/g/t", says=says)
-    bench.router.hand_on(leaver, [delivery(b"1")])
+    bench.router.redistribute_shared(leaver, [delivery(b"1")])
     assert (leaver.payloads(), bench.drops) == ([b"1"], [])
     bench.tree.unsubscribe(leaver, "$share/g/t")
-    bench.router.hand_on(leaver, [delivery(b"2"), delivery(b"3", "$share/gone/t")])
+    bench.router.redistribute_shared(leaver, [delivery(b"2"), delivery(b"3", "$share/gone/t")])
     assert bench.drops == [("leaver", b"2", "no_shared_member"), ("leaver", b"3", "no_shared_member")]
 
 
@@ -173,10 +175,10 @@ def test_an_offline_member_takes_what_is_handed_on_only_if_nobody_is_connected()
     bench = Bench()
     leaver = bench.add("leaver", "$share/g/t")
     away, here = (
-        bench.add("away", "$share/g/t", says=Turn.OFFLINE),
-        bench.add("here", "$share/g/t", says=Turn.FULL),
+        bench.add("away", "$share/g/t", says=MemberReadiness.OFFLINE),
+        bench.add("here", "$share/g/t", says=MemberReadiness.FULL),
     )
-    bench.router.hand_on(leaver, [delivery(b"1"), delivery(b"2")])
+    bench.router.redistribute_shared(leaver, [delivery(b"1"), delivery(b"2")])
     assert (away.payloads(), here.payloads()) == ([], [b"1", b"2"])
 
 
@@ -185,7 +187,7 @@ def test_what_has_expired_meanwhile_is_not_handed_on() -> None:
     leaver, other = bench.add("leaver", "$share/g/t"), bench.add("other", "$share/g/t")
     gone, here = delivery(b"gone"), delivery(b"here")
     gone.message.expires_at, here.message.expires_at = bench.clock(), bench.clock() + 0.001
-    bench.router.hand_on(leaver, [gone, here])
+    bench.router.redistribute_shared(leaver, [gone, here])
     assert other.payloads() == [b"here"]
     assert bench.drops == [("leaver", b"gone", "expired")]
 
@@ -238,7 +240,7 @@ def test_a_hook_that_fails_costs_the_delivery(boom: str, reason: str) -> None:
 def test_hooks_see_what_is_handed_on_too() -> None:
     bench = Bench(Censor(hidden_from="other"))
     leaver, other = bench.add("leaver", "$share/g/t"), bench.add("other", "$share/g/t")
-    bench.router.hand_on(leaver, [delivery(b"1")])
+    bench.router.redistribute_shared(leaver, [delivery(b"1")])
     assert other.got == []
     assert bench.drops == [("other", b"1", "not_authorized")]
 
@@ -250,7 +252,7 @@ def test_what_is_handed_on_is_the_message_as_it_was_published() -> None:
     other = bench.add("other", "$share/g/t")
     [(message, _)] = leaver.got
     assert message.payload == b"x for leaver"
-    bench.router.hand_on(leaver, [Delivery(message, 1, False, share="$share/g/t")])
+    bench.router.redistribute_shared(leaver, [Delivery(message, 1, False, shared_filter="$share/g/t")])
     assert other.payloads() == [b"x for other"], "and not what the hooks made of it for somebody else"
 
 
@@ -265,7 +267,7 @@ def test_own_messages_go_through_the_hooks_as_well() -> None:
 def test_without_such_hooks_nobody_is_asked() -> None:
     bench = Bench(HookBase())
     message = Message("t")
-    assert bench.router.inspected("a", message) is message
+    assert bench.router.apply_delivery_hooks("a", message) is message
 
 
 # ---- retained messages

@@ -435,7 +435,7 @@ async def costs(machine: Machine, work: Any) -> tuple[int, dict[str, int]]:
     before = journal.commits
     await work()
     await turns(20)
-    if journal.latest:
+    if journal.pending_batch:
         await committed(machine.broker)
     await until(lambda: not journal._busy)
     tables = {table.name: len(rows) for table, rows in journal._open.items() if rows}

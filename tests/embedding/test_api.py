@@ -230,7 +230,7 @@ async def test_disconnect(code: int | None, said: int) -> None:
         await peer.connect("c")
         assert await broker.disconnect("d") is False
         assert await broker.disconnect("c", *([] if code is None else [code])) is True
-        assert not broker.clients and not broker._connections, "when it returns, it is gone"
+        assert not broker.clients and not broker._mqtt_server, "when it returns, it is gone"
         assert (await peer.expect(Disconnect)).reason_code == said
         await peer.expect_end()
         assert await broker.disconnect("c") is False
@@ -273,4 +273,4 @@ async def test_a_hook_may_disconnect_its_own_client_and_another() -> None:
         assert (await b.expect(Disconnect)).reason_code == 0x98
         a.send(Publish("a"))
         assert (await a.expect(Disconnect)).reason_code == 0x98
-        await until(lambda: not broker._connections)
+        await until(lambda: not broker._mqtt_server)

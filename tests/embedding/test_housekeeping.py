@@ -77,7 +77,7 @@ async def test_a_client_that_comes_back_in_the_moment_its_will_is_due() -> None:
         peer.drop()
         await settle(broker, "c")
         new = Will("will", b"new", properties=delayed)
-        async with broker._core.turns.of("c"):
+        async with broker._core.turns.lock("c"):
             back.send(Connect("c", clean_start=False, will=new, properties=KEPT))
             await turns()
             clock.now += 5
@@ -99,7 +99,7 @@ async def test_a_client_that_comes_back_in_the_moment_its_session_ends() -> None
         await peer.connect("c", properties={"session_expiry_interval": 5})
         peer.drop()
         await settle(broker, "c")
-        async with broker._core.turns.of("c"):
+        async with broker._core.turns.lock("c"):
             back.send(Connect("c", clean_start=False, properties=KEPT))
             await turns()
             clock.now += 4.9  # in time; the sweep that looks a moment later must not end it
@@ -308,7 +308,7 @@ def test_one_line_for_each_connect_and_each_disconnect(name: str, caplog: pytest
             peer = Peer(broker)
             await peer.connect("c", clean_start=False, user_name="ada")
             await WAYS_TO_LEAVE[name](broker, peer)
-            await until(lambda: not broker._connections)
+            await until(lambda: not broker._mqtt_server)
 
     asyncio.run(run())
     count = 2 if name == "is_taken_over" else 1
@@ -333,9 +333,9 @@ def test_one_line_for_each_refusal(packet: bytes, why: str, caplog: pytest.LogCa
     async def run() -> None:
         async with memory_broker(config()) as broker:
             wire = Wire()
-            broker._connections.accept(wire)
+            broker._mqtt_server.accept(wire)
             wire.incoming.put_nowait(packet)
-            await until(lambda: not broker._connections)
+            await until(lambda: not broker._mqtt_server)
 
     asyncio.run(run())
     [line] = lines(caplog, "refused")

@@ -197,7 +197,7 @@ async def test_who_came_in_while_the_start_failed_is_let_go() -> None:
         with suppress(ConnectionResetError):
             assert isinstance(await early.recv(), Connack | None)
             assert isinstance(await early.recv(), Disconnect | None)
-    assert not broker.clients and not broker._connections and not others()
+    assert not broker.clients and not broker._mqtt_server and not others()
 
 
 @pytest.mark.parametrize("url", ["tls://127.0.0.1:0", "tcp://127.0.0.1:99999", "http://x"])
@@ -309,8 +309,8 @@ async def test_nobody_comes_in_after_stop() -> None:
     with pytest.raises(ConnectionRefusedError):
         listener.connect()  # type: ignore[attr-defined]
     wire = Wire()
-    broker._connections.accept(wire)  # accepted by a listener in the same moment
-    assert wire.aborted and not broker._connections
+    broker._mqtt_server.accept(wire)  # accepted by a listener in the same moment
+    assert wire.aborted and not broker._mqtt_server
 
 
 def sessions_in_memory() -> list[Session]:
@@ -331,14 +331,14 @@ def test_nothing_of_a_client_stays(name: str) -> None:
                 await peer.subscribe("t/#", "$share/g/u", qos=2)
                 await broker.publish("t/1", b"x", qos=2)
                 await WAYS_TO_LEAVE[name](broker, peer)
-                await until(lambda: not broker._connections)
+                await until(lambda: not broker._mqtt_server)
                 assert await broker.delete_session("c") is (name != "is_taken_over")
             await turns()
             assert not others(), "no task is left"
             del peer
             mine = [each for each in clients_in_memory() if each not in before]
             assert not mine, "and no Client, while the broker goes on"
-            assert not broker._core.users and not broker._connections._addresses
+            assert not broker._core.users and not broker._mqtt_server._addresses
             assert broker._core.budget.used == 0
             assert broker._core.tree.count == 0
             left = [each for each in sessions_in_memory() if each not in of_others]

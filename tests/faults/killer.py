@@ -64,7 +64,7 @@ def with_packet(kind: int) -> Callable[..., bool]:
 
 
 def read_of(first: int) -> Callable[..., bool]:
-    """Calls of Lane.take whose bytes begin with *first*, the first byte of a packet."""
+    """Calls of FastLane.consume whose bytes begin with *first*, the first byte of a packet."""
     return lambda lane, client, data: data[0] == first
 
 
@@ -86,12 +86,12 @@ PLACES: dict[str, Place] = {
     "SUBSCRIBE arrives": Place("broker.mqtt.handlers.subscribe", "handle_subscribe"),
     "UNSUBSCRIBE arrives": Place("broker.mqtt.handlers.subscribe", "handle_unsubscribe"),
     "DISCONNECT arrives": Place("broker.mqtt.handlers.disconnect", "handle_disconnect"),
-    "lane takes PUBLISH": Place("broker.mqtt.fastlane.lane", "Lane.take", read_of(0x32)),
-    "lane takes PUBACK": Place("broker.mqtt.fastlane.lane", "Lane.take", read_of(0x40)),
+    "lane takes PUBLISH": Place("broker.mqtt.fastlane.lane", "FastLane.consume", read_of(0x32)),
+    "lane takes PUBACK": Place("broker.mqtt.fastlane.lane", "FastLane.consume", read_of(0x40)),
     # what is done
     "route": Place("broker.core.router", "Router.route"),
-    "retain": Place("broker.core.router", "Router.retain_now"),
-    "hand on": Place("broker.core.router", "Router.hand_on"),
+    "retain": Place("broker.core.router", "Router.retain_builtin"),
+    "hand on": Place("broker.core.router", "Router.redistribute_shared"),
     "will": Place("broker.mqtt.session_lifecycle", "publish_will"),
     "end of session": Place("broker.mqtt.session_lifecycle", "end_session"),
     # what is stored

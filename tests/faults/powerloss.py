@@ -237,7 +237,7 @@ async def leave_wills(cast: Cast, rng: random.Random) -> None:
 
 async def main(folder: Path, fsync: str, seed: int) -> None:
     """The first half, up to the moment at which everything ends at once."""
-    journal.RETRY = RETRY
+    journal.RETRY_SECONDS = RETRY
     history = Noted(folder / CLIENTS)
     async with serving(folder, fsync) as port:
         await work(Cast(history, port), random.Random(seed))

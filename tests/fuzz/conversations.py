@@ -208,8 +208,10 @@ class Scene:
         """No session holds more than it may, but for one message that is larger than all of that."""
         most = self.broker.config.limits.maximum_queued_bytes
         for session in self.broker._core.sessions:
-            held = session.waiting + len(session.inflight.entries) + len(session.inflight.held)
-            assert session.bytes <= most or held == 1, f"{held} messages of {session.bytes} bytes"
+            held = session.queued_count + len(session.inflight.entries) + len(session.inflight.held)
+            assert session.message_bytes <= most or held == 1, (
+                f"{held} messages of {session.message_bytes} bytes"
+            )
 
     async def pass_time(self, draw: Draw) -> None:
         self.clock.now += draw.one_of((0.1, 1, 6, 11, 31, 1000))
@@ -286,18 +288,18 @@ class Scene:
             local.close()
         self.bystanders.leave()
         broker, core = self.broker, self.broker._core
-        await until(lambda: not broker._connections, "connections stay")
+        await until(lambda: not broker._mqtt_server, "connections stay")
         self.clock.now += FOR_EVER
         for _ in range(3):
             await broker.sweep()
         await until(lambda: not (core.leaving or broker._background), "work goes on")
-        addresses = dict(broker._connections._addresses)
+        addresses = dict(broker._mqtt_server._addresses)
         tables = (core.tree.count, [*core.sessions], core.clients, dict(core.users), addresses)
         assert tables == (0, [], {}, {}, {}), f"tables are not empty: {tables}"
         assert core.turns._waiting == {} and core.tree._held == {}
         for message in [
-            *chain.from_iterable(core.retained.stretches("#", self.clock.now)),
-            *chain.from_iterable(core.retained.stretches("$SYS/#", self.clock.now)),
+            *chain.from_iterable(core.retained.find_in_chunks("#", self.clock.now)),
+            *chain.from_iterable(core.retained.find_in_chunks("$SYS/#", self.clock.now)),
         ]:
             core.retained.delete(as_message(message).topic_name)
         assert len(core.retained) == 0 and core.retained.size == 0

@@ -293,7 +293,7 @@ async def serve(broker: Broker, clock: Clock, again: bool) -> None:
         others[0].send(mqtt.Puback(got.packet_id))
     for peer in others:
         peer.drop()
-    await until(lambda: not broker._connections, "connections stay")
+    await until(lambda: not broker._mqtt_server, "connections stay")
 
 
 async def clear(broker: Broker) -> None:

@@ -97,7 +97,7 @@ class Lives:
             config(self._chosen), hooks=hooks, store="fake.db", clock=self.clock, wall=self.wall
         )
         broker._core.journal.store = self.store
-        with mock.patch.object(journals, "Writer", HandWriter):
+        with mock.patch.object(journals, "WriterThread", HandWriter):
             await broker.start()
         self.broker = broker
         hurry(self.writer)
@@ -247,9 +247,9 @@ class Lives:
         for topic_name in [*retained._index]:
             retained.delete(topic_name)
         await turns(20)
-        assert not broker._connections and (core.tree.count, [*core.sessions]) == (0, []), "something stays"
+        assert not broker._mqtt_server and (core.tree.count, [*core.sessions]) == (0, []), "something stays"
         assert core.budget.used == 0, f"{core.budget.used} bytes of the budget are lost"
-        assert core.journal.latest == 0 and core.journal._waiting == {}
+        assert core.journal.pending_batch == 0 and core.journal._waiting == {}
         left = {table.name: rows for table, rows in self.store.rows.items() if rows}
         assert left == {}, f"rows that nobody deletes: {left}"
 

@@ -9,7 +9,7 @@ from unittest import mock
 
 from broker.config import Protocol
 from broker.errors import MqttError
-from broker.mqtt.refusal import RETURN_CODES, connack_refusal, disconnect
+from broker.mqtt.refusal import RETURN_CODES, encode_connack_refusal, encode_disconnect
 from broker.packet import packets as mqtt
 from broker.packet import reader as reader_module
 from broker.packet.codec import encode, fit
@@ -82,9 +82,9 @@ def check_error(way: Way, raw: bytes) -> None:
     greeted, error = bool(packets) or way.version is not None or not way.from_client, reader.error
     assert error is not None and str(error)
     if greeted:
-        answer = disconnect(error, None, Protocol())
+        answer = encode_disconnect(error, None, Protocol())
     else:
-        answer = connack_refusal(error, reader.version, None, Protocol())
+        answer = encode_connack_refusal(error, reader.version, None, Protocol())
     if answer is None:
         assert not greeted, "a DISCONNECT can be sent for every reason"
         return

@@ -11,7 +11,7 @@ import pytest
 from broker import Message
 from broker.gateway.local import LocalSubscription
 from broker.store.budget import ByteBudget
-from broker.topic.shared import Turn
+from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
 from tests.support.peer import run_async
 from tests.support.wire import turns
@@ -87,7 +87,9 @@ async def test_what_waits_counts_in_the_byte_budget() -> None:
 def test_turn(waiting: int) -> None:
     bench = Bench(maximum=3)
     bench.deliver(*[b"x"] * waiting)
-    assert bench.local.turn(Message("t"), ANY) == (Turn.READY if waiting < 3 else Turn.REFUSES)
+    assert bench.local.turn(Message("t"), ANY) == (
+        MemberReadiness.READY if waiting < 3 else MemberReadiness.REFUSES
+    )
 
 
 @run_async

@@ -34,14 +34,14 @@ from tests.hook.made import (
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
 
-def test_01__a_hook_provides_what_it_overrides() -> None:
+def test_a_hook_provides_what_it_overrides() -> None:
     assert HookBase().provides == frozenset()
     assert hook(on_publish=boom, can_read=boom).provides == {"on_publish", "can_read"}
     assert hook(**dict.fromkeys(EVENTS, boom)).provides == set(EVENTS)
 
 
 @run_async
-async def test_02__in_the_order_given() -> None:
+async def test_in_the_order_given() -> None:
     calls: list[str] = []
     hooks = [recorder(calls, name, "on_publish", "on_publish_received", "can_read") for name in "ab"]
     async with memory_broker(hooks=hooks) as broker:
@@ -57,7 +57,7 @@ async def test_02__in_the_order_given() -> None:
 
 
 @run_async
-async def test_03__init_before_the_first_listener() -> None:
+async def test_init_before_the_first_listener() -> None:
     seen: list[Any] = []
 
     async def init(broker: Broker) -> None:
@@ -70,7 +70,7 @@ async def test_03__init_before_the_first_listener() -> None:
 
 
 @run_async
-async def test_04__init_that_raises_stops_the_start() -> None:
+async def test_init_that_raises_stops_the_start() -> None:
     stopped: list[str] = []
     good = [hook(stop=lambda name=name: stopped.append(name)) for name in "ab"]
     broker = memory_broker(hooks=[*good, hook(init=boom), hook(stop=lambda: stopped.append("never"))])
@@ -81,7 +81,7 @@ async def test_04__init_that_raises_stops_the_start() -> None:
 
 
 @run_async
-async def test_05__stop_last_first_after_the_last_connection(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stop_last_first_after_the_last_connection(caplog: pytest.LogCaptureFixture) -> None:
     order: list[str] = []
     hooks = [
         hook(stop=lambda: order.append("a"), on_disconnect=lambda *args: order.append("gone")),
@@ -95,7 +95,7 @@ async def test_05__stop_last_first_after_the_last_connection(caplog: pytest.LogC
 
 
 @run_async
-async def test_06__a_plain_function_will_do() -> None:
+async def test_a_plain_function_will_do() -> None:
     calls: list[str] = []
     waits = [event for event in EVENTS if event not in ("on_auth", "get_retained", *NEVER_WAITS)]
     async with memory_broker(hooks=[recorder(calls, "a", *waits)]) as broker:
@@ -115,7 +115,7 @@ async def test_06__a_plain_function_will_do() -> None:
 
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
 @run_async
-async def test_07__once_per_delivery_never_waits() -> None:
+async def test_once_per_delivery_never_waits() -> None:
     async def late(*args: Any) -> Any:
         return args[-1]
 
@@ -132,7 +132,7 @@ async def test_07__once_per_delivery_never_waits() -> None:
 
 
 @run_async
-async def test_07__a_coroutine_that_is_told_of_a_drop_has_failed(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_coroutine_that_is_told_of_a_drop_has_failed(caplog: pytest.LogCaptureFixture) -> None:
     async with memory_broker(hooks=[hook(on_dropped=lambda *args: hangs())]) as broker:
         peer = Peer(broker)
         await peer.connect("c", properties={"maximum_packet_size": 20})
@@ -143,7 +143,7 @@ async def test_07__a_coroutine_that_is_told_of_a_drop_has_failed(caplog: pytest.
 
 
 @run_async
-async def test_08__a_coroutine_has_its_time(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_coroutine_has_its_time(caplog: pytest.LogCaptureFixture) -> None:
     async with memory_broker(QUICK, hooks=[hook(on_publish=hangs)]) as broker:
         peer = Peer(broker)
         await peer.connect("c")
@@ -154,7 +154,7 @@ async def test_08__a_coroutine_has_its_time(caplog: pytest.LogCaptureFixture) ->
 @pytest.mark.parametrize("event", [e for e in EVENTS if e not in (*OF_THE_STORE, "sys_values", "still_held")])
 @pytest.mark.parametrize("failure", [boom, hangs])
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
-def test_09__a_hook_that_fails_touches_nobody_else(
+def test_a_hook_that_fails_touches_nobody_else(
     event: str, failure: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Client "bad" alone meets the failure; the bystander's service goes on before, during and after."""
@@ -196,7 +196,7 @@ def test_09__a_hook_that_fails_touches_nobody_else(
 
 
 @run_async
-async def test_10__only_the_client_it_was_called_for_waits() -> None:
+async def test_only_the_client_it_was_called_for_waits() -> None:
     gate = asyncio.Event()
 
     async def slow(client: Any, message: Message) -> None:
@@ -214,7 +214,7 @@ async def test_10__only_the_client_it_was_called_for_waits() -> None:
 
 
 @run_async
-async def test_11__one_packet_after_the_other() -> None:
+async def test_one_packet_after_the_other() -> None:
     seen: list[str] = []
 
     async def slow(client: Any, message: Message) -> None:

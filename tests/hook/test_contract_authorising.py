@@ -35,7 +35,7 @@ from tests.support.peer import Peer, memory_broker, run_async, settle
 
 
 @run_async
-async def test_12__on_connect_fails_fast_and_early() -> None:
+async def test_on_connect_fails_fast_and_early() -> None:
     calls: list[str] = []
 
     def judge(client: Any, packet: Connect) -> None:
@@ -69,7 +69,7 @@ async def test_12__on_connect_fails_fast_and_early() -> None:
     ],
 )
 @run_async
-async def test_13__the_code_in_connack(raised: ReasonCode, in_5: int, in_3: int | None) -> None:
+async def test_the_code_in_connack(raised: ReasonCode, in_5: int, in_3: int | None) -> None:
     error = MqttError("no", raised)
     async with memory_broker(hooks=[hook(on_connect=refusing(error))]) as broker:
         assert (await Peer(broker).connect("c")).reason_code == in_5
@@ -81,7 +81,7 @@ async def test_13__the_code_in_connack(raised: ReasonCode, in_5: int, in_3: int 
 
 @pytest.mark.parametrize("failure", [boom, hangs])
 @run_async
-async def test_14__on_connect_that_fails_refuses(failure: Any) -> None:
+async def test_on_connect_that_fails_refuses(failure: Any) -> None:
     async with memory_broker(QUICK, hooks=[hook(on_connect=failure)]) as broker:
         peer, old = Peer(broker), Peer(broker, Version.MQTT_3_1_1)
         assert (await peer.connect("c")).reason_code == ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
@@ -92,7 +92,7 @@ async def test_14__on_connect_that_fails_refuses(failure: Any) -> None:
 
 
 @run_async
-async def test_15__anonymous_only_where_nobody_authenticates() -> None:
+async def test_anonymous_only_where_nobody_authenticates() -> None:
     never = Config(protocol=Protocol(anonymous="never"))
     async with memory_broker(never) as broker:
         assert (await Peer(broker).connect("c")).reason_code == ReasonCode.NOT_AUTHORIZED
@@ -108,7 +108,7 @@ async def test_15__anonymous_only_where_nobody_authenticates() -> None:
 
 
 @run_async
-async def test_16__another_client_id() -> None:
+async def test_another_client_id() -> None:
     def rename(client: Any, packet: Connect) -> None:
         packet.client_id = "given"
 
@@ -119,7 +119,7 @@ async def test_16__another_client_id() -> None:
 
 
 @run_async
-async def test_17__user_properties_and_attributes() -> None:
+async def test_user_properties_and_attributes() -> None:
     seen: list[Any] = []
 
     def greet(client: Any, packet: Connect) -> None:
@@ -134,7 +134,7 @@ async def test_17__user_properties_and_attributes() -> None:
 
 
 @run_async
-async def test_18__on_auth_first_provider() -> None:
+async def test_on_auth_first_provider() -> None:
     asked: list[Any] = []
 
     def step(name: str, known: str) -> Any:
@@ -160,7 +160,7 @@ async def test_18__on_auth_first_provider() -> None:
 
 
 @run_async
-async def test_19__auth_step_accepts_and_re_authenticates() -> None:
+async def test_auth_step_accepts_and_re_authenticates() -> None:
     again: list[bool] = []
 
     def on_auth(client: Any, method: str, data: bytes | None) -> AuthStep:
@@ -178,7 +178,7 @@ async def test_19__auth_step_accepts_and_re_authenticates() -> None:
 
 
 @run_async
-async def test_20__on_auth_that_fails_refuses() -> None:
+async def test_on_auth_that_fails_refuses() -> None:
     def on_auth(client: Any, method: str, data: bytes | None) -> AuthStep:
         return boom() if client.authenticated or data == b"bad" else AuthStep(done=True)
 
@@ -193,7 +193,7 @@ async def test_20__on_auth_that_fails_refuses() -> None:
 
 
 @run_async
-async def test_21__on_publish_once_per_message_and_for_wills() -> None:
+async def test_on_publish_once_per_message_and_for_wills() -> None:
     asked: list[str] = []
 
     def note(client: Any, message: Message) -> None:
@@ -234,7 +234,7 @@ async def test_21__on_publish_once_per_message_and_for_wills() -> None:
     ],
 )
 @run_async
-async def test_22__a_refused_publish(raised: ReasonCode, in_5: int, goes_on_in_3: bool) -> None:
+async def test_a_refused_publish(raised: ReasonCode, in_5: int, goes_on_in_3: bool) -> None:
     error = MqttError("no", raised)
     async with memory_broker(hooks=[hook(on_publish=refusing(error))]) as broker:
         peer, watcher, old = Peer(broker), Peer(broker), Peer(broker, Version.MQTT_3_1_1)
@@ -254,7 +254,7 @@ async def test_22__a_refused_publish(raised: ReasonCode, in_5: int, goes_on_in_3
 
 @pytest.mark.parametrize("failure", [boom, hangs])
 @run_async
-async def test_23__on_publish_that_fails_refuses(failure: Any) -> None:
+async def test_on_publish_that_fails_refuses(failure: Any) -> None:
     async with memory_broker(QUICK, hooks=[hook(on_publish=failure)]) as broker:
         peer = Peer(broker)
         await peer.connect("p")
@@ -263,7 +263,7 @@ async def test_23__on_publish_that_fails_refuses(failure: Any) -> None:
 
 
 @run_async
-async def test_24__on_subscribe_filter_by_filter() -> None:
+async def test_on_subscribe_filter_by_filter() -> None:
     def judge(client: Any, request: SubscribeRequest) -> SubscribeRequest:
         codes = {"no": ReasonCode.NOT_AUTHORIZED, "odd": ReasonCode.BANNED}
         if request.topic_filter in codes:
@@ -288,7 +288,7 @@ async def test_24__on_subscribe_filter_by_filter() -> None:
 
 
 @run_async
-async def test_25__on_unsubscribe_filter_by_filter() -> None:
+async def test_on_unsubscribe_filter_by_filter() -> None:
     def judge(client: Any, topic_filter: str) -> None:
         if topic_filter == "keep":
             raise NotAuthorized("no")
@@ -310,7 +310,7 @@ async def test_25__on_unsubscribe_filter_by_filter() -> None:
 
 @pytest.mark.parametrize("answer", [lambda *args: False, lambda *args: None, lambda *args: 1, boom])
 @run_async
-async def test_26__can_read_must_say_true(answer: Any) -> None:
+async def test_can_read_must_say_true(answer: Any) -> None:
     def judge(client_id: str, topic_name: str) -> Any:
         return answer() if client_id == "c" and topic_name == "no" else True
 

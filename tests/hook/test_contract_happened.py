@@ -51,12 +51,12 @@ async def follow(event: str) -> list[Any]:
 
 
 @run_async
-async def test_47__on_delivered_once_for_each_publish() -> None:
+async def test_on_delivered_once_for_each_publish() -> None:
     assert await follow("on_delivered") == [("c", "0", 0), ("c", "1", 1), ("c", "2", 2), ("c", "refused", 2)]
 
 
 @run_async
-async def test_48__on_acknowledged_once_at_the_end() -> None:
+async def test_on_acknowledged_once_at_the_end() -> None:
     assert await follow("on_acknowledged") == [
         ("c", "1", 1, 0x80),
         ("c", "2", 2, 0),
@@ -65,7 +65,7 @@ async def test_48__on_acknowledged_once_at_the_end() -> None:
 
 
 @run_async
-async def test_49__on_connack_once_for_each_connection_that_was_answered() -> None:
+async def test_on_connack_once_for_each_connection_that_was_answered() -> None:
     seen: list[Any] = []
     told = hook(
         on_connack=lambda info, code, present: seen.append(
@@ -94,7 +94,7 @@ async def test_49__on_connack_once_for_each_connection_that_was_answered() -> No
 
 
 @run_async
-async def test_50__on_session_at_each_change() -> None:
+async def test_on_session_at_each_change() -> None:
     seen: list[Any] = []
     clock = Clock()
     told = hook(on_session=lambda who, state, waiting: seen.append((who, state, waiting)))
@@ -122,7 +122,7 @@ async def test_50__on_session_at_each_change() -> None:
 
 
 @run_async
-async def test_51__on_subscribed_and_on_unsubscribed_with_their_codes() -> None:
+async def test_on_subscribed_and_on_unsubscribed_with_their_codes() -> None:
     seen: list[Any] = []
 
     def allow(client: Any, request: SubscribeRequest) -> SubscribeRequest:
@@ -149,7 +149,7 @@ async def test_51__on_subscribed_and_on_unsubscribed_with_their_codes() -> None:
 
 
 @run_async
-async def test_52__sys_values_of_hooks(caplog: pytest.LogCaptureFixture) -> None:
+async def test_sys_values_of_hooks(caplog: pytest.LogCaptureFixture) -> None:
     hooks = [hook(sys_values=lambda: {"log/written": 5}), hook(sys_values=boom)]
     async with memory_broker(hooks=hooks) as broker:
         peer = Peer(broker)
@@ -161,7 +161,7 @@ async def test_52__sys_values_of_hooks(caplog: pytest.LogCaptureFixture) -> None
 
 
 @run_async
-async def test_53__the_mark_of_a_message_is_there_when_it_is_heard_of_again() -> None:
+async def test_the_mark_of_a_message_is_there_when_it_is_heard_of_again() -> None:
     seen: list[Any] = []
 
     def mark(client: Any, message: Message, dup: bool, origin: str) -> None:
@@ -189,7 +189,7 @@ async def peer_publish(peer: Peer) -> int:
 
 
 @run_async
-async def test_54__what_is_known_of_a_connection_that_has_ended() -> None:
+async def test_what_is_known_of_a_connection_that_has_ended() -> None:
     seen: dict[str, Any] = {}
 
     def note(info: Any, reason: int, text: str) -> None:

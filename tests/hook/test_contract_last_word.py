@@ -27,7 +27,7 @@ from tests.support.peer import Peer, memory_broker, run_async
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @run_async
-async def test_41__on_accepted_after_all_allowed_it(qos: int) -> None:
+async def test_on_accepted_after_all_allowed_it(qos: int) -> None:
     seen: list[Any] = []
     later = hook(
         on_accepted=lambda client, message: seen.append((client.client_id, message.payload)),
@@ -57,7 +57,7 @@ async def test_41__on_accepted_after_all_allowed_it(qos: int) -> None:
 )
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
 @run_async
-async def test_41__on_accepted_refuses(failure: Any, code: int) -> None:
+async def test_on_accepted_refuses(failure: Any, code: int) -> None:
     async with memory_broker(hooks=[hook(on_accepted=failure)]) as broker:
         peer = Peer(broker)
         await peer.connect("c", will=Will("t", b"will"))
@@ -76,7 +76,7 @@ async def test_41__on_accepted_refuses(failure: Any, code: int) -> None:
 
 @pytest.mark.parametrize("event", ["on_publish", "on_publish_received", "on_accepted"])
 @run_async
-async def test_42__acknowledge_only(event: str, tmp_path: Path) -> None:
+async def test_acknowledge_only(event: str, tmp_path: Path) -> None:
     later: list[Any] = []
 
     def once(client: Any, message: Message) -> Any:
@@ -102,7 +102,7 @@ async def test_42__acknowledge_only(event: str, tmp_path: Path) -> None:
 
 
 @run_async
-async def test_42__an_acknowledgement_waits_for_what_is_on_its_way(tmp_path: Path) -> None:
+async def test_an_acknowledgement_waits_for_what_is_on_its_way(tmp_path: Path) -> None:
     """The first try of the same message may have been on another connection, and not be stored yet."""
 
     def copies(client: Any, message: Message) -> None:
@@ -124,7 +124,7 @@ async def test_42__an_acknowledgement_waits_for_what_is_on_its_way(tmp_path: Pat
 
 
 @run_async
-async def test_42__a_copy_at_qos_2_ends_its_flow_after_a_restart(tmp_path: Path) -> None:
+async def test_a_copy_at_qos_2_ends_its_flow_after_a_restart(tmp_path: Path) -> None:
     def copies(client: Any, message: Message) -> None:
         raise AcknowledgeOnly
 
@@ -146,7 +146,7 @@ async def test_42__a_copy_at_qos_2_ends_its_flow_after_a_restart(tmp_path: Path)
 
 
 @run_async
-async def test_43__on_taken_back_once_for_what_is_refused_after_all(tmp_path: Path) -> None:
+async def test_on_taken_back_once_for_what_is_refused_after_all(tmp_path: Path) -> None:
     accepted: list[bytes] = []
     taken_back: list[Any] = []
     note = hook(
@@ -175,7 +175,7 @@ async def test_43__on_taken_back_once_for_what_is_refused_after_all(tmp_path: Pa
 
 
 @run_async
-async def test_43__what_store_retained_refuses_is_taken_back() -> None:
+async def test_what_store_retained_refuses_is_taken_back() -> None:
     taken_back: list[bytes] = []
 
     async def full(message: Message) -> None:
@@ -196,7 +196,7 @@ async def test_43__what_store_retained_refuses_is_taken_back() -> None:
 
 @pytest.mark.parametrize(("failure", "code"), [(refusing(QuotaExceeded("full")), 0x97), (boom, 0x83)])
 @run_async
-async def test_43__what_a_hook_behind_it_refuses_is_taken_back(failure: Any, code: int) -> None:
+async def test_what_a_hook_behind_it_refuses_is_taken_back(failure: Any, code: int) -> None:
     """But not for those that were not told, or that an AcknowledgeOnly follows."""
     taken_back: list[str] = []
 
@@ -222,7 +222,7 @@ async def test_43__what_a_hook_behind_it_refuses_is_taken_back(failure: Any, cod
 
 
 @run_async
-async def test_44__notes_are_committed_with_the_message(tmp_path: Path) -> None:
+async def test_notes_are_committed_with_the_message(tmp_path: Path) -> None:
     """Nobody reads it, and yet its acknowledgement waits for the note."""
     notes: list[Any] = []
     found: list[Any] = []
@@ -252,7 +252,7 @@ async def test_44__notes_are_committed_with_the_message(tmp_path: Path) -> None:
 
 
 @run_async
-async def test_44__notes_without_a_store() -> None:
+async def test_notes_without_a_store() -> None:
     async with memory_broker() as broker:
         before = broker._core.budget.used
         notes = broker.notes("mine")

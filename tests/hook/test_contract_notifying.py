@@ -13,7 +13,7 @@ from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 
 
 @run_async
-async def test_32__on_connected_once() -> None:
+async def test_on_connected_once() -> None:
     calls: list[str] = []
     async with memory_broker(hooks=[recorder(calls, "a", "on_connected"), hook(on_connected=boom)]) as broker:
         peer = Peer(broker)
@@ -23,7 +23,7 @@ async def test_32__on_connected_once() -> None:
 
 
 @run_async
-async def test_33__on_disconnect_once_after_the_will() -> None:
+async def test_on_disconnect_once_after_the_will() -> None:
     seen: list[Any] = []
     hooks = [
         hook(on_disconnect=lambda client, reason, text: seen.append((client.client_id, int(reason)))),
@@ -50,7 +50,7 @@ async def test_33__on_disconnect_once_after_the_will() -> None:
 
 
 @run_async
-async def test_33__on_disconnect_after_the_will_of_a_connection_that_was_taken_over() -> None:
+async def test_on_disconnect_after_the_will_of_a_connection_that_was_taken_over() -> None:
     seen: list[str] = []
     gate = asyncio.Event()
 
@@ -75,7 +75,7 @@ async def test_33__on_disconnect_after_the_will_of_a_connection_that_was_taken_o
 
 
 @run_async
-async def test_34__created_or_resumed_before_connected() -> None:
+async def test_created_or_resumed_before_connected() -> None:
     calls: list[str] = []
     events = ("on_session_created", "on_session_resumed", "on_connected")
     async with memory_broker(hooks=[recorder(calls, "a", *events)]) as broker:
@@ -87,7 +87,7 @@ async def test_34__created_or_resumed_before_connected() -> None:
 
 
 @run_async
-async def test_35__on_session_ended_once() -> None:
+async def test_on_session_ended_once() -> None:
     ended: list[str] = []
     clock = Clock()
     async with memory_broker(hooks=[hook(on_session_ended=ended.append)], clock=clock) as broker:
@@ -105,7 +105,7 @@ async def test_35__on_session_ended_once() -> None:
 
 
 @run_async
-async def test_36__on_dropped_once_with_a_reason() -> None:
+async def test_on_dropped_once_with_a_reason() -> None:
     drops: list[Any] = []
     note = hook(
         on_dropped=lambda client_id, message, reason: drops.append((client_id, message.topic_name, reason))
@@ -123,7 +123,7 @@ async def test_36__on_dropped_once_with_a_reason() -> None:
     assert drops == [("c", "t", reason) for reason in ("packet_too_large", "offline", "expired")]
 
 
-def test_36__every_reason_is_in_the_table() -> None:
+def test_every_reason_is_in_the_table() -> None:
     source = "".join(file.read_text() for file in CONTRACT.parents[1].glob("broker/**/*.py"))
     given = set(re.findall(r'dropped\([^()]*(?:\([^()]*\))?[^()]*"(\w+)"(?: if|\))', source))
     given |= set(re.findall(r'_drop\([^()]*(?:\([^()]*\))?[^()]*"(\w+)"\)', source))

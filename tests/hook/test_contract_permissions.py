@@ -18,7 +18,7 @@ from broker import (
     ReasonCode,
     Version,
 )
-from broker.core.access import LONGEST, MOST, Verdicts
+from broker.core.access import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES, PermissionCache
 from broker.hook.context import HookContexts
 from broker.packet.packets import Disconnect, Puback, Publish, Pubrec, Pubrel, Will
 from tests.hook.made import boom, hook, recorder, refusing
@@ -29,10 +29,10 @@ def config(fast_lane: bool, **protocol: Any) -> Config:
     return Config(capacity=Capacity(fast_lane=fast_lane), protocol=Protocol(**protocol))
 
 
-def verdicts_of(broker: Broker) -> Verdicts:
-    verdicts = broker._core.hooks.verdicts
-    assert verdicts is not None
-    return verdicts
+def verdicts_of(broker: Broker) -> PermissionCache:
+    permissions = broker._core.hooks.permissions
+    assert permissions is not None
+    return permissions
 
 
 class Asked(list[str]):
@@ -49,7 +49,7 @@ class Asked(list[str]):
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_57__asked_before_on_publish_whatever_the_qos(fast_lane: bool) -> None:
+async def test_asked_before_on_publish_whatever_the_qos(fast_lane: bool) -> None:
     asked = Asked()
     calls: list[str] = []
 
@@ -78,7 +78,7 @@ async def test_57__asked_before_on_publish_whatever_the_qos(fast_lane: bool) -> 
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_57__a_topic_alias_is_the_name_it_stands_for(fast_lane: bool) -> None:
+async def test_a_topic_alias_is_the_name_it_stands_for(fast_lane: bool) -> None:
     asked = Asked()
     async with memory_broker(config(fast_lane), hooks=[hook(may_publish=asked)]) as broker:
         peer, watcher = Peer(broker), Peer(broker)
@@ -114,7 +114,7 @@ def late(*args: Any) -> Any:
 )
 @pytest.mark.filterwarnings("error::RuntimeWarning", "error::pytest.PytestUnraisableExceptionWarning")
 @run_async
-async def test_57__all_must_say_true(fast_lane: bool, verdict: Any, code: int) -> None:
+async def test_all_must_say_true(fast_lane: bool, verdict: Any, code: int) -> None:
     hooks = [hook(may_publish=lambda *args: True), hook(may_publish=verdict)]
     async with memory_broker(config(fast_lane), hooks=hooks) as broker:
         peer, watcher = Peer(broker), Peer(broker)
@@ -134,7 +134,7 @@ async def test_57__all_must_say_true(fast_lane: bool, verdict: Any, code: int) -
 
 
 @run_async
-async def test_57__a_hook_that_forgets_to_return_something_is_named(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_hook_that_forgets_to_return_something_is_named(caplog: pytest.LogCaptureFixture) -> None:
     async with memory_broker(hooks=[hook(may_publish=lambda *args: None)]) as broker:
         peer = Peer(broker)
         await peer.connect("ada")
@@ -143,7 +143,7 @@ async def test_57__a_hook_that_forgets_to_return_something_is_named(caplog: pyte
 
 
 @run_async
-async def test_57__a_refusal_says_who_and_where() -> None:
+async def test_a_refusal_says_who_and_where() -> None:
     async with memory_broker(hooks=[hook(may_publish=lambda *args: False)]) as broker:
         peer, old = Peer(broker), Peer(broker, Version.MQTT_3_1_1)
         await peer.connect("ada")
@@ -155,7 +155,7 @@ async def test_57__a_refusal_says_who_and_where() -> None:
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_58__asked_once_for_a_connection_and_a_topic(fast_lane: bool) -> None:
+async def test_asked_once_for_a_connection_and_a_topic(fast_lane: bool) -> None:
     asked = Asked()
     async with memory_broker(config(fast_lane), hooks=[hook(may_publish=asked)]) as broker:
         for _ in range(2):
@@ -178,13 +178,13 @@ async def test_58__asked_once_for_a_connection_and_a_topic(fast_lane: bool) -> N
 
 @pytest.mark.parametrize("end", ["disconnect", "drop", "program", "takeover", "error"])
 @run_async
-async def test_58__forgotten_when_the_connection_ends(end: str) -> None:
+async def test_forgotten_when_the_connection_ends(end: str) -> None:
     async with memory_broker(hooks=[hook(may_publish=lambda *args: True)]) as broker:
         peer, other = Peer(broker), Peer(broker)
         await peer.connect("p")
         await peer.publish("t", qos=1)
-        verdicts = verdicts_of(broker)
-        assert len(verdicts) == 1 and verdicts.of(broker.clients["p"].info) == {b"\0\1t"}
+        permissions = verdicts_of(broker)
+        assert len(permissions) == 1 and permissions.allowed_topics(broker.clients["p"].info) == {b"\0\1t"}
         if end == "disconnect":
             peer.send(Disconnect())
         elif end == "drop":
@@ -193,17 +193,17 @@ async def test_58__forgotten_when_the_connection_ends(end: str) -> None:
             await broker.disconnect("p")
         elif end == "takeover":
             await other.connect("p")
-            assert verdicts.of(broker.clients["p"].info) == set()
+            assert permissions.allowed_topics(broker.clients["p"].info) == set()
         else:
             peer.send_raw(b"\0\0")
         for _ in range(20):
             await asyncio.sleep(0)
-        assert len(verdicts) == 0 and verdicts._allowed == {}
+        assert len(permissions) == 0 and permissions._allowed == {}
 
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_58__ask_again(fast_lane: bool) -> None:
+async def test_ask_again(fast_lane: bool) -> None:
     rules = Asked()
     async with memory_broker(config(fast_lane), hooks=[hook(may_publish=rules)]) as broker:
         one, two = Peer(broker), Peer(broker)
@@ -229,7 +229,7 @@ async def test_58__ask_again(fast_lane: bool) -> None:
 
 
 @run_async
-async def test_58__what_hooks_are_saying_at_that_moment_is_not_remembered() -> None:
+async def test_what_hooks_are_saying_at_that_moment_is_not_remembered() -> None:
     """The second hook changes what the first has said already."""
     asked = Asked()
     again: list[int] = [1]
@@ -251,9 +251,9 @@ async def test_58__what_hooks_are_saying_at_that_moment_is_not_remembered() -> N
 
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
-async def test_58__a_long_name_is_asked_about_each_time(fast_lane: bool) -> None:
+async def test_a_long_name_is_asked_about_each_time(fast_lane: bool) -> None:
     asked = Asked()
-    long, longer = "l" * LONGEST, "l" * (LONGEST + 1)
+    long, longer = "l" * MAX_CACHED_TOPIC_BYTES, "l" * (MAX_CACHED_TOPIC_BYTES + 1)
     async with memory_broker(config(fast_lane), hooks=[hook(may_publish=asked)]) as broker:
         peer = Peer(broker)
         await peer.connect("p")
@@ -264,39 +264,39 @@ async def test_58__a_long_name_is_asked_about_each_time(fast_lane: bool) -> None
     assert asked.count(f"p {long}") == 1 and asked.count(f"p {longer}") >= 3
 
 
-def test_58__memory_is_bounded() -> None:
+def test_memory_is_bounded() -> None:
     asked = Asked()
-    verdicts = Verdicts(recording(asked), HookContexts())
+    permissions = PermissionCache(recording(asked), HookContexts())
     clients = [ClientInfo("1"), ClientInfo("1")]
-    for number in range(MOST):
-        verdicts.check(clients[number % 2], f"t/{number}")
-    assert len(verdicts) == len(asked) == MOST
-    of_one = verdicts.of(clients[0])
-    assert len(of_one) == MOST // 2
-    for number in range(MOST):
-        verdicts.check(clients[number % 2], f"t/{number}")
-    assert len(asked) == MOST, "all is remembered"
-    verdicts.check(clients[0], "one more")
-    assert len(verdicts) == 1 and verdicts.of(clients[0]) == {b"\0\x08one more"}
-    assert of_one == set() and verdicts.of(clients[1]) == set(), "whoever holds it sees it"
-    verdicts.check(clients[1], "t/1")
-    assert len(asked) == MOST + 2
-    of_one = verdicts.of(clients[0])
+    for number in range(MAX_CACHED_PERMISSIONS):
+        permissions.check(clients[number % 2], f"t/{number}")
+    assert len(permissions) == len(asked) == MAX_CACHED_PERMISSIONS
+    of_one = permissions.allowed_topics(clients[0])
+    assert len(of_one) == MAX_CACHED_PERMISSIONS // 2
+    for number in range(MAX_CACHED_PERMISSIONS):
+        permissions.check(clients[number % 2], f"t/{number}")
+    assert len(asked) == MAX_CACHED_PERMISSIONS, "all is remembered"
+    permissions.check(clients[0], "one more")
+    assert len(permissions) == 1 and permissions.allowed_topics(clients[0]) == {b"\0\x08one more"}
+    assert of_one == set() and permissions.allowed_topics(clients[1]) == set(), "whoever holds it sees it"
+    permissions.check(clients[1], "t/1")
+    assert len(asked) == MAX_CACHED_PERMISSIONS + 2
+    of_one = permissions.allowed_topics(clients[0])
     for client in clients:
-        verdicts.forget(client)
-        verdicts.forget(client)
+        permissions.invalidate(client)
+        permissions.invalidate(client)
     assert of_one == set(), "here as well"
-    assert len(verdicts) == 0 and verdicts._allowed == {}
+    assert len(permissions) == 0 and permissions._allowed == {}
 
 
 def recording(asked: Any) -> Any:
     hooks = memory_broker(hooks=[hook(may_publish=asked)])._core.hooks
-    assert hooks.verdicts is not None
-    return hooks.verdicts._methods
+    assert hooks.permissions is not None
+    return hooks.permissions._methods
 
 
 @run_async
-async def test_59__a_refusal_is_asked_for_again() -> None:
+async def test_a_refusal_is_asked_for_again() -> None:
     asked = Asked("no")
     async with memory_broker(config(True), hooks=[hook(may_publish=asked)]) as broker:
         peer = Peer(broker)
@@ -309,7 +309,7 @@ async def test_59__a_refusal_is_asked_for_again() -> None:
 
 
 @run_async
-async def test_60__a_will_is_asked_about_when_it_is_published() -> None:
+async def test_a_will_is_asked_about_when_it_is_published() -> None:
     asked = Asked()
     async with memory_broker(hooks=[hook(may_publish=asked)]) as broker:
         watcher = Peer(broker)
@@ -331,7 +331,7 @@ async def test_60__a_will_is_asked_about_when_it_is_published() -> None:
 
 
 @run_async
-async def test_60__a_will_is_asked_about_at_connect_as_well() -> None:
+async def test_a_will_is_asked_about_at_connect_as_well() -> None:
     asked = Asked("no")
     settings = config(True, authorize_will="connect")
     async with memory_broker(settings, hooks=[hook(may_publish=asked)]) as broker:
@@ -345,7 +345,7 @@ async def test_60__a_will_is_asked_about_at_connect_as_well() -> None:
 
 
 @run_async
-async def test_60__the_chain_of_a_will_goes_on_after_it() -> None:
+async def test_the_chain_of_a_will_goes_on_after_it() -> None:
     calls: list[str] = []
     hooks = [
         recorder(calls, "a", "on_publish_received", "may_publish"),
@@ -361,7 +361,7 @@ async def test_60__the_chain_of_a_will_goes_on_after_it() -> None:
 
 
 @run_async
-async def test_61__it_leaves_the_fast_lane_open() -> None:
+async def test_it_leaves_the_fast_lane_open() -> None:
     asked = Asked("no")
     async with memory_broker(config(True), hooks=[hook(may_publish=asked)]) as broker:
         peer, reader = Peer(broker), Peer(broker)

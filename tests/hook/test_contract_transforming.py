@@ -14,7 +14,7 @@ from tests.support.peer import Peer, memory_broker, run_async
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @run_async
-async def test_27__on_publish_received_gives_the_message_to_use(qos: int) -> None:
+async def test_on_publish_received_gives_the_message_to_use(qos: int) -> None:
     def change(client: Any, message: Message) -> Message:
         return message.with_(topic_name="x/" + message.topic_name, payload=message.payload.upper())
 
@@ -40,7 +40,7 @@ async def test_27__on_publish_received_gives_the_message_to_use(qos: int) -> Non
 
 @pytest.mark.parametrize("failure", [boom, hangs, lambda *args: None])
 @run_async
-async def test_28__on_publish_received_that_fails_refuses(failure: Any) -> None:
+async def test_on_publish_received_that_fails_refuses(failure: Any) -> None:
     async with memory_broker(QUICK, hooks=[hook(on_publish_received=failure)]) as broker:
         peer = Peer(broker)
         await peer.connect("p")
@@ -49,7 +49,7 @@ async def test_28__on_publish_received_that_fails_refuses(failure: Any) -> None:
 
 
 @run_async
-async def test_29__on_publish_deliver_changes_one_copy() -> None:
+async def test_on_publish_deliver_changes_one_copy() -> None:
     order: list[str] = []
 
     def deliver(client_id: str, message: Message) -> Message:
@@ -73,7 +73,7 @@ async def test_29__on_publish_deliver_changes_one_copy() -> None:
 
 @pytest.mark.parametrize("failure", [boom, lambda *args: None, lambda *args: "text"])
 @run_async
-async def test_30__on_publish_deliver_that_fails_drops_the_copy(failure: Any) -> None:
+async def test_on_publish_deliver_that_fails_drops_the_copy(failure: Any) -> None:
     drops: list[Any] = []
     hooks = [
         hook(on_publish_deliver=lambda client_id, message: failure() if client_id == "c" else message),
@@ -91,7 +91,7 @@ async def test_30__on_publish_deliver_that_fails_drops_the_copy(failure: Any) ->
     assert drops == [("c", "hook_failed")]
 
 
-def test_31__a_changed_message_is_another_one() -> None:
+def test_a_changed_message_is_another_one() -> None:
     message = Message("t", b"x")
     head, _ = message.frame(Version.MQTT_5, 0, False)
     changed = message.with_(payload=b"y")

@@ -391,7 +391,7 @@ async def test_retained_by_a_hook_that_refuses() -> None:
 
 def test_the_setting_makes_the_hook(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
-    assert memory_broker()._core.hooks.accepts is False
+    assert memory_broker()._core.hooks.has_on_accepted is False
     broker = memory_broker(Config(dedup=Settings(enabled=True, maximum_producers=7)))
     (hook,) = broker._core.hooks._hooks
     assert isinstance(hook, Dedup)

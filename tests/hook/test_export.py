@@ -478,7 +478,7 @@ async def test_a_mark_is_not_stored_before_its_message_is_in_the_log(tmp_path: P
     """Whoever sent it may be gone when the disk refuses it."""
     disk = trouble()
     store = tmp_path / "broker.db"
-    with mock.patch.object(journals, "RETRY", 0.005):
+    with mock.patch.object(journals, "RETRY_SECONDS", 0.005):
         async with logging_broker(tmp_path / "log", Dedup(), store=store, disk=disk, fsync="ack") as (
             broker,
             log,

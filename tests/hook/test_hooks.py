@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from broker import HookBase, Message, NotAuthorized, ReasonCode
 from broker.errors import ImplementationSpecificError, MqttError
 from broker.hook.base import ClientInfo
-from broker.hook.hooks import Begun, Hooks
+from broker.hook.hooks import Hooks, StartedCoroutine
 from broker.packet.enums import Version
 from broker.packet.properties import PropertyBlocks, copied
 from tests.hook.made import hook
@@ -204,7 +204,7 @@ async def test_an_answer_that_nobody_waits_for_is_closed(in_place: bool) -> None
             seen.append("ended")
 
     hooks = Hooks([hook(on_publish=look)])
-    hooks.in_place = in_place
+    hooks.outside_task = in_place
     found: Any = hooks.inspect_publish(WHO, Message("t", b"x"))
     found.close()
     del found
@@ -261,7 +261,7 @@ def conversation(coroutine: Any, begun: bool, said: list[Any]) -> list[Any]:
     try:
         if begun:
             waits_for = coroutine.send(None)
-            generator = Begun(coroutine, waits_for).__await__()
+            generator = StartedCoroutine(coroutine, waits_for).__await__()
         else:
             generator = coroutine.__await__()
         seen.append(next(generator))

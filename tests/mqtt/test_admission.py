@@ -10,7 +10,7 @@ import pytest
 from broker import (
     HookBase,
 )
-from broker.mqtt.session_lifecycle import leave
+from broker.mqtt.session_lifecycle import detach_session
 from broker.packet.codec import encode
 from broker.packet.packets import (
     Connack,
@@ -49,8 +49,8 @@ async def test_far_above_the_maximum_connections_are_not_even_read() -> None:
     async with memory_broker(config(maximum_connections=1)) as broker:
         wires = [Wire() for _ in range(100)]
         for wire in wires:
-            broker._connections.accept(wire)
-        assert len(broker._connections) == 65
+            broker._mqtt_server.accept(wire)
+        assert len(broker._mqtt_server) == 65
         assert sum(wire.aborted for wire in wires) == 35 == broker.stats.connections_refused
 
 
@@ -69,19 +69,19 @@ async def test_maximum_connections_per_address() -> None:
         ]
         wires = [from_address(address) for address in addresses]
         for wire in wires:
-            broker._connections.accept(wire)
+            broker._mqtt_server.accept(wire)
         assert [wire.aborted for wire in wires] == [0, 0, 1, 0, 0, 0, 1, 0]
         wires[0].incoming.put_nowait(b"")
-        await until(lambda: len(broker._connections) == 5)
+        await until(lambda: len(broker._mqtt_server) == 5)
         late = from_address("10.0.0.1:5004")
-        broker._connections.accept(late)
+        broker._mqtt_server.accept(late)
         assert not late.aborted
         for _ in range(5):
             assert Peer(broker), "connections in memory have no address"
         for _ in range(5):
             wire = Wire()
             wire.peer = Address("unix:/run/mqtt.sock", "unix", local=True)
-            broker._connections.accept(wire)
+            broker._mqtt_server.accept(wire)
             assert not wire.aborted, "nor have Unix sockets, where all have that of the listener"
 
 
@@ -132,7 +132,7 @@ async def test_new_sessions_are_refused_before_the_byte_budget_is_spent() -> Non
         away.drop()
         await peer.connect("c")
         others = budget.maximum * 15 // 16 - budget.used
-        budget.take_anyway(others - MemoryConnection.cost - 1)
+        budget.reserve(others - MemoryConnection.cost - 1)
         assert (await Peer(broker).connect("early")).reason_code == 0
         assert (await Peer(broker).connect("late")).reason_code == 0x97
         old = await Peer(broker).connect("away", clean_start=False, properties=KEPT)
@@ -151,7 +151,7 @@ async def test_the_byte_budget_of_the_process_refuses() -> None:
         await peer.connect("c")
         before = budget.used
         others = budget.maximum - before - 950  # somebody else holds all but 950 bytes
-        budget.take_anyway(others)
+        budget.reserve(others)
         peer.send(Publish("a", b"x" * 1000, 1, retain=True, packet_id=1))
         assert (await peer.expect(Puback)).reason_code == 0x97
         peer.send(Publish("a", b"x" * 1000, 2, packet_id=2))
@@ -164,7 +164,7 @@ async def test_the_byte_budget_of_the_process_refuses() -> None:
         await broker.publish("t", b"x" * 1000, qos=1)
         peer.send(Puback((await peer.expect(Publish)).packet_id))
         await peer.expect_nothing()  # who is here and keeps up is served all the same
-        budget.give(others)
+        budget.release(others)
         peer.send(Publish("a", b"x" * 1000, 2, packet_id=2))
         assert (await peer.expect(Pubrec)).reason_code == 0x10
         session = broker._core.sessions.get("away")
@@ -203,7 +203,7 @@ async def test_takeover_while_a_hook_of_the_old_connection_hangs(event: str) -> 
         await old.expect_end()
         await new.expect_nothing()
         async with asyncio.timeout(1):
-            while len(broker._connections) > 1:  # it may still tell hooks of its connection
+            while len(broker._mqtt_server) > 1:  # it may still tell hooks of its connection
                 await asyncio.sleep(0.01)
         assert list(broker.clients) == ["c"]
 
@@ -215,7 +215,7 @@ async def test_a_late_teardown_of_the_old_connection_never_touches_the_new_one(e
     async with memory_broker(config()) as broker:
         watcher = broker.subscribe("will/#")
         wire, new = Wire(), Peer(broker)
-        broker._connections.accept(wire)
+        broker._mqtt_server.accept(wire)
         wire.incoming.put_nowait(
             encode(Connect("c", user_name="ada", will=Will("will/old", b""), properties=properties), V5)
         )
@@ -227,14 +227,14 @@ async def test_a_late_teardown_of_the_old_connection_never_touches_the_new_one(e
         await new.subscribe("t", qos=1)
         session = broker._core.sessions.get("c")
         assert session is not None
-        await leave(broker._core, old)
-        old.extra.leaving = None  # as if the takeover had not marked it
-        await leave(broker._core, old)
+        await detach_session(broker._core, old)
+        old.optional.detach_task = None  # as if the takeover had not marked it
+        await detach_session(broker._core, old)
         wire.incoming.put_nowait(ConnectionResetError("late"))
-        await until(lambda: len(broker._connections) == 1)
+        await until(lambda: len(broker._mqtt_server) == 1)
         await broker.sweep()
-        assert broker.clients["c"] is session.link is not old
-        assert broker._core.sessions.get("c") is session and session.ends_at == NEVER
+        assert broker.clients["c"] is session.client is not old
+        assert broker._core.sessions.get("c") is session and session.expires_at == NEVER
         assert broker._core.users == {"ada": 1}
         await broker.publish("t", b"x", qos=1)
         assert (await new.expect(Publish)).payload == b"x"
@@ -249,7 +249,7 @@ async def test_many_connections_fight_for_one_client_id_and_one_remains() -> Non
         for peer in peers:
             peer.send(Connect("c", clean_start=False, properties=KEPT))
         await turns(200)
-        assert len(broker.clients) == len(broker._connections) == 1
+        assert len(broker.clients) == len(broker._mqtt_server) == 1
         for peer in peers[:-1]:
             await peer.expect(Connack)
             assert (await peer.expect(Disconnect)).reason_code == 0x8E

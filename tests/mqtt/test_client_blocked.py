@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from broker import Capacity, Config, Limits, Message
-from broker.assembly import OVERHEAD
-from broker.mqtt.output import UNREAD_ACKS
+from broker.assembly import OBJECT_OVERHEAD_BYTES
+from broker.mqtt.output import MAX_UNREAD_CONTROL_BYTES
 from broker.packet.packets import Pingresp, Puback, Publish
 from tests.support.client_bench import BY_HAND, NO_CLOCKWORK, running, timed, to_the_border
 from tests.support.peer import Peer, memory_broker, message_bytes, run_async, settle
@@ -41,7 +41,7 @@ async def test_what_is_dropped_for_a_socket_that_takes_no_more(
             publish(Message("t"), 0, False, ())
         assert not bench.drops
         if spent:
-            bench.budget.take_anyway(bench.budget.maximum)
+            bench.budget.reserve(bench.budget.maximum)
         assert publish(Message("t"), 0, False, ()) is (reason is None)
         assert bench.drops == ({reason: 1} if reason else {})
         assert publish(Message("t", b"", 1), 1, False, (), 1) is True, (
@@ -52,7 +52,7 @@ async def test_what_is_dropped_for_a_socket_that_takes_no_more(
         await turns()
         assert bench.wire.sent().endswith(b"\xd0\x00")
         if spent:
-            bench.budget.give(bench.budget.maximum)
+            bench.budget.release(bench.budget.maximum)
 
 
 @run_async
@@ -90,9 +90,9 @@ async def test_a_reader_that_stops_loses_qos_0_alone_and_nobody_else_notices() -
         await turns()
         client = broker.clients["sleeper"]
         assert client.blocked
-        assert client.extra.dropped == Counter(outbound_full=broker.stats.dropped["outbound_full"])
+        assert client.optional.dropped == Counter(outbound_full=broker.stats.dropped["outbound_full"])
         assert 0 < broker.stats.dropped["outbound_full"] < 700
-        waiting = 700 * (len(payload) + 8 + OVERHEAD)
+        waiting = 700 * (len(payload) + 8 + OBJECT_OVERHEAD_BYTES)
         assert largest < 200_000 + waiting + 10_000, "QoS 1 in the session once, and the bytes of the socket"
 
         topics, qos_0 = [], 0
@@ -135,11 +135,11 @@ async def test_a_peer_that_does_not_read_its_answers_is_not_read() -> None:
             peer.send_raw(b"\xc0\x00" * (pings // 10))
             await turns(3)
         client = broker.clients["greedy"]
-        await until(lambda: client.waiting.unblocked is not None, "the read loop waits")
+        await until(lambda: client.backpressure.unblocked is not None, "the read loop waits")
         handled = broker.stats.messages_received
-        assert client.swamped and client.handling
+        assert client.should_pause_reading and client.handler_running
         assert handled <= 6 * 32_768
-        assert message_bytes(broker) <= 4 * UNREAD_ACKS
+        assert message_bytes(broker) <= 4 * MAX_UNREAD_CONTROL_BYTES
         await turns(200)
         assert broker.stats.messages_received == handled, "it is not read any more"
         await bystander.expect_nothing()
@@ -147,7 +147,7 @@ async def test_a_peer_that_does_not_read_its_answers_is_not_read() -> None:
             await peer.expect(Pingresp)
         await peer.expect_nothing()
         assert message_bytes(broker) == 0
-        assert not client.handling
+        assert not client.handler_running
 
 
 @run_async
@@ -161,10 +161,10 @@ async def test_while_memory_is_short_few_answers_are_left_unread() -> None:
             await turns(10)
         peer.send_raw(b"\xc0\x00" * 2048)
         await turns(10)
-        assert not client.swamped
-        budget.take_anyway(budget.maximum)
-        assert client.swamped
-        budget.give(budget.maximum)
+        assert not client.should_pause_reading
+        budget.reserve(budget.maximum)
+        assert client.should_pause_reading
+        budget.release(budget.maximum)
 
 
 @pytest.mark.parametrize(("short", "qos", "seconds"), [(False, 0, 30), (True, 0, 2), (True, 1, 30)])
@@ -180,10 +180,10 @@ async def test_while_memory_is_short_a_socket_that_takes_nothing_has_a_moment(
         await turns()
         client, budget = broker.clients["c"], broker._core.budget
         assert client.blocked
-        budget.take_anyway(short * budget.maximum)
+        budget.reserve(short * budget.maximum)
         await to_the_border(broker, clock, seconds)
         await settle(broker, "c")
-        budget.give(short * budget.maximum)
+        budget.release(short * budget.maximum)
 
 
 @run_async
@@ -219,8 +219,8 @@ async def test_retained_messages_wait_for_the_socket_also_while_memory_is_short(
             await broker.publish(f"r/{number}", b"x" * 10_000, retain=True)
         peer, budget = Peer(broker), broker._core.budget
         await peer.connect("c")
-        budget.take_anyway(budget.maximum * 15 // 16)
+        budget.reserve(budget.maximum * 15 // 16)
         await peer.subscribe("r/#")
         seen = {(await peer.expect(Publish)).topic_name for _ in range(300)}
         assert len(seen) == 300 and not broker.stats.dropped
-        budget.give(budget.maximum * 15 // 16)
+        budget.release(budget.maximum * 15 // 16)

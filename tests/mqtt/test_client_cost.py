@@ -13,12 +13,12 @@ import pytest
 
 from broker import Broker, MqttError
 from broker.mqtt.client import Client
-from broker.mqtt.identity import IDLE
+from broker.mqtt.identity import NO_BACKPRESSURE
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest, Will
 from broker.session.context import NEVER
 from broker.session.inflight import NO_DELIVERIES
-from broker.session.queue import NOTHING
+from broker.session.queue import EMPTY_SESSION_STATE
 from tests.project.test_build import COMPILED
 from tests.support.client_bench import BY_HAND, ERROR, V3, V5, Bench, joined, running
 from tests.support.peer import Clock, Peer, memory_broker, run_async
@@ -62,8 +62,8 @@ async def test_after_a_breach_nothing_of_what_was_read_is_held(connected: bool) 
     try:
         await turns(10)
         bench.packets.clear()
-        assert bench.client.ending is not None and bench.client.ending.__traceback__ is None
-        assert bench.client.ending.__cause__ is bench.client.ending.__context__ is None
+        assert bench.client.close_reason is not None and bench.client.close_reason.__traceback__ is None
+        assert bench.client.close_reason.__cause__ is bench.client.close_reason.__context__ is None
         assert not any(isinstance(each, Publish) and len(each.payload) == 60_000 for each in gc.get_objects())
     finally:
         gc.enable()
@@ -86,7 +86,7 @@ async def test_a_connection_that_is_gone_needs_no_garbage_collector(end: str) ->
                 peer.send_raw({"breach": b"\xff\0", "disconnect": b"\xe0\0"}.get(end, b"\xc0\0"))
                 await peer.recv()
             peer.drop()
-            await until(lambda: not broker._connections)
+            await until(lambda: not broker._mqtt_server)
             await turns(10)
             assert sum(isinstance(each, Client) for each in gc.get_objects()) == before
     finally:
@@ -103,7 +103,7 @@ async def test_a_large_packet_is_not_collected_while_memory_is_short(
 ) -> None:
     bench = Bench()
     taken = {"nothing": 0, "low": bench.budget.maximum * 7 // 8, "spent": bench.budget.maximum}[short_of]
-    bench.budget.take_anyway(taken)
+    bench.budget.reserve(taken)
     task = asyncio.create_task(bench.live())
     packet: Packet = Connect("c" * 60_000, V5, user_name="u" * 60_000)
     if connected:
@@ -113,10 +113,10 @@ async def test_a_large_packet_is_not_collected_while_memory_is_short(
     raw = encode(packet, V5)
     bench.wire.incoming.put_nowait(raw[:60_000])
     await turns()
-    assert bench.client.ending is None, "as much as one read brings is none too many"
+    assert bench.client.close_reason is None, "as much as one read brings is none too many"
     bench.wire.incoming.put_nowait(raw[60_000:90_000])
     await turns()
-    reason = bench.client.ending.reason if bench.client.ending else 0
+    reason = bench.client.close_reason.reason if bench.client.close_reason else 0
     assert reason == (0x97 if refused else 0)
     bench.client.abort(ERROR)
     await asyncio.wait_for(task, 1)
@@ -184,28 +184,32 @@ async def test_what_was_needed_for_messages_is_given_back_by_who_is_idle() -> No
         assert session is not None
         await broker.publish("t", b"1", qos=1)
         first = await peer.expect(Publish)
-        client._wait().control_bytes = 7  # as after a socket that took nothing for a moment
+        client._ensure_backpressure().control_bytes = 7  # as after a socket that took nothing for a moment
 
         async def idle() -> tuple[bool, bool, bool]:
             clock.now += 1
             await broker.sweep()
-            return session.inflight.blank, session.queue is NO_DELIVERIES, client.waiting is IDLE
+            return (
+                session.inflight.is_shared_empty,
+                session.queue is NO_DELIVERIES,
+                client.backpressure is NO_BACKPRESSURE,
+            )
 
         assert await idle() == (False, True, True), "one is not acknowledged"
         session.queue = deque()
         peer.send(Puback(first.packet_id))
         await turns()
         assert await idle() == (True, True, True)
-        assert session.will is not None and session.extra is not NOTHING
+        assert session.will is not None and session.optional is not EMPTY_SESSION_STATE
         session.set_will(None)
         assert await idle() == (True, True, True)
-        assert session.extra is NOTHING
-        assert (session.will, session.will_due, session.waiting) == (None, NEVER, 0)
+        assert session.optional is EMPTY_SESSION_STATE
+        assert (session.will, session.will_due, session.queued_count) == (None, NEVER, 0)
         await broker.publish("t", b"2", qos=1)
         assert (await peer.expect(Publish)).payload == b"2"
-        client._wait().gate = deque([(10**9, b"", None, 0)])
+        client._ensure_backpressure().gate = deque([(10**9, b"", None, 0)])
         assert await idle() == (False, True, False), "something waits for a commit"
-        client._wait().gate = None
+        client._ensure_backpressure().gate = None
 
 
 # ---- in the loop
@@ -276,7 +280,7 @@ def acknowledge_all(broker: Broker, wire: Wire, qos: int) -> bytes:
     assert client.session is not None
     wire.sent()
     inflight = client.session.inflight
-    runs = (range(run.first, run.first + run.count) for run in inflight.all_runs())
+    runs = (range(run.first_packet_id, run.first_packet_id + run.count) for run in inflight.all_runs())
     identifiers = [packet_id.to_bytes(2, "big") for packet_id in chain(inflight.entries, *runs)]
     if qos == 1:
         return b"".join(b"\x40\x02" + packet_id for packet_id in identifiers)

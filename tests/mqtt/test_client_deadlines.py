@@ -27,7 +27,7 @@ async def test_connect_timeout(beginning: bytes) -> None:
         await turns()
         await to_the_border(broker, clock, 10)
         await peer.expect_end()
-        assert not broker._connections
+        assert not broker._mqtt_server
 
 
 @run_async
@@ -138,7 +138,7 @@ async def test_who_stops_half_way_while_memory_is_short_has_a_moment(connected: 
         await turns()
         await passes(broker, clock, 5)
         others = {"low": budget.maximum * 7 // 8, "spent": budget.maximum}[short_of]
-        budget.take_anyway(others)
+        budget.reserve(others)
         await passes(broker, clock, 0)
         if connected:
             assert (await peer.expect(Disconnect)).reason_code == 0x97

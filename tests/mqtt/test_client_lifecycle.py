@@ -38,17 +38,17 @@ DISCONNECTS = {V5: b"\xe0\x1a\x98\x18\x1f\x00\x15Administrative action", V3: b""
 ENDS: dict[str, Callable[[Client], None]] = {
     "end": lambda client: client.end(ERROR),
     "end, flushing": lambda client: client.end(ERROR, flush=True),
-    "finish": lambda client: client.finish(),
+    "finish": lambda client: client.flush_and_close(),
     "abort": lambda client: client.abort(ERROR),
-    "refuse": lambda client: client.refuse(ERROR),
+    "refuse": lambda client: client.refuse_connect(ERROR),
     "fail": lambda client: client.fail(ERROR),
 }
 SECONDS: dict[str, Callable[[Client], None]] = {
     "end": lambda client: client.end(SECOND),
     "end, flushing": lambda client: client.end(SECOND, flush=True),
-    "finish": lambda client: client.finish(),
+    "finish": lambda client: client.flush_and_close(),
     "abort": lambda client: client.abort(SECOND),
-    "refuse": lambda client: client.refuse(SECOND),
+    "refuse": lambda client: client.refuse_connect(SECOND),
     "fail": lambda client: client.fail(SECOND),
 }
 
@@ -63,10 +63,10 @@ async def test_the_first_end_decides_and_a_second_does_nothing(
     bench.connected()
     if first == "refuse":
         bench.client.phase = Phase.AUTHENTICATING
-        bench.client.own_reader().version = version
+        bench.client.ensure_reader().version = version
     ENDS[first](bench.client)
-    written, ending = bench.wire.sent(), bench.client.ending
-    assert bench.client.phase is Phase.GONE
+    written, ending = bench.wire.sent(), bench.client.close_reason
+    assert bench.client.phase is Phase.CLOSED
     assert ending is (None if first == "finish" else ERROR)
     assert bench.wire.closed or bench.wire.aborted
     if first in ("end", "end, flushing", "fail"):
@@ -75,9 +75,9 @@ async def test_the_first_end_decides_and_a_second_does_nothing(
         assert written == b""
     SECONDS[second](bench.client)
     assert bench.wire.sent() == b"", "one DISCONNECT or CONNACK, and nothing behind it"
-    assert bench.client.phase is Phase.GONE
+    assert bench.client.phase is Phase.CLOSED
     if ending is not None:
-        assert bench.client.ending is ending
+        assert bench.client.close_reason is ending
 
 
 @pytest.mark.parametrize("end", [*ENDS])
@@ -88,7 +88,7 @@ async def test_after_the_end_nothing_is_sent(end: str) -> None:
     ENDS[end](bench.client)
     bench.wire.sent()
     bench.client.send(Pingresp())
-    bench.client.acknowledge(0x40, 1)
+    bench.client.send_success_ack(0x40, 1)
     assert bench.client.publish(Message("t"), 0, False, ()) is True
     bench.client.flush()
     await turns()
@@ -105,7 +105,7 @@ async def test_the_read_loop_stops_where_it_stands(end: str) -> None:
         if end in ("abort", "refuse"):  # these do not stop the loop: the end of the stream does
             bench.wire.incoming.put_nowait(b"")
         await asyncio.wait_for(task, 1)
-        assert bench.client.ending is ERROR
+        assert bench.client.close_reason is ERROR
         assert not task.cancelled() and task.cancelling() == 0
 
 
@@ -133,7 +133,7 @@ async def test_what_waits_for_a_socket_that_takes_no_more_is_thrown_away(flush: 
         assert written.endswith(DISCONNECTS[V5])
         assert bench.budget.used == 0
         bench.client.publish(Message("t", b"late"), 0, False, ())
-        bench.client.acknowledge(0x40, 1)
+        bench.client.send_success_ack(0x40, 1)
         assert bench.budget.used == 0, "nothing is taken any more, so nothing is held"
 
 
@@ -159,7 +159,7 @@ async def test_the_end_of_the_stream_and_a_network_failure_are_told_apart() -> N
         async with running() as (bench, task):
             bench.wire.incoming.put_nowait(data)
             await asyncio.wait_for(task, 1)
-            assert text in str(bench.client.ending)
+            assert text in str(bench.client.close_reason)
             assert bench.wire.sent() == b""
 
 
@@ -175,7 +175,7 @@ async def test_cancelled_from_outside_it_says_so_and_stays_cancelled() -> None:
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert str(bench.client.ending) == "cancelled"
+        assert str(bench.client.close_reason) == "cancelled"
         assert bench.wire.sent().startswith(b"\xe0") and bench.wire.closed
 
 
@@ -256,7 +256,7 @@ def test_a_bug_in_the_write_loop_is_logged_and_ends_that_client_alone(
             await bystander.connect("good")
             await bystander.subscribe("#")
             await bad.connect("bad", will=Will("will", b"of bad"))
-            broker.clients["bad"].feed("a", failing())
+            broker.clients["bad"].add_retained_feed("a", failing())
             assert (await bystander.expect(Publish)).topic_name == "will"
             with contextlib.suppress(ConnectionResetError):
                 await bad.expect_end()
@@ -281,7 +281,7 @@ def test_a_bug_in_the_write_loop_while_a_hook_waits(caplog: pytest.LogCaptureFix
             await peer.connect("c")
             peer.send(Publish("wait"))
             await hook.entered.wait()
-            broker.clients["c"].feed("a", failing())
+            broker.clients["c"].add_retained_feed("a", failing())
             await until(lambda: len(hook.calls) == 2)
             assert hook.calls == ["cancelled", "on_disconnect c 0x80"]
             assert not broker.clients

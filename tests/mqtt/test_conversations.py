@@ -208,15 +208,15 @@ async def chaos(broker: Broker, rnd: random.Random, rogues: list[Rogue], clock: 
 
 
 async def nothing_stays(broker: Broker, clock: Clock) -> None:
-    await until(lambda: not broker._connections, "connections stay")
+    await until(lambda: not broker._mqtt_server, "connections stay")
     clock.now += FOR_EVER
     for _ in range(3):
         await broker.sweep()
     core = broker._core
-    addresses = dict(broker._connections._addresses)
+    addresses = dict(broker._mqtt_server._addresses)
     left = (core.tree.count, [*core.sessions], core.clients, dict(core.users), addresses)
     assert left == (0, [], {}, {}, {})
-    for message in [*chain.from_iterable(core.retained.stretches("#", clock.now))]:
+    for message in [*chain.from_iterable(core.retained.find_in_chunks("#", clock.now))]:
         core.retained.delete(as_message(message).topic_name)
     assert core.budget.used == 0, "bytes of the budget are lost"
 

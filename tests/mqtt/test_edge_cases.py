@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from broker import Config, HookBase, Limits, Message
-from broker.mqtt.handlers.connect import certificate_name
+from broker.mqtt.handlers.connect import user_name_from_certificate
 from broker.packet.packets import (
     Disconnect,
     Pingreq,
@@ -155,9 +155,9 @@ async def test_suback_comes_before_all_that_the_subscription_brings() -> None:
 def test_an_alternative_name_is_a_text_or_none(
     names: list[tuple[str, object]], user_name: str | None
 ) -> None:
-    assert certificate_name({"subjectAltName": tuple(names)}, "san") == user_name
+    assert user_name_from_certificate({"subjectAltName": tuple(names)}, "san") == user_name
 
 
 def test_a_certificate_without_names() -> None:
-    assert certificate_name({}, "san") is None
-    assert certificate_name({}, "cn") is None
+    assert user_name_from_certificate({}, "san") is None
+    assert user_name_from_certificate({}, "cn") is None

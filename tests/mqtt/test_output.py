@@ -1,4 +1,4 @@
-"""Outbound: one write a turn, bounded while the socket takes nothing, and its bytes given back."""
+"""OutputQueue: one write a turn, bounded while the socket takes nothing, and its bytes given back."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from broker.mqtt.client import Client
-from broker.mqtt.output import BURST, FEED, UNREAD_ACKS
-from broker.store.base import levels_of
+from broker.mqtt.output import FEED_COST_PER_ITERATION, FLUSH_THRESHOLD_BYTES, MAX_UNREAD_CONTROL_BYTES
+from broker.store.base import parse_fsync_policy
 from broker.store.journal import Journal
 from tests.support.peer import Clock, run_async
 from tests.support.sending import Sending
@@ -21,11 +21,11 @@ PENDING = 5  # bytes that `block` leaves in the connection
 
 
 class Bench(Sending):
-    """An Outbound over a Wire."""
+    """An OutputQueue over a Wire."""
 
     def __init__(self, **limits: Any) -> None:
         self.clock = Clock()
-        journal = Journal(None, levels_of("always", ()), self.clock)
+        journal = Journal(None, parse_fsync_policy("always", ()), self.clock)
         super().__init__(self.clock, journal, lambda *_: None, **limits)
 
     async def block(self, data: bytes = b"first") -> None:
@@ -80,12 +80,14 @@ async def test_a_packet_alone_is_written_as_it_is() -> None:
 async def test_a_long_burst_does_not_collect_without_bound() -> None:
     async with running() as bench:
         packet = b"x" * 1000
-        for _ in range(3 * BURST // len(packet)):
+        for _ in range(3 * FLUSH_THRESHOLD_BYTES // len(packet)):
             bench.outbound.put(packet)
         sizes = [len(data) for data in bench.wire.writes]
-        assert len(sizes) == 2 and all(BURST < size <= BURST + len(packet) for size in sizes)
+        assert len(sizes) == 2 and all(
+            FLUSH_THRESHOLD_BYTES < size <= FLUSH_THRESHOLD_BYTES + len(packet) for size in sizes
+        )
         await turns()
-        assert sum(map(len, bench.wire.writes)) == 3 * BURST // len(packet) * len(packet)
+        assert sum(map(len, bench.wire.writes)) == 3 * FLUSH_THRESHOLD_BYTES // len(packet) * len(packet)
         assert len(bench.wire.writes) == 3
 
 
@@ -169,12 +171,12 @@ async def test_while_the_socket_takes_everything_it_is_never_full() -> None:
 async def test_a_connection_that_holds_the_allowed_bytes_is_blocked_within_the_turn() -> None:
     async with running(maximum_outbound_bytes=1000) as bench:
         bench.wire.stuck = True
-        for _ in range(10 * BURST // 100):
+        for _ in range(10 * FLUSH_THRESHOLD_BYTES // 100):
             bench.outbound.put(b"x" * 100)
             if bench.outbound.full:
                 break
         assert bench.outbound.blocked and bench.outbound.full
-        assert bench.wire.held <= BURST + 100, "and what is beyond is counted"
+        assert bench.wire.held <= FLUSH_THRESHOLD_BYTES + 100, "and what is beyond is counted"
 
 
 @run_async
@@ -193,7 +195,7 @@ async def test_blocked_again_by_what_had_waited() -> None:
         assert (bench.wire.sent(), bench.outbound.blocked) == (b"third", False)
 
 
-@pytest.mark.parametrize("end", ["discard", "end_writing"])
+@pytest.mark.parametrize("end", ["discard_output", "close_output"])
 @run_async
 async def test_what_is_thrown_away_is_given_back(end: str) -> None:
     async with running() as bench:
@@ -202,7 +204,7 @@ async def test_what_is_thrown_away_is_given_back(end: str) -> None:
             bench.outbound.put(b"x" * 10)
         assert bench.budget.used == 200 + PENDING
         getattr(bench.outbound, end)()
-        assert bench.budget.used == (PENDING if end == "discard" else 0)
+        assert bench.budget.used == (PENDING if end == "discard_output" else 0)
         bench.wire.let_go()
         await turns()
         assert bench.wire.sent() == b""
@@ -213,7 +215,7 @@ async def test_what_is_thrown_away_is_given_back(end: str) -> None:
 async def test_after_close_nothing_is_written() -> None:
     async with running() as bench:
         bench.outbound.put(b"a")
-        bench.outbound.end_writing()
+        bench.outbound.close_output()
         bench.outbound.flush()
         await turns()
         assert bench.wire.sent() == b""
@@ -222,18 +224,18 @@ async def test_after_close_nothing_is_written() -> None:
 DOINGS: dict[str, Callable[[Bench], Any]] = {
     "nothing": lambda bench: None,
     "a packet": lambda bench: bench.outbound.put(b"x" * 100),
-    "a long packet": lambda bench: bench.outbound.put(b"x" * 2 * BURST),
+    "a long packet": lambda bench: bench.outbound.put(b"x" * 2 * FLUSH_THRESHOLD_BYTES),
     "a packet, written at once": lambda bench: bench.outbound.write(b"x" * 100),
     "a control packet": lambda bench: bench.outbound.put_control(b"x" * 100),
-    "an acknowledgement that waits": lambda bench: bench.outbound.put_after(1, b"x" * 100),
-    "an acknowledgement that does not": lambda bench: bench.outbound.put_after(0, b"x" * 100),
+    "an acknowledgement that waits": lambda bench: bench.outbound.put_after_commit(1, b"x" * 100),
+    "an acknowledgement that does not": lambda bench: bench.outbound.put_after_commit(0, b"x" * 100),
     "the beginning of a packet": lambda bench: begin_packet(bench.outbound),
 }
 
 
 def begin_packet(client: Client) -> None:
-    client.own_reader().hold(b"\x30\x64" + bytes(50))
-    client.note_partial(True)
+    client.ensure_reader().hold(b"\x30\x64" + bytes(50))
+    client.track_partial_packet(True)
 
 
 @pytest.mark.parametrize("turn", range(4))
@@ -247,7 +249,7 @@ async def test_who_has_ended_takes_nothing_of_the_budget(before: str, after: str
     bench.outbound.put(b"first")
     DOINGS[before](bench)
     await turns(turn)
-    bench.outbound.finish()
+    bench.outbound.flush_and_close()
     assert bench.budget.used == 0
     DOINGS[after](bench)
     await turns()
@@ -278,51 +280,51 @@ async def test_control_packets_are_taken_however_full_it_is() -> None:
 async def test_too_many_unread_acknowledgements_swamp_it() -> None:
     async with running() as bench:
         ack = b"\x40\x02\x00\x01"
-        for _ in range(UNREAD_ACKS):
+        for _ in range(MAX_UNREAD_CONTROL_BYTES):
             bench.outbound.put_control(ack)
-        assert not bench.outbound.swamped, "they leave"
+        assert not bench.outbound.should_pause_reading, "they leave"
         await turns()
         await bench.block()
-        for _ in range(UNREAD_ACKS // len(ack)):
+        for _ in range(MAX_UNREAD_CONTROL_BYTES // len(ack)):
             bench.outbound.put_control(ack)
-        assert not bench.outbound.swamped
+        assert not bench.outbound.should_pause_reading
         bench.outbound.put_control(ack)
-        assert bench.outbound.swamped
-        waiting = asyncio.create_task(bench.outbound.until_taken())
+        assert bench.outbound.should_pause_reading
+        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
         await turns()
         assert not waiting.done()
         bench.wire.let_go()
         await asyncio.wait_for(waiting, 1)
-        assert not bench.outbound.swamped
+        assert not bench.outbound.should_pause_reading
 
 
 @run_async
 async def test_data_alone_does_not_swamp_it() -> None:
     async with running() as bench:
         await bench.block()
-        bench.outbound.put(b"x" * 10 * UNREAD_ACKS)
-        assert not bench.outbound.swamped
-        await asyncio.wait_for(bench.outbound.until_taken(), 1)
+        bench.outbound.put(b"x" * 10 * MAX_UNREAD_CONTROL_BYTES)
+        assert not bench.outbound.should_pause_reading
+        await asyncio.wait_for(bench.outbound.wait_to_resume_reading(), 1)
 
 
 @run_async
 async def test_close_ends_the_wait_of_a_swamped_one() -> None:
     async with running() as bench:
         await bench.block()
-        bench.outbound.put_control(b"x" * (UNREAD_ACKS + 1))
-        waiting = asyncio.create_task(bench.outbound.until_taken())
+        bench.outbound.put_control(b"x" * (MAX_UNREAD_CONTROL_BYTES + 1))
+        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
         await turns()
-        bench.outbound.end_writing()
+        bench.outbound.close_output()
         await asyncio.wait_for(waiting, 1)
 
 
 @run_async
 async def test_drained_waits_until_all_is_taken() -> None:
     async with running() as bench:
-        await asyncio.wait_for(bench.outbound.drained(), 1)
+        await asyncio.wait_for(bench.outbound.wait_drained(), 1)
         await bench.block()
         bench.outbound.put(b"more")
-        waiting = asyncio.create_task(bench.outbound.drained())
+        waiting = asyncio.create_task(bench.outbound.wait_drained())
         await turns()
         assert not waiting.done()
         bench.wire.take(5)  # the first; now the second is pending
@@ -339,11 +341,11 @@ async def test_drained_waits_until_all_is_taken() -> None:
 @run_async
 async def test_stalled_when_nothing_is_taken_for_the_whole_send_timeout() -> None:
     async with running(send_timeout=30) as bench:
-        assert not bench.outbound.stalled(bench.clock() + 1e9, 30), "nothing waits, nothing stalls"
+        assert not bench.outbound.is_stalled(bench.clock() + 1e9, 30), "nothing waits, nothing stalls"
         await bench.block(b"x" * 100)
         began = bench.clock()
-        assert not bench.outbound.stalled(began + 29.999, 30)
-        assert bench.outbound.stalled(began + 30, 30)
+        assert not bench.outbound.is_stalled(began + 29.999, 30)
+        assert bench.outbound.is_stalled(began + 30, 30)
 
 
 @run_async
@@ -353,9 +355,9 @@ async def test_every_byte_that_is_taken_begins_the_time_anew() -> None:
         began = bench.clock()
         for step in range(1, 6):
             bench.wire.take(1)
-            assert not bench.outbound.stalled(began + 25 * step, 30)
-        assert not bench.outbound.stalled(began + 125 + 29, 30)
-        assert bench.outbound.stalled(began + 125 + 30, 30)
+            assert not bench.outbound.is_stalled(began + 25 * step, 30)
+        assert not bench.outbound.is_stalled(began + 125 + 29, 30)
+        assert bench.outbound.is_stalled(began + 125 + 30, 30)
 
 
 @run_async
@@ -365,8 +367,8 @@ async def test_bytes_that_collect_meanwhile_are_no_progress() -> None:
         for _ in range(10):
             bench.outbound.put(b"y")
             await turns(1)
-            assert not bench.outbound.stalled(bench.clock() + 29, 30)
-        assert bench.outbound.stalled(bench.clock() + 30, 30)
+            assert not bench.outbound.is_stalled(bench.clock() + 29, 30)
+        assert bench.outbound.is_stalled(bench.clock() + 30, 30)
 
 
 @run_async
@@ -378,8 +380,8 @@ async def test_a_new_block_begins_a_new_time() -> None:
         await turns()
         bench.clock.now += 29
         await bench.block(b"x" * 100)
-        assert not bench.outbound.stalled(bench.clock() + 29, 30)
-        assert bench.outbound.stalled(bench.clock() + 30, 30)
+        assert not bench.outbound.is_stalled(bench.clock() + 29, 30)
+        assert bench.outbound.is_stalled(bench.clock() + 30, 30)
 
 
 # ---- feeds of retained messages
@@ -404,23 +406,25 @@ class Feeding:
             yield 1
 
     def start(self, topic_filter: str | None = None) -> Feeding:
-        self.bench.outbound.feed(topic_filter or self.name, iter(self))
+        self.bench.outbound.add_retained_feed(topic_filter or self.name, iter(self))
         return self
 
 
 @run_async
 async def test_a_feed_is_sent_little_by_little_and_others_run_between() -> None:
     async with running() as bench:
-        feeding = Feeding(bench, "a", 10 * FEED).start()
+        feeding = Feeding(bench, "a", 10 * FEED_COST_PER_ITERATION).start()
         seen = []
         while feeding.given < feeding.count:
             await turns(1)
             seen.append(feeding.given)
         steps = [after - before for before, after in zip([0, *seen], seen, strict=False)]
-        assert max(steps) <= FEED
+        assert max(steps) <= FEED_COST_PER_ITERATION
         await turns()
-        assert bench.wire.sent() == b"".join(b"a%d;" % number for number in range(10 * FEED))
-        assert not bench.outbound.feeding
+        assert bench.wire.sent() == b"".join(
+            b"a%d;" % number for number in range(10 * FEED_COST_PER_ITERATION)
+        )
+        assert not bench.outbound.has_retained_feed
 
 
 @run_async
@@ -431,9 +435,9 @@ async def test_dear_steps_count_for_more() -> None:
         def dear() -> Iterator[int]:
             nonlocal given
             for given in range(1, 1001):  # noqa: B007
-                yield FEED // 4
+                yield FEED_COST_PER_ITERATION // 4
 
-        bench.outbound.feed("a", dear())
+        bench.outbound.add_retained_feed("a", dear())
         for turn in range(1, 50):
             await turns(1)
             assert given <= 4 * turn
@@ -442,7 +446,7 @@ async def test_dear_steps_count_for_more() -> None:
 @run_async
 async def test_live_packets_leave_during_a_feed() -> None:
     async with running() as bench:
-        feeding = Feeding(bench, "a", 100 * FEED).start()
+        feeding = Feeding(bench, "a", 100 * FEED_COST_PER_ITERATION).start()
         await turns()
         bench.outbound.put(b"LIVE")
         await turns()
@@ -457,11 +461,11 @@ async def test_a_feed_waits_without_being_asked_all_the_time_and_goes_on_when_to
         feeding.wait = True
         await turns(50)
         assert (feeding.given, feeding.asked) == (0, 1), "waiting costs nothing"
-        bench.outbound.resume_feed()
+        bench.outbound.resume_retained_feeds()
         await turns(50)
         assert (feeding.given, feeding.asked) == (0, 2)
         feeding.wait = False
-        bench.outbound.resume_feed()
+        bench.outbound.resume_retained_feeds()
         await turns()
         assert bench.wire.sent() == b"a0;a1;a2;"
 
@@ -470,9 +474,9 @@ async def test_a_feed_waits_without_being_asked_all_the_time_and_goes_on_when_to
 async def test_a_feed_does_not_fill_a_socket_that_takes_no_more() -> None:
     async with running() as bench:
         bench.wire.stuck = True
-        feeding = Feeding(bench, "a", 100 * FEED).start()
+        feeding = Feeding(bench, "a", 100 * FEED_COST_PER_ITERATION).start()
         await turns(50)
-        assert bench.outbound.blocked and feeding.given <= 2 * FEED
+        assert bench.outbound.blocked and feeding.given <= 2 * FEED_COST_PER_ITERATION
         bench.wire.let_go()
         await until(lambda: feeding.given == feeding.count)
 
@@ -488,18 +492,18 @@ async def test_a_socket_that_is_stuck_while_a_feed_waits_is_noticed() -> None:
                 yield 0
 
         bench.wire.stuck = True
-        bench.outbound.feed("a", one_and_wait())
+        bench.outbound.add_retained_feed("a", one_and_wait())
         await turns(10)
-        assert bench.outbound.blocked and bench.outbound.stalled(bench.clock() + 30, 30)
+        assert bench.outbound.blocked and bench.outbound.is_stalled(bench.clock() + 30, 30)
 
 
 @run_async
 async def test_a_feed_that_is_out_of_date_ends() -> None:
     async with running() as bench:
-        old = Feeding(bench, "old", 10 * FEED).start("a/#")
+        old = Feeding(bench, "old", 10 * FEED_COST_PER_ITERATION).start("a/#")
         await turns(3)
         given = old.given
-        bench.outbound.end_feed("a/#")
+        bench.outbound.cancel_retained_feed("a/#")
         new = Feeding(bench, "new", 5).start("a/#")
         await turns(10)
         assert 0 < given == old.given < old.count
@@ -510,27 +514,30 @@ async def test_a_feed_that_is_out_of_date_ends() -> None:
 @run_async
 async def test_feeds_for_several_filters_all_arrive() -> None:
     async with running() as bench:
-        feedings = [Feeding(bench, name, 3 * FEED).start() for name in "abc"]
+        feedings = [Feeding(bench, name, 3 * FEED_COST_PER_ITERATION).start() for name in "abc"]
         await until(lambda: all(feeding.given == feeding.count for feeding in feedings))
         await turns()
-        assert bench.wire.sent().count(b";") == 9 * FEED
+        assert bench.wire.sent().count(b";") == 9 * FEED_COST_PER_ITERATION
 
 
 @run_async
 async def test_two_clients_share_the_loop() -> None:
     async with running() as one, running() as two:
-        first, second = Feeding(one, "a", 10 * FEED).start(), Feeding(two, "b", 10 * FEED).start()
+        first, second = (
+            Feeding(one, "a", 10 * FEED_COST_PER_ITERATION).start(),
+            Feeding(two, "b", 10 * FEED_COST_PER_ITERATION).start(),
+        )
         while first.given < first.count and second.given < second.count:
             await turns(1)
-            assert abs(first.given - second.given) <= FEED
+            assert abs(first.given - second.given) <= FEED_COST_PER_ITERATION
 
 
 @run_async
 async def test_a_feed_ends_with_its_connection() -> None:
     async with running() as bench:
-        feeding = Feeding(bench, "a", 10 * FEED).start()
+        feeding = Feeding(bench, "a", 10 * FEED_COST_PER_ITERATION).start()
         await turns(3)
-        bench.outbound.end_writing()
+        bench.outbound.close_output()
         given = feeding.given
         await turns(10)
         assert 0 < given == feeding.given
@@ -544,6 +551,6 @@ async def test_an_exception_in_a_step_ends_the_write_loop() -> None:
 
     bench = Bench()
     loop = asyncio.create_task(bench.outbound.write_loop())
-    bench.outbound.feed("a", failing())
+    bench.outbound.add_retained_feed("a", failing())
     with pytest.raises(RuntimeError, match="boom"):
         await asyncio.wait_for(loop, 1)

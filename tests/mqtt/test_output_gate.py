@@ -1,4 +1,4 @@
-"""Outbound: what waits for a commit. The gate lets through in order; a cork holds back everything."""
+"""OutputQueue: what waits for a commit. The gate lets through in order; a cork holds back everything."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import pytest
 
 from broker.errors import QuotaExceeded
 from broker.mqtt.client import Client
-from broker.mqtt.output import FEED, GATED, Held
-from broker.store.journal import RETRY
+from broker.mqtt.output import FEED_COST_PER_ITERATION, MAX_GATED_ACKS, HeldAck
+from broker.store.journal import RETRY_SECONDS
 from tests.store.make import Bench as Journaled
 from tests.support.peer import run_async
 from tests.support.sending import Sending
@@ -24,7 +24,7 @@ PING = b"\xd0\0"
 
 
 class Bench(Journaled, Sending):
-    """An Outbound over a Wire, and a journal that commits when the test says so."""
+    """An OutputQueue over a Wire, and a journal that commits when the test says so."""
 
     def __init__(self, ends: bool = False, **limits: Any) -> None:
         Journaled.__init__(self)
@@ -35,18 +35,18 @@ class Bench(Journaled, Sending):
     def _refused(self, client: Client, data: bytes, about: Any, failure: Exception) -> bytes | None:
         self.refusals.append((data, about))
         if self.ends:
-            client.end_writing()
+            client.close_output()
             return None
         return b"!" + data
 
     def change(self) -> int:
         """Something changes in the store; gives the batch."""
         self.put(self.journal.new_id())
-        return self.journal.promise(-1)
+        return self.journal.require_commit(-1)
 
     def after(self, batch: int, *kinds: bytes, about: Any = None) -> None:
         for kind in kinds:
-            self.outbound.put_after(batch, kind, about)
+            self.outbound.put_after_commit(batch, kind, about)
 
     async def sent(self) -> bytes:
         await turns()
@@ -128,7 +128,7 @@ async def test_it_leaves_into_a_socket_that_takes_no_more() -> None:
         await turns()
         assert bench.outbound.blocked
         await bench.commit()
-        assert bench.outbound.waiting.control_bytes == len(PUBACK % 2)
+        assert bench.outbound.backpressure.control_bytes == len(PUBACK % 2)
         bench.wire.sent()
         bench.wire.let_go()
         assert await bench.sent() == QOS_2 % 1 + PUBACK % 2
@@ -138,28 +138,28 @@ async def test_it_leaves_into_a_socket_that_takes_no_more() -> None:
 async def test_a_peer_with_too_many_promises_is_not_read() -> None:
     async with running() as bench:
         batch = bench.change()
-        for _ in range(GATED):
+        for _ in range(MAX_GATED_ACKS):
             bench.after(batch, PUBACK % 1)
-        assert not bench.outbound.swamped
+        assert not bench.outbound.should_pause_reading
         bench.after(batch, PUBACK % 1)
-        assert bench.outbound.swamped
-        waiting = asyncio.create_task(bench.outbound.until_taken())
+        assert bench.outbound.should_pause_reading
+        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
         await turns()
         assert not waiting.done()
         await bench.commit()
         await turns()
-        assert waiting.done() and not bench.outbound.swamped
+        assert waiting.done() and not bench.outbound.should_pause_reading
 
 
 @run_async
 async def test_close_lets_a_peer_go_that_waits_at_the_gate() -> None:
     async with running() as bench:
         batch = bench.change()
-        for _ in range(GATED + 1):
+        for _ in range(MAX_GATED_ACKS + 1):
             bench.after(batch, PUBACK % 1)
-        waiting = asyncio.create_task(bench.outbound.until_taken())
+        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
         await turns()
-        bench.outbound.end_writing()
+        bench.outbound.close_output()
         await turns()
         assert waiting.done() and bench.budget.used == 0
         await bench.commit()
@@ -173,13 +173,13 @@ async def test_close_lets_a_peer_go_that_waits_at_the_gate() -> None:
 async def test_what_is_held_keeps_its_place_and_what_waits_for_nothing_is_not_the_journals() -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
-        bench.after(-1, PUBACK % 1, about=Held(until, None))
+        bench.after(-1, PUBACK % 1, about=HeldAck(until, None))
         bench.after(0, PUBCOMP % 2)
         bench.outbound.put(QOS_0 % 3)
         assert await bench.sent() == QOS_0 % 3
         assert not bench.journal._waiting, "without a store it would keep the connection for ever"
         bench.after(bench.change(), PUBACK % 4)
-        bench.after(-1, PUBREC % 5, about=Held(until, None))
+        bench.after(-1, PUBREC % 5, about=HeldAck(until, None))
         until.set_result(None)
         assert await bench.sent() == PUBACK % 1 + PUBCOMP % 2
         await bench.commit()
@@ -192,7 +192,7 @@ async def test_what_is_held_keeps_its_place_and_what_waits_for_nothing_is_not_th
 async def test_what_is_stored_and_held_waits_for_both(held_first: bool) -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
-        bench.after(bench.change(), PUBACK % 1, about=Held(until, None))
+        bench.after(bench.change(), PUBACK % 1, about=HeldAck(until, None))
         for held in (held_first, not held_first):
             assert await bench.sent() == b""
             if held:
@@ -207,9 +207,9 @@ async def test_what_is_stored_and_held_waits_for_both(held_first: bool) -> None:
 async def test_what_is_held_in_vain_is_refused_in_its_place(error: Exception | None) -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
-        bench.after(-1, PUBACK % 1, about=Held(until, "one"))
+        bench.after(-1, PUBACK % 1, about=HeldAck(until, "one"))
         bench.after(0, PUBACK % 2)
-        bench.after(-1, PUBREC % 3, about=Held(until, None))
+        bench.after(-1, PUBREC % 3, about=HeldAck(until, None))
         if error is None:
             until.cancel()
         else:
@@ -223,8 +223,8 @@ async def test_what_is_held_in_vain_is_refused_in_its_place(error: Exception | N
 async def test_a_store_that_fails_refuses_what_is_held_no_more_than_once() -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
-        bench.after(-1, PUBACK % 1, about=Held(until, "held alone"))
-        bench.after(bench.change(), PUBACK % 2, about=Held(until, "held and stored"))
+        bench.after(-1, PUBACK % 1, about=HeldAck(until, "held alone"))
+        bench.after(bench.change(), PUBACK % 2, about=HeldAck(until, "held and stored"))
         await bench.fails()
         assert bench.refusals == [(PUBACK % 2, "held and stored")]
         assert await bench.sent() == b"", "what comes before is held still"
@@ -239,13 +239,13 @@ async def test_a_store_that_fails_refuses_what_is_held_no_more_than_once() -> No
 async def test_a_hook_that_never_answers_stops_the_reading_until_the_end(how: str) -> None:
     async with running(ends=True) as bench:
         until = asyncio.get_running_loop().create_future()
-        for _ in range(GATED + 1):
-            bench.after(-1, PUBACK % 1, about=Held(until, None))
-        waiting = asyncio.create_task(bench.outbound.until_taken())
+        for _ in range(MAX_GATED_ACKS + 1):
+            bench.after(-1, PUBACK % 1, about=HeldAck(until, None))
+        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
         await turns()
-        assert bench.outbound.swamped and not waiting.done()
+        assert bench.outbound.should_pause_reading and not waiting.done()
         if how == "closed":
-            bench.outbound.end_writing()
+            bench.outbound.close_output()
         else:
             until.set_exception(QuotaExceeded("full"))
         assert await bench.sent() == b"" and waiting.done() and bench.budget.used == 0
@@ -344,12 +344,12 @@ async def test_it_may_fail_again_and_again() -> None:
         for number in range(2, 5):
             bench.after(bench.change(), PUBACK % number)
             bench.store.fail()
-            await bench.later(RETRY)
+            await bench.later(RETRY_SECONDS)
             bench.writer.finish()
             await turns()
         assert len(bench.refusals) == 3
         bench.store.mend()
-        await bench.later(RETRY)
+        await bench.later(RETRY_SECONDS)
         await bench.quiet()
         assert await bench.sent() == PUBCOMP % 1 + b"".join(b"!" + PUBACK % number for number in range(2, 5))
 
@@ -430,15 +430,17 @@ async def test_a_feed_begins_behind_the_cork() -> None:
         bench.outbound.put_control(b"SUBACK")
 
         def feed() -> Any:
-            for number in range(3 * FEED):
+            for number in range(3 * FEED_COST_PER_ITERATION):
                 bench.outbound.put(b"<%d>" % number)
                 yield 1
 
-        bench.outbound.feed("#", feed())
+        bench.outbound.add_retained_feed("#", feed())
         assert await bench.sent() == b""
         await bench.commit()
         await turns(50)
-        assert await bench.sent() == b"SUBACK" + b"".join(b"<%d>" % number for number in range(3 * FEED))
+        assert await bench.sent() == b"SUBACK" + b"".join(
+            b"<%d>" % number for number in range(3 * FEED_COST_PER_ITERATION)
+        )
 
 
 @pytest.mark.parametrize("low", [False, True])
@@ -449,7 +451,7 @@ async def test_a_socket_that_was_full_when_it_was_corked_goes_on(low: bool) -> N
         bench.wire.stuck = True
         bench.outbound.put(b"x" * (10 if low else 2000))
         if low:
-            bench.budget.take_anyway(bench.budget.maximum)
+            bench.budget.reserve(bench.budget.maximum)
         bench.outbound.cork(bench.change())
         assert bench.outbound.blocked
         bench.outbound.put_control(b"SUBACK")
@@ -461,7 +463,7 @@ async def test_a_socket_that_was_full_when_it_was_corked_goes_on(low: bool) -> N
         await bench.commit()
         assert await bench.sent() == b"SUBACK"
         if low:
-            bench.budget.give(bench.budget.maximum)
+            bench.budget.release(bench.budget.maximum)
         assert not bench.outbound.blocked
         bench.outbound.put(b"more")
         assert await bench.sent() == b"more"
@@ -473,7 +475,7 @@ async def test_a_commit_that_fails_ends_a_corked_connection() -> None:
     async with running() as bench:
         bench.outbound.cork(bench.change())
         bench.outbound.put_control(b"CONNACK")
-        bench.after(bench.journal.number, PUBACK % 1)
+        bench.after(bench.journal.open_batch, PUBACK % 1)
         await bench.fails()
         assert bench.wire.aborted == 1 and await bench.sent() == b""
         assert not bench.journal._waiting
@@ -485,7 +487,7 @@ async def test_close_while_corked() -> None:
     async with running() as bench:
         bench.outbound.cork(bench.change())
         bench.outbound.put_control(b"CONNACK")
-        bench.outbound.end_writing()
+        bench.outbound.close_output()
         assert bench.budget.used == 0
         await bench.fails()
         assert bench.wire.aborted == 0 and await bench.sent() == b""

@@ -101,7 +101,7 @@ async def cut_off(broker: Broker, peer: Peer, client_id: str) -> Session:
     await settle(broker, client_id)
     session = broker._core.sessions.get(client_id)
     assert session is not None
-    await until(lambda: session.ends_at != NEVER)
+    await until(lambda: session.expires_at != NEVER)
     return session
 
 
@@ -283,7 +283,7 @@ async def test_a_hook_may_disconnect_its_own_client_while_it_is_told_of_it(event
         await peer.connect("c", clean_start=False, properties=KEPT)
         assert (await peer.expect(Disconnect)).reason_code == 0x97
         await peer.expect_end()
-        await until(lambda: not broker._connections)
+        await until(lambda: not broker._mqtt_server)
         assert returned == [True]
 
 
@@ -457,9 +457,9 @@ async def test_a_hook_that_answers_a_cancellation_with_an_error_subscribes_nobod
         await new.connect("c")
         await hook.gate.reached(2)
         hook.gate.open()
-        await until(lambda: len(broker._connections) == 1)
+        await until(lambda: len(broker._mqtt_server) == 1)
         new.drop()
-        await until(lambda: not broker._connections)
+        await until(lambda: not broker._mqtt_server)
         assert broker._core.tree.count == 0 and broker._core.budget.used == 0
 
 
@@ -493,7 +493,7 @@ async def test_cancelled_twice_it_still_stops_the_hooks_and_ends_every_task() ->
     serving.cancel()
     with pytest.raises(asyncio.CancelledError):
         await serving
-    assert hook.stopped == 1 and not broker._connections
+    assert hook.stopped == 1 and not broker._mqtt_server
     await broker.stop()
     assert hook.stopped == 1
     assert asyncio.all_tasks() == {asyncio.current_task()}
@@ -513,7 +513,7 @@ async def test_serve_and_every_stop_return_when_it_has_stopped() -> None:
     hook.gate.open()
     for task in (serving, *stops):
         await asyncio.wait_for(task, WAIT)
-    assert hook.stopped == 1 and not broker._connections
+    assert hook.stopped == 1 and not broker._mqtt_server
 
 
 @run_async
@@ -590,7 +590,7 @@ async def test_a_hook_may_stop_the_broker() -> None:
     peer.send(Publish("t", b"x", 1, packet_id=1))
     await asyncio.wait_for(hook.stopped.wait(), WAIT)
     await asyncio.wait_for(broker.stop(), WAIT)
-    assert not broker._connections and not broker.addresses
+    assert not broker._mqtt_server and not broker.addresses
 
 
 class WaitsOnce(WillWaits):

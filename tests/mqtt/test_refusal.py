@@ -17,7 +17,7 @@ from broker.errors import (
     UnknownProtocol,
     UnsupportedProtocolVersion,
 )
-from broker.mqtt.refusal import connack_refusal, disconnect, explain
+from broker.mqtt.refusal import encode_connack_refusal, encode_disconnect, error_properties
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Disconnect
 from broker.packet.reader import PacketReader
@@ -77,27 +77,30 @@ def test_the_table_has_every_failure() -> None:
 @pytest.mark.parametrize(("code", "in_5", "in_3", "leaving"), TABLE)
 def test_the_bytes(code: int, in_5: str, in_3: str, leaving: str) -> None:
     error = MqttError("for our own log", code)
-    assert raw(connack_refusal(error, V5, None, QUIET)) == in_5
-    assert raw(connack_refusal(error, V311, None, QUIET)) == in_3
-    assert raw(connack_refusal(error, V31, None, QUIET)) == in_3
-    assert raw(disconnect(error, None, QUIET)) == leaving
-    assert connack_refusal(error, None, None, QUIET) is None, "without a CONNECT there is no CONNACK"
+    assert raw(encode_connack_refusal(error, V5, None, QUIET)) == in_5
+    assert raw(encode_connack_refusal(error, V311, None, QUIET)) == in_3
+    assert raw(encode_connack_refusal(error, V31, None, QUIET)) == in_3
+    assert raw(encode_disconnect(error, None, QUIET)) == leaving
+    assert encode_connack_refusal(error, None, None, QUIET) is None, "without a CONNECT there is no CONNACK"
 
 
 @pytest.mark.parametrize("code", FAILURES)
 def test_the_reason_string_is_a_fixed_sentence_and_never_the_text_of_the_log(code: int) -> None:
     error = MqttError("secret: hunter2", code)
     expected = ReasonCode(code).name.replace("_", " ").capitalize()
-    for data in (connack_refusal(error, V5, None, Protocol()), disconnect(error, None, Protocol())):
+    for data in (
+        encode_connack_refusal(error, V5, None, Protocol()),
+        encode_disconnect(error, None, Protocol()),
+    ):
         assert data is not None and b"hunter2" not in data
         assert said(data).properties == {"reason_string": expected}
     for version in (V31, V311):
-        assert len(connack_refusal(error, version, None, Protocol()) or b"") in (0, 4)
+        assert len(encode_connack_refusal(error, version, None, Protocol()) or b"") in (0, 4)
 
 
 def test_a_success_in_disconnect_has_no_reason_string() -> None:
-    assert raw(disconnect(MqttError("", 0x00), None, Protocol())) == "e0 00"
-    assert raw(connack_refusal(MqttError("", 0x00), V5, None, Protocol())) == "20 03 00 80 00", (
+    assert raw(encode_disconnect(MqttError("", 0x00), None, Protocol())) == "e0 00"
+    assert raw(encode_connack_refusal(MqttError("", 0x00), V5, None, Protocol())) == "20 03 00 80 00", (
         "it is a refusal"
     )
 
@@ -105,17 +108,20 @@ def test_a_success_in_disconnect_has_no_reason_string() -> None:
 def test_what_a_hook_says_goes_along() -> None:
     error = MqttError("log", 0x87, reason_string="ask Ada", user_properties=[("a", "1"), ("a", "2")])
     properties = {"reason_string": "ask Ada", "user_property": [("a", "1"), ("a", "2")]}
-    assert explain(error, Protocol()) == properties
-    assert explain(error, QUIET) == {"user_property": properties["user_property"]}
-    assert said(connack_refusal(error, V5, None, Protocol())) == Connack(False, 0x87, properties)
-    assert said(disconnect(error, None, Protocol())) == Disconnect(0x87, properties)
-    assert raw(connack_refusal(error, V311, None, Protocol())) == "20 02 00 05"
+    assert error_properties(error, Protocol()) == properties
+    assert error_properties(error, QUIET) == {"user_property": properties["user_property"]}
+    assert said(encode_connack_refusal(error, V5, None, Protocol())) == Connack(False, 0x87, properties)
+    assert said(encode_disconnect(error, None, Protocol())) == Disconnect(0x87, properties)
+    assert raw(encode_connack_refusal(error, V311, None, Protocol())) == "20 02 00 05"
 
 
 @pytest.mark.parametrize("code", FAILURES)
 def test_a_server_reference_goes_with_the_two_codes_that_may_have_one(code: int) -> None:
     error = MqttError("", code, server_reference="there:1883")
-    for packet in (said(connack_refusal(error, V5, None, QUIET)), said(disconnect(error, None, QUIET))):
+    for packet in (
+        said(encode_connack_refusal(error, V5, None, QUIET)),
+        said(encode_disconnect(error, None, QUIET)),
+    ):
         expected = {"server_reference": "there:1883"} if code in (0x9C, 0x9D) else {}
         assert packet.properties == expected
 
@@ -137,7 +143,7 @@ def said(data: bytes | None) -> Connack | Disconnect:
 )
 def test_it_fits_the_clients_maximum_packet_size(limit: int | None, left: set[str]) -> None:
     error = MqttError("", 0x87, reason_string="because", user_properties=[("key", "value")])
-    data = connack_refusal(error, V5, limit, Protocol())
+    data = encode_connack_refusal(error, V5, limit, Protocol())
     assert data is not None and (limit is None or len(data) <= limit)
     assert set(said(data).properties) == left
 
@@ -146,8 +152,8 @@ def test_it_fits_the_clients_maximum_packet_size(limit: int | None, left: set[st
 def test_nothing_above_the_limit_ever_leaves(limit: int) -> None:
     error = MqttError("", 0x9C, reason_string="r" * 9, user_properties=[("k", "v")], server_reference="s" * 9)
     for data, shortest in (
-        (connack_refusal(error, V5, limit, Protocol()), 5),
-        (disconnect(error, limit, Protocol()), 3),
+        (encode_connack_refusal(error, V5, limit, Protocol()), 5),
+        (encode_disconnect(error, limit, Protocol()), 3),
     ):
         assert (data is None) is (limit < shortest)
         assert data is None or len(data) <= limit
@@ -173,23 +179,23 @@ def test_nothing_above_the_limit_ever_leaves(limit: int) -> None:
 def test_a_version_that_is_not_served(level: int, five: bool, expected: str) -> None:
     error = UnsupportedProtocolVersion("", level)
     for version in (None, V311, V5):
-        assert raw(connack_refusal(error, version, 5, Protocol(mqtt_5=five))) == expected
+        assert raw(encode_connack_refusal(error, version, 5, Protocol(mqtt_5=five))) == expected
 
 
 def test_another_protocol_hears_nothing() -> None:
     for version in (None, V311, V5):
-        assert connack_refusal(UnknownProtocol(), version, None, Protocol()) is None
+        assert encode_connack_refusal(UnknownProtocol(), version, None, Protocol()) is None
 
 
 @pytest.mark.parametrize("version", [V311, V5])
 @pytest.mark.parametrize("code", FAILURES)
 def test_silent_refusal_is_silent_about_credentials_alone(code: int, version: Version) -> None:
     silent = Protocol(silent_refusal=True)
-    answer = connack_refusal(MqttError("", code), version, None, silent)
+    answer = encode_connack_refusal(MqttError("", code), version, None, silent)
     if code in (0x86, 0x87):
         assert answer is None
     else:
-        assert answer == connack_refusal(MqttError("", code), version, None, Protocol())
+        assert answer == encode_connack_refusal(MqttError("", code), version, None, Protocol())
 
 
 WHAT_HAPPENED = (AcknowledgeOnly, DisconnectedByClient, StreamEnded)  # for us: no peer is told of these

@@ -28,7 +28,7 @@ from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.wire import Wire, until
 
 CONNECT = encode(Connect("c"), Version.MQTT_5)
-SERVING = {"serve_client", "Rest", "_leave"}
+SERVING = {"serve_client", "ResumedCoroutine", "_detach_and_wait"}
 
 
 def count_tasks() -> list[str]:
@@ -48,8 +48,8 @@ def count_tasks() -> list[str]:
 def arrive(broker: Broker, data: bytes) -> tuple[Wire, Client]:
     """A connection on which *data* arrives now."""
     wire = Wire()
-    broker._connections.accept(wire)
-    client = next(client for client in broker._connections if client._connection is wire)
+    broker._mqtt_server.accept(wire)
+    client = next(client for client in broker._mqtt_server if client._connection is wire)
     wire.incoming.put_nowait(data)
     return wire, client
 
@@ -64,7 +64,7 @@ async def test_what_waits_for_nothing_gets_no_task() -> None:
         assert await peer.publish("u", b"x", qos=1) == 0x10
         peer.send(Disconnect())
         await settle(broker, "c")
-        await until(lambda: not len(broker._connections))
+        await until(lambda: not len(broker._mqtt_server))
         assert tasks == []
 
 
@@ -84,10 +84,10 @@ async def test_an_end_without_disconnect_gets_one() -> None:
 async def test_what_waits_goes_on_in_a_task_and_what_comes_later_behind_it() -> None:
     async with memory_broker() as broker:
         tasks = count_tasks()
-        async with broker._core.turns.of("c"):
+        async with broker._core.turns.lock("c"):
             wire, client = arrive(broker, CONNECT)
             wire.incoming.put_nowait(bytes.fromhex("c000"))
-            assert tasks == ["Rest"] and wire.writes == []
+            assert tasks == ["ResumedCoroutine"] and wire.writes == []
         await until(lambda: b"".join(wire.writes).endswith(bytes.fromhex("d000")))
         assert wire.writes[0][0] == 0x20 and broker.clients["c"] is client
 
@@ -95,12 +95,12 @@ async def test_what_waits_goes_on_in_a_task_and_what_comes_later_behind_it() -> 
 @run_async
 async def test_ended_before_its_task_has_begun() -> None:
     async with memory_broker() as broker:
-        async with broker._core.turns.of("c"):
+        async with broker._core.turns.lock("c"):
             wire, client = arrive(broker, CONNECT)
             client.end(MqttError("ended at once"))
             client.cancel()
-            await until(lambda: not len(broker._connections))
-        assert client.over and wire.closed and broker._core.turns._waiting == {}
+            await until(lambda: not len(broker._mqtt_server))
+        assert client.read_finished and wire.closed and broker._core.turns._waiting == {}
         assert (await Peer(broker).connect("c")).reason_code == 0
 
 
@@ -169,7 +169,7 @@ async def test_plain_hooks_need_no_task() -> None:
         assert await peer.publish("u", b"x", qos=1) == 0x10
         assert tasks == []
         peer.send(Disconnect())
-        await until(lambda: not len(broker._connections))
+        await until(lambda: not len(broker._mqtt_server))
     assert hook.told == ["connect", "publish", "disconnect"]
 
 
@@ -178,8 +178,8 @@ async def test_a_hook_that_gave_a_coroutine_is_not_called_after_the_end() -> Non
     async with memory_broker(hooks=[Gives()]) as broker:
         wire, client = arrive(broker, CONNECT)
         client.end(MqttError("ended at once"))
-        await until(lambda: not len(broker._connections))
-        assert client.over and wire.closed and not client.info.authenticated
+        await until(lambda: not len(broker._mqtt_server))
+        assert client.read_finished and wire.closed and not client.info.authenticated
 
 
 @run_async
@@ -237,7 +237,7 @@ async def test_a_cancellation_from_anywhere_leaves_no_connection(monkeypatch: py
         await peer.connect("c")
         monkeypatch.setitem(dispatch.HANDLERS, Subscribe, cancelled)
         peer.send(Subscribe(1, [SubscribeRequest("t")]))
-        await until(lambda: not len(broker._connections))
+        await until(lambda: not len(broker._mqtt_server))
         await settle(broker, "c")
     assert broker._core.budget.used == 0
 
@@ -284,10 +284,10 @@ async def test_a_connection_counts_as_much_as_its_kind_takes() -> None:
     async with memory_broker() as broker:
         before = broker._core.budget.used
         wire = raw(framed.cost)
-        broker._connections.accept(wire)
+        broker._mqtt_server.accept(wire)
         assert broker._core.budget.used == before + framed.cost
         wire.incoming.put_nowait(b"")
-        await until(lambda: not len(broker._connections))
+        await until(lambda: not len(broker._mqtt_server))
         assert broker._core.budget.used == before
 
 

@@ -58,10 +58,10 @@ REPLACED = {
     "CACHED_SUBSCRIPTIONS",
     "ENOUGH",
     "ENOUGH_BYTES",
-    "KNOWN",
+    "MAX_CACHED_TOPICS",
     "MOST_FAST",
     "SHARE",
-    "TURN",
+    "TIME_SLICE_SECONDS",
     "_FIRST_BYTES",
     "_HEADS",
 }

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from broker.packet.message import Message
 from broker.packet.packets import Pubrel
-from broker.session.context import Terms
+from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
 from broker.session.inflight import Inflight
 from broker.session.session import Session
@@ -34,7 +34,7 @@ class FakeLink:
         self.sent: list[Sent | Pubrel] = []
         self.too_large = set(too_large)
         self.full = False
-        self.keeps_retain = True
+        self.supports_retain_as_published = True
 
     def publish(
         self,
@@ -51,13 +51,13 @@ class FakeLink:
         self.sent.append(Sent(message.payload, qos, packet_id, dup, retain, identifiers))
         return True
 
-    def publish_queued(self, session: Session) -> bool:
+    def publish_queued_run(self, session: Session) -> bool:
         return False
 
     def send(self, packet: Pubrel, after: int = 0) -> None:
         self.sent.append(packet)
 
-    def fits(self, message: Message, *_: Any) -> bool:
+    def fits_packet_size(self, message: Message, *_: Any) -> bool:
         return message.payload not in self.too_large
 
     def take(self) -> list[Sent | Pubrel]:
@@ -72,15 +72,17 @@ class FakeLink:
 class Bench:
     """One session with a clock, a byte budget, and a list of what was dropped."""
 
-    def __init__(self, budget: int = 1 << 20, **terms: Any) -> None:
+    def __init__(self, budget: int = 1 << 20, **context: Any) -> None:
         self.clock = Clock()
         self.budget = ByteBudget(budget)
         self.drops: list[tuple[bytes, str]] = []
-        self.session = Session("c", self.terms(**terms))
+        self.session = Session("c", self.context(**context))
 
-    def terms(self, **terms: Any) -> Terms:
+    def context(self, **context: Any) -> SessionContext:
         flow = FlowControl(self.budget, self.clock, 1 << 26, 30)
-        return Terms(clock=self.clock, flow=flow, budget=self.budget, dropped=self._dropped, **terms)
+        return SessionContext(
+            clock=self.clock, flow=flow, budget=self.budget, dropped=self._dropped, **context
+        )
 
     def _dropped(self, client_id: str, message: Message | None, reason: str) -> None:
         assert client_id == "c" and message is not None
@@ -90,11 +92,11 @@ class Bench:
         """A connection takes the session over, and what waits is sent."""
         made = FakeLink(**link)
         self.session.attach(made, window)
-        self.session.pump()
+        self.session.send_pending()
         return made
 
     def detach(self) -> None:
-        assert self.session.detach(self.session.link)
+        assert self.session.detach(self.session.client)
 
     def deliver(self, *payloads: bytes, qos: int = 1, subscribed: int = 2, **fields: Any) -> None:
         for payload in payloads:
@@ -112,8 +114,8 @@ class Bench:
     def check_balance(self) -> None:
         session = self.session
         assert self.budget.used == self.held_bytes()
-        assert session.bytes == self.held_bytes()
-        assert session.inflight.used == sum(d.counted for d in session.inflight.entries.values())
+        assert session.message_bytes == self.held_bytes()
+        assert session.inflight.used_slots == sum(d.holds_slot for d in session.inflight.entries.values())
 
 
 def message(payload: bytes = b"", qos: int = 1, **fields: Any) -> Message:

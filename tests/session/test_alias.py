@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from broker.errors import ProtocolError, QuotaExceeded, TopicAliasInvalid
 from broker.packet.packets import Publish
-from broker.session.alias import LONGEST_NAME, InboundAliases, OutboundAliases
+from broker.session.alias import MAX_ALIASED_TOPIC_CHARS, InboundAliases, OutboundAliases
 from broker.store.budget import ByteBudget
 
 
@@ -113,5 +113,5 @@ def test_what_the_client_defines_is_counted_and_bounded() -> None:
 
 def test_long_names_get_no_alias() -> None:
     aliases = OutboundAliases(5)
-    assert aliases.find("a" * LONGEST_NAME) == (1, True)
-    assert aliases.find("a" * (LONGEST_NAME + 1)) == (0, True)
+    assert aliases.find("a" * MAX_ALIASED_TOPIC_CHARS) == (1, True)
+    assert aliases.find("a" * (MAX_ALIASED_TOPIC_CHARS + 1)) == (0, True)

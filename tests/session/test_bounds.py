@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.packet.enums import PacketType
-from broker.session.delivery import State
+from broker.session.delivery import DeliveryState
 from broker.session.session import Session
-from broker.store.budget import SMALL
+from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.topic.subscription import Subscription
 from tests.session.make import Bench, FakeLink, message
 from tests.support.effort import examples
@@ -130,8 +130,8 @@ def test_hold_and_let_go() -> None:
     held = message(b"mine", 2)
     assert bench.session.hold(7, held)
     assert bench.budget.used == held.size
-    assert bench.session.let_go(7) is held
-    assert bench.session.let_go(7) is None
+    assert bench.session.release_held(7) is held
+    assert bench.session.release_held(7) is None
     assert bench.budget.used == 0
 
 
@@ -144,7 +144,7 @@ def test_clear_gives_back_what_is_queued_sent_and_held() -> None:
     bench.check_balance()
     bench.detach()
     bench.session.clear()
-    assert (bench.budget.used, bench.session.bytes, bench.queued()) == (0, 0, [])
+    assert (bench.budget.used, bench.session.message_bytes, bench.queued()) == (0, 0, [])
     bench.session.clear()
     assert bench.budget.used == 0
     assert bench.attach().take() == []
@@ -154,7 +154,10 @@ STEP = st.one_of(
     st.tuples(st.just("deliver"), st.integers(0, 2), st.integers(0, 40)),
     st.tuples(st.just("attach"), st.integers(1, 3), st.just(0)),
     st.tuples(
-        st.sampled_from(["detach", "pump", "take_shared", "take_unacknowledged", "clear"]), *[st.just(0)] * 2
+        st.sampled_from(
+            ["detach", "send_pending", "pop_queued_shared", "pop_unacknowledged_shared", "clear"]
+        ),
+        *[st.just(0)] * 2,
     ),
     st.tuples(st.just("full"), st.integers(0, 1), st.just(0)),
     st.tuples(st.just("wait"), st.integers(1, 5), st.just(0)),
@@ -182,11 +185,11 @@ def apply(bench: Bench, step: str, number: int, size: int) -> None:
             session.deliver(message(b"x" * size, number, expires_at=expires_at), subscription)
         case "attach":
             session.attach(FakeLink(too_large=[b"x" * 13]), number)
-            session.pump()
+            session.send_pending()
         case "detach":
-            session.detach(session.link)
-        case "full" if isinstance(session.link, FakeLink):
-            session.link.full = bool(number)
+            session.detach(session.client)
+        case "full" if isinstance(session.client, FakeLink):
+            session.client.full = bool(number)
         case "wait":
             bench.clock.now += number
         case "hold" if number not in session.inflight.held:
@@ -194,29 +197,35 @@ def apply(bench: Bench, step: str, number: int, size: int) -> None:
         case "acknowledge" if session.inflight.entries:
             acknowledge_one(session, number, size)
         case "let_go":
-            session.let_go(number)
-        case "pump" | "take_shared" | "take_unacknowledged" | "clear":
+            session.release_held(number)
+        case "send_pending" | "pop_queued_shared" | "pop_unacknowledged_shared" | "clear":
             getattr(session, step)()
 
 
 def acknowledge_one(session: Session, number: int, code: int) -> None:
     waiting = [*session.inflight.entries.values()]
     delivery = waiting[number % len(waiting)]
-    by_state = {State.WAIT_PUBACK: PUBACK, State.WAIT_PUBREC: PUBREC, State.WAIT_PUBCOMP: PUBCOMP}
+    by_state = {
+        DeliveryState.WAIT_PUBACK: PUBACK,
+        DeliveryState.WAIT_PUBREC: PUBREC,
+        DeliveryState.WAIT_PUBCOMP: PUBCOMP,
+    }
     session.acknowledge(delivery.packet_id, by_state[delivery.state], code)
 
 
 @settings(max_examples=examples(300))
 @given(TERMS, st.lists(STEP, max_size=60))
-def test_whatever_happens_the_books_balance(terms: dict[str, Any], steps: list[tuple[str, int, int]]) -> None:
-    bench = Bench(**terms)
+def test_whatever_happens_the_books_balance(
+    context: dict[str, Any], steps: list[tuple[str, int, int]]
+) -> None:
+    bench = Bench(**context)
     for step in steps:
         apply(bench, *step)
         bench.check_balance()
         session = bench.session
-        assert bench.budget.used <= bench.budget.maximum + SMALL
-        assert len(session.queue) <= terms["maximum_queued_messages"]
-        assert sum(queued.message.size for queued in session.queue) <= terms["maximum_queued_bytes"]
-        assert session.inflight.used <= max(session.inflight.window, 3)
+        assert bench.budget.used <= bench.budget.maximum + SMALL_MESSAGE_BYTES
+        assert len(session.queue) <= context["maximum_queued_messages"]
+        assert sum(queued.message.size for queued in session.queue) <= context["maximum_queued_bytes"]
+        assert session.inflight.used_slots <= max(session.inflight.window, 3)
     bench.session.clear()
     assert bench.budget.used == 0

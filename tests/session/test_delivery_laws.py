@@ -148,7 +148,7 @@ async def outbound(steps: Sequence[tuple[str, int]]) -> None:
             assert receiver.seen[payload] == 1 or qos == 1
         session = broker._core.sessions.get("r")
         assert session is not None and not session.queue and not session.inflight.entries
-        assert session.bytes == 0 and message_bytes(broker) == 0
+        assert session.message_bytes == 0 and message_bytes(broker) == 0
 
 
 @settings(max_examples=examples(150))
@@ -248,7 +248,7 @@ async def inbound(steps: Sequence[tuple[str, int]]) -> None:
             assert first == [payload for payload, its in published if its == qos]
         session = broker._core.sessions.get("s")
         assert session is not None and not session.inflight.held
-        assert session.bytes == 0 and message_bytes(broker) == 0
+        assert session.message_bytes == 0 and message_bytes(broker) == 0
 
 
 INBOUND = st.lists(

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from broker.errors import ProtocolError
 from broker.packet.enums import PacketType
-from broker.session.delivery import NEXT, Delivery, State
+from broker.session.delivery import TRANSITIONS, Delivery, DeliveryState
 from broker.session.inflight import Inflight
 from tests.session.make import in_flight, message
 from tests.support.effort import examples
@@ -36,11 +36,11 @@ def started(inflight: Inflight, qos: int = 1, payload: bytes = b"") -> Delivery:
     return made
 
 
-def at(state: State) -> tuple[Inflight, Delivery]:
+def at(state: DeliveryState) -> tuple[Inflight, Delivery]:
     """A table with one delivery that waits for what *state* says."""
     inflight = opened()
-    made = started(inflight, 1 if state is State.WAIT_PUBACK else 2)
-    if state is State.WAIT_PUBCOMP:
+    made = started(inflight, 1 if state is DeliveryState.WAIT_PUBACK else 2)
+    if state is DeliveryState.WAIT_PUBCOMP:
         inflight.acknowledge(made.packet_id, PUBREC, 0)
     assert made.state is state
     return inflight, made
@@ -49,55 +49,59 @@ def at(state: State) -> tuple[Inflight, Delivery]:
 # ---- the table of steps
 
 STEPS = [
-    (State.WAIT_PUBACK, PUBACK, 0x00, State.DONE),
-    (State.WAIT_PUBACK, PUBACK, 0x10, State.DONE),
-    (State.WAIT_PUBACK, PUBACK, 0x87, State.DONE),
-    (State.WAIT_PUBREC, PUBREC, 0x00, State.WAIT_PUBCOMP),
-    (State.WAIT_PUBREC, PUBREC, 0x10, State.WAIT_PUBCOMP),
-    (State.WAIT_PUBREC, PUBREC, 0x80, State.DONE),  # [MQTT-4.3.3-4]: below 0x80 goes on, no PUBREL else
-    (State.WAIT_PUBCOMP, PUBREC, 0x00, State.WAIT_PUBCOMP),
-    (State.WAIT_PUBCOMP, PUBREC, 0x80, State.WAIT_PUBCOMP),  # PUBREL has left: only PUBCOMP ends it
-    (State.WAIT_PUBCOMP, PUBCOMP, 0x00, State.DONE),
-    (State.WAIT_PUBCOMP, PUBCOMP, 0x92, State.DONE),
+    (DeliveryState.WAIT_PUBACK, PUBACK, 0x00, DeliveryState.DONE),
+    (DeliveryState.WAIT_PUBACK, PUBACK, 0x10, DeliveryState.DONE),
+    (DeliveryState.WAIT_PUBACK, PUBACK, 0x87, DeliveryState.DONE),
+    (DeliveryState.WAIT_PUBREC, PUBREC, 0x00, DeliveryState.WAIT_PUBCOMP),
+    (DeliveryState.WAIT_PUBREC, PUBREC, 0x10, DeliveryState.WAIT_PUBCOMP),
+    # [MQTT-4.3.3-4]: below 0x80 goes on, no PUBREL else
+    (DeliveryState.WAIT_PUBREC, PUBREC, 0x80, DeliveryState.DONE),
+    (DeliveryState.WAIT_PUBCOMP, PUBREC, 0x00, DeliveryState.WAIT_PUBCOMP),
+    # PUBREL has left: only PUBCOMP ends it
+    (DeliveryState.WAIT_PUBCOMP, PUBREC, 0x80, DeliveryState.WAIT_PUBCOMP),
+    (DeliveryState.WAIT_PUBCOMP, PUBCOMP, 0x00, DeliveryState.DONE),
+    (DeliveryState.WAIT_PUBCOMP, PUBCOMP, 0x92, DeliveryState.DONE),
 ]
 LEGAL = {(state, packet) for state, packet, _, _ in STEPS}
-WAITING = (State.WAIT_PUBACK, State.WAIT_PUBREC, State.WAIT_PUBCOMP)
+WAITING = (DeliveryState.WAIT_PUBACK, DeliveryState.WAIT_PUBREC, DeliveryState.WAIT_PUBCOMP)
 ILLEGAL = [(state, packet) for state in WAITING for packet in ACKS if (state, packet) not in LEGAL]
 
 
 def test_next_is_this_table() -> None:
-    assert set(NEXT) == LEGAL
-    assert {(state, packet): to for state, packet, code, to in STEPS if code == 0} == NEXT
+    assert set(TRANSITIONS) == LEGAL
+    assert {(state, packet): to for state, packet, code, to in STEPS if code == 0} == TRANSITIONS
 
 
 @pytest.mark.parametrize(("state", "packet", "code", "following"), STEPS)
-def test_a_legal_step(state: State, packet: PacketType, code: int, following: State) -> None:
+def test_a_legal_step(state: DeliveryState, packet: PacketType, code: int, following: DeliveryState) -> None:
     inflight, made = at(state)
     assert inflight.acknowledge(made.packet_id, packet, code) is made
     assert made.state is following
-    done = following is State.DONE
-    assert (made.packet_id in inflight.entries, inflight.used) == (not done, 0 if done else 1)
+    done = following is DeliveryState.DONE
+    assert (made.packet_id in inflight.entries, inflight.used_slots) == (not done, 0 if done else 1)
     if done:
         assert inflight.acknowledge(made.packet_id, packet, code) is None, "an identifier is freed once"
-        assert inflight.used == 0, "the quota never goes above its initial value [MQTT5 4.9]"
+        assert inflight.used_slots == 0, "the quota never goes above its initial value [MQTT5 4.9]"
 
 
 @pytest.mark.parametrize(("state", "packet"), ILLEGAL)
-def test_any_other_step_is_a_protocol_error_and_changes_nothing(state: State, packet: PacketType) -> None:
+def test_any_other_step_is_a_protocol_error_and_changes_nothing(
+    state: DeliveryState, packet: PacketType
+) -> None:
     inflight, made = at(state)
     for code in (0x00, 0x80):
         with pytest.raises(
             ProtocolError, match=rf"{packet.name} for identifier {made.packet_id}.*{state.name}"
         ):
             inflight.acknowledge(made.packet_id, packet, code)
-    assert (made.state, inflight.used, list(inflight.entries)) == (state, 1, [made.packet_id])
+    assert (made.state, inflight.used_slots, list(inflight.entries)) == (state, 1, [made.packet_id])
 
 
 @pytest.mark.parametrize("packet", ACKS)
 def test_an_identifier_that_nobody_waits_for(packet: PacketType) -> None:
-    inflight, _ = at(State.WAIT_PUBREC)
+    inflight, _ = at(DeliveryState.WAIT_PUBREC)
     assert inflight.acknowledge(999, packet, 0) is None
-    assert inflight.used == 1
+    assert inflight.used_slots == 1
 
 
 # ---- identifiers
@@ -124,10 +128,10 @@ def test_they_wrap_to_one_and_never_to_zero() -> None:
 def test_one_in_use_is_passed_over() -> None:
     inflight = opened()
     held = [started(inflight) for _ in range(3)]  # 1, 2, 3
-    inflight.last = 65534
+    inflight.last_packet_id = 65534
     assert [started(inflight).packet_id for _ in range(2)] == [65535, 4]
     inflight.acknowledge(held[1].packet_id, PUBACK, 0)
-    inflight.last = 65535
+    inflight.last_packet_id = 65535
     assert [started(inflight).packet_id for _ in range(2)] == [2, 5]
 
 
@@ -135,12 +139,12 @@ def test_one_in_use_is_passed_over() -> None:
 def test_the_only_free_one_is_found_wherever_it_is(free: int) -> None:
     inflight = opened()
     everything = [started(inflight) for _ in range(65535)]
-    assert not inflight.room, "no identifier is free, whatever the window says"
+    assert not inflight.has_free_slot, "no identifier is free, whatever the window says"
     inflight.acknowledge(free, PUBACK, 0)
-    assert inflight.room
+    assert inflight.has_free_slot
     assert started(inflight).packet_id == free
-    assert len(inflight.entries) == 65535 == inflight.used
-    assert everything[free - 1].state is State.DONE
+    assert len(inflight.entries) == 65535 == inflight.used_slots
+    assert everything[free - 1].state is DeliveryState.DONE
 
 
 def test_a_wide_window_does_not_make_an_identifier_free() -> None:
@@ -148,9 +152,9 @@ def test_a_wide_window_does_not_make_an_identifier_free() -> None:
     for _ in range(65535):
         started(inflight)
     inflight.open(65535)  # a new connection, which has resent nothing yet
-    assert inflight.used == 0 and not inflight.room
+    assert inflight.used_slots == 0 and not inflight.has_free_slot
     inflight.acknowledge(4711, PUBACK, 0)
-    assert inflight.room
+    assert inflight.has_free_slot
     assert started(inflight).packet_id == 4711
 
 
@@ -160,22 +164,22 @@ def test_a_wide_window_does_not_make_an_identifier_free() -> None:
 def test_room_is_what_the_window_leaves() -> None:
     inflight = opened(2)
     first = started(inflight)
-    assert inflight.room
+    assert inflight.has_free_slot
     second = started(inflight, 2)
-    assert not inflight.room
+    assert not inflight.has_free_slot
     inflight.acknowledge(second.packet_id, PUBREC, 0)
-    assert not inflight.room, "QoS 2 holds its slot until PUBCOMP"
+    assert not inflight.has_free_slot, "QoS 2 holds its slot until PUBCOMP"
     inflight.acknowledge(second.packet_id, PUBCOMP, 0)
-    assert inflight.room
+    assert inflight.has_free_slot
     inflight.acknowledge(first.packet_id, PUBACK, 0)
-    assert (inflight.used, inflight.room) == (0, True)
+    assert (inflight.used_slots, inflight.has_free_slot) == (0, True)
 
 
 def test_without_a_connection_there_is_no_room() -> None:
-    assert not Inflight().room
+    assert not Inflight().has_free_slot
     inflight = opened(5)
     inflight.close()
-    assert not inflight.room and not inflight.resend
+    assert not inflight.has_free_slot and not inflight.resend
 
 
 def test_the_quota_starts_afresh_and_counts_only_what_this_connection_sent() -> None:
@@ -184,19 +188,19 @@ def test_the_quota_starts_afresh_and_counts_only_what_this_connection_sent() -> 
     inflight.acknowledge(two.packet_id, PUBREC, 0)
     inflight.close()
     inflight.open(1)
-    assert (inflight.used, inflight.window, inflight.room) == (0, 1, True)
+    assert (inflight.used_slots, inflight.window, inflight.has_free_slot) == (0, 1, True)
     inflight.acknowledge(one.packet_id, PUBACK, 0)  # not sent again yet: it holds no slot
     inflight.acknowledge(two.packet_id, PUBCOMP, 0)
-    assert inflight.used == 0, "a slot that was not taken is not given back"
-    inflight.count(three)
-    assert not inflight.room
+    assert inflight.used_slots == 0, "a slot that was not taken is not given back"
+    inflight.take_slot(three)
+    assert not inflight.has_free_slot
     inflight.acknowledge(three.packet_id, PUBACK, 0)
-    assert (inflight.used, inflight.room, inflight.entries) == (0, True, {})
+    assert (inflight.used_slots, inflight.has_free_slot, inflight.entries) == (0, True, {})
 
 
 def test_what_is_unfinished_is_resent_in_the_order_of_the_first_sending() -> None:
     inflight = opened()
-    inflight.last = 65533
+    inflight.last_packet_id = 65533
     made = [started(inflight, qos, payload) for qos, payload in ((1, b"a"), (2, b"b"), (2, b"c"), (1, b"d"))]
     assert [each.packet_id for each in made] == [65534, 65535, 1, 2]
     inflight.acknowledge(made[2].packet_id, PUBREC, 0)
@@ -206,9 +210,9 @@ def test_what_is_unfinished_is_resent_in_the_order_of_the_first_sending() -> Non
         inflight.open(10)
         assert [each.message.payload for each in inflight.resend] == [b"b", b"c", b"d"]
         assert [each.state for each in inflight.resend] == [
-            *(State.WAIT_PUBREC, State.WAIT_PUBCOMP, State.WAIT_PUBACK)
+            *(DeliveryState.WAIT_PUBREC, DeliveryState.WAIT_PUBCOMP, DeliveryState.WAIT_PUBACK)
         ]
-    assert not any(each.counted for each in made)
+    assert not any(each.holds_slot for each in made)
 
 
 def test_held_messages_of_the_client_outlive_the_connection() -> None:
@@ -253,7 +257,7 @@ class InflightMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.inflight = Inflight()
-        self.inflight.last = 65532  # the wrap is near
+        self.inflight.last_packet_id = 65532  # the wrap is near
         self.model = Model()
 
     @rule(window=st.integers(1, 4))
@@ -267,7 +271,7 @@ class InflightMachine(RuleBasedStateMachine):
         self.inflight.close()
         self.model.window, self.model.again = 0, []
 
-    @precondition(lambda self: self.inflight.room)
+    @precondition(lambda self: self.inflight.has_free_slot)
     @rule(qos=st.integers(1, 2))
     def publish(self, qos: int) -> None:
         made = started(self.inflight, qos)
@@ -279,11 +283,11 @@ class InflightMachine(RuleBasedStateMachine):
     @rule()
     def resend(self) -> None:
         again = self.inflight.resend[0]
-        waits = self.model.waits.get(again.packet_id) if again.state is not State.DONE else None
+        waits = self.model.waits.get(again.packet_id) if again.state is not DeliveryState.DONE else None
         if waits in ("PUBACK", "PUBREC"):
-            if self.inflight.used >= self.inflight.window:
+            if self.inflight.used_slots >= self.inflight.window:
                 return
-            self.inflight.count(again)
+            self.inflight.take_slot(again)
             self.model.slots.add(again.packet_id)
         self.inflight.resend.popleft()
         assert self.model.again.pop(0) == again.packet_id
@@ -299,7 +303,7 @@ class InflightMachine(RuleBasedStateMachine):
             return
         got = self.inflight.acknowledge(packet_id, packet, code)
         assert got is before
-        assert due == (got and {State.DONE: "done", State.WAIT_PUBCOMP: "PUBCOMP"}[got.state])
+        assert due == (got and {DeliveryState.DONE: "done", DeliveryState.WAIT_PUBCOMP: "PUBCOMP"}[got.state])
 
     @invariant()
     def agrees(self) -> None:
@@ -307,9 +311,9 @@ class InflightMachine(RuleBasedStateMachine):
         waits = {packet_id: made.state.name for packet_id, made in inflight.entries.items()}
         assert waits == {packet_id: f"WAIT_{name}" for packet_id, name in model.waits.items()}
         assert [*waits] == [*model.waits]
-        assert {packet_id for packet_id, made in inflight.entries.items() if made.counted} == model.slots
-        assert inflight.used == len(model.slots)
-        assert inflight.room == (len(model.slots) < model.window)
+        assert {packet_id for packet_id, made in inflight.entries.items() if made.holds_slot} == model.slots
+        assert inflight.used_slots == len(model.slots)
+        assert inflight.has_free_slot == (len(model.slots) < model.window)
         assert len(in_flight(inflight)) == len(model.waits)
 
 

@@ -1,4 +1,4 @@
-"""ClientTurns: one at a time for each ClientID, in the order asked for, and nothing left behind."""
+"""ClientIdLocks: one at a time for each ClientID, in the order asked for, and nothing left behind."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from broker.session.locks import ClientTurns
+from broker.session.locks import ClientIdLocks
 from tests.support.peer import run_async
 
 
@@ -14,14 +14,14 @@ class Room:
     """Takes turns and writes down who is inside; a visit lasts until `leave` is called for it."""
 
     def __init__(self) -> None:
-        self.turns = ClientTurns()
+        self.turns = ClientIdLocks()
         self.inside: list[str] = []
         self.history: list[str] = []
         self.doors: dict[str, asyncio.Event] = {}
 
     async def visit(self, client_id: str, name: str) -> None:
         self.doors[name] = asyncio.Event()
-        async with self.turns.of(client_id):
+        async with self.turns.lock(client_id):
             self.inside.append(name)
             self.history.append(name)
             try:
@@ -69,8 +69,8 @@ async def test_other_clients_do_not_wait() -> None:
 
 @run_async
 async def test_without_a_rival_nothing_waits() -> None:
-    turns = ClientTurns()
-    entered = turns.of("c").__aenter__()
+    turns = ClientIdLocks()
+    entered = turns.lock("c").__aenter__()
     with pytest.raises(StopIteration):
         entered.send(None)
 
@@ -102,7 +102,7 @@ async def test_cancelled_or_failing_inside_gives_the_turn_on() -> None:
     second.cancel()
     await asyncio.gather(first, second, return_exceptions=True)
     with pytest.raises(ZeroDivisionError):
-        async with room.turns.of("c"):
+        async with room.turns.lock("c"):
             raise ZeroDivisionError
     assert room.turns._waiting == {}
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from broker.session import manager as module
 from broker.session.context import NEVER
-from broker.session.manager import ALPHABET, Deadlines, SessionManager
+from broker.session.manager import ALPHABET, DeadlineHeap, SessionManager
 from broker.session.session import Session
 from broker.session.will import PendingWill
 from broker.topic.subscription import Subscription
@@ -19,7 +19,7 @@ from tests.support.effort import examples
 
 
 def manager_with(*client_ids: str) -> SessionManager:
-    manager = SessionManager(Bench().terms())
+    manager = SessionManager(Bench().context())
     for client_id in client_ids:
         manager.create(client_id)
     return manager
@@ -28,8 +28,8 @@ def manager_with(*client_ids: str) -> SessionManager:
 def end_at(manager: SessionManager, client_id: str, when: float) -> Session:
     session = manager.get(client_id)
     assert session is not None
-    session.ends_at = when
-    manager.note_deadlines(session)
+    session.expires_at = when
+    manager.schedule_deadlines(session)
     return session
 
 
@@ -37,7 +37,7 @@ def will_at(manager: SessionManager, client_id: str, when: float) -> Session:
     session = manager.get(client_id)
     assert session is not None
     session.will, session.will_due = PendingWill(message(b"will")), when
-    manager.note_deadlines(session)
+    manager.schedule_deadlines(session)
     return session
 
 
@@ -141,10 +141,10 @@ def test_due_wills_are_given_once() -> None:
     manager = manager_with(*"abc")
     for client_id, when in (("a", 30), ("b", 10), ("c", 20)):
         will_at(manager, client_id, when)
-    assert manager.due_wills(9.999) == []
-    assert names(manager.due_wills(20)) == ["b", "c"]
-    assert manager.due_wills(20) == []
-    assert names(manager.due_wills(30)) == ["a"]
+    assert manager.pop_due_wills(9.999) == []
+    assert names(manager.pop_due_wills(20)) == ["b", "c"]
+    assert manager.pop_due_wills(20) == []
+    assert names(manager.pop_due_wills(30)) == ["a"]
 
 
 @pytest.mark.parametrize("moves", [[10, 10], [20, 10], [5, NEVER, 5], [20, 5, 10, 15]])
@@ -152,15 +152,15 @@ def test_a_will_with_several_reminders_is_given_once(moves: list[float]) -> None
     manager = manager_with("a")
     for when in moves:
         will_at(manager, "a", when)
-    assert names(manager.due_wills(100)) == ["a"]
-    assert manager.due_wills(100) == []
+    assert names(manager.pop_due_wills(100)) == ["a"]
+    assert manager.pop_due_wills(100) == []
 
 
 def test_no_will_nothing_due() -> None:
     manager = manager_with("a")
     session = will_at(manager, "a", 10)
     session.will = None
-    assert manager.due_wills(100) == []
+    assert manager.pop_due_wills(100) == []
 
 
 def test_will_and_end_do_not_disturb_each_other() -> None:
@@ -168,8 +168,8 @@ def test_will_and_end_do_not_disturb_each_other() -> None:
     session = will_at(manager, "a", 10)
     end_at(manager, "a", 20)
     assert manager.clean_expired(15) == []
-    assert manager.due_wills(15) == [session]
-    assert manager.due_wills(25) == []
+    assert manager.pop_due_wills(15) == [session]
+    assert manager.pop_due_wills(25) == []
     assert manager.clean_expired(25) == [session]
 
 
@@ -183,8 +183,8 @@ def test_a_million_moves_leave_a_small_heap() -> None:
     largest = 0
     for number in range(1_000_000):
         session = sessions[number % 100]
-        session.ends_at = 1e6 + choose.random()
-        manager._ends.note(session, sessions)
+        session.expires_at = 1e6 + choose.random()
+        manager._ends.schedule(session, sessions)
         if number % 97 == 0:
             largest = max(largest, len(manager._ends._heap))
     assert largest <= 2 * 100 + 1001
@@ -208,10 +208,10 @@ def test_a_look_at_deadlines_costs_what_is_due() -> None:
     def when(session: Session) -> float:
         nonlocal asked
         asked += 1
-        return session.ends_at
+        return session.expires_at
 
     manager = manager_with(*map(str, range(10_000)))
-    manager._ends = Deadlines(when)
+    manager._ends = DeadlineHeap(when)
     for number, session in enumerate(manager):
         end_at(manager, session.client_id, 1000 + number)
     asked = 0

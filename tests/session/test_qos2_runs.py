@@ -13,9 +13,9 @@ from broker.packet.codec import encode
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
 from broker.packet.packets import Publish
-from broker.session.delivery import State
+from broker.session.delivery import DeliveryState
 from broker.session.inflight import NO_HELD, Inflight
-from broker.session.runs import ExactRuns, HeldRun, SentRun
+from broker.session.runs import HeldRun, SentQos2Runs, SentRun
 from tests.session.make import Bench, message
 
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
@@ -51,30 +51,32 @@ STEPS = st.lists(st.tuples(st.sampled_from(["send", "receive", "complete"]), st.
 
 @given(STEPS)
 def test_they_step_on_as_those_that_stand_alone_would(steps: list[tuple[str, int]]) -> None:
-    runs, last, taken, given_back = ExactRuns(), 0, 0, 0
+    runs, last, taken, given_back = SentQos2Runs(), 0, 0, 0
     sent, received = deque[int](), deque[int]()
     for step, count in steps:
         if step == "send":
             run = sent_run(last + 1, count)
-            run.number, taken = last + 1, taken + run.cost
+            run.sequence, taken = last + 1, taken + run.cost
             runs.add(run)
             sent.extend(range(last + 1, last + count + 1))
             last += count
-        elif step == "receive" and runs.sent is not None:
-            count = min(count, runs.sent.count)
-            assert runs.sent.first == sent[0]
-            runs.receive(count)
+        elif step == "receive" and runs.awaiting_pubrec is not None:
+            count = min(count, runs.awaiting_pubrec.count)
+            assert runs.awaiting_pubrec.first_packet_id == sent[0]
+            runs.on_pubrec(count)
             received.extend(sent.popleft() for _ in range(count))
-        elif step == "complete" and runs.received is not None:
-            count = min(count, runs.received.count)
-            assert runs.received.first == received[0]
-            given_back += runs.complete(count)
+        elif step == "complete" and runs.awaiting_pubcomp is not None:
+            count = min(count, runs.awaiting_pubcomp.count)
+            assert runs.awaiting_pubcomp.first_packet_id == received[0]
+            given_back += runs.on_pubcomp(count)
             for _ in range(count):
                 received.popleft()
-        wanted = [(n, State.WAIT_PUBCOMP) for n in received] + [(n, State.WAIT_PUBREC) for n in sent]
+        wanted = [(n, DeliveryState.WAIT_PUBCOMP) for n in received] + [
+            (n, DeliveryState.WAIT_PUBREC) for n in sent
+        ]
         found = [*runs.deliveries()]
         assert [(each.packet_id, each.state) for each in found] == wanted
-        assert [each.number for each in found] == [n for n, _ in wanted]
+        assert [each.sequence for each in found] == [n for n, _ in wanted]
         assert all(each.qos == 2 and each.message.payload == b"x" * (each.packet_id % 4) for each in found)
         assert taken - given_back == sum(run.cost for run in runs)
         assert sum(run.count for run in runs) == len(wanted)
@@ -84,34 +86,38 @@ def test_a_table_with_both_kinds_has_one_numbering_and_thaws_in_the_order_of_sen
     bench = Bench()
     bench.attach()
     session = bench.session
-    session.send_run(sent_run(1, 3), 2)
+    session.track_sent_run(sent_run(1, 3), 2)
     data = packets(4, 2, qos=1)
-    session.send_run(SentRun(4, 2, data, len(data), "p", False, 0.0))
-    session.send_run(sent_run(6, 2), 2)
+    session.track_sent_run(SentRun(4, 2, data, len(data), "p", False, 0.0))
+    session.track_sent_run(sent_run(6, 2), 2)
     table = session.inflight
-    assert (table.next_unused(), table.used) == (8, 7)
-    assert table.exact is not None
-    table.exact.receive(2)
-    session.complete_run(1)
-    assert table.used == 6
-    assert not any(table.is_free(n) for n in range(2, 8)) and table.is_free(1) and table.is_free(8)
-    session.thaw()
+    assert (table.next_packet_id(), table.used_slots) == (8, 7)
+    assert table.qos2_runs is not None
+    table.qos2_runs.on_pubrec(2)
+    session.complete_qos2_run(1)
+    assert table.used_slots == 6
+    assert (
+        not any(table.ids_are_free(n) for n in range(2, 8))
+        and table.ids_are_free(1)
+        and table.ids_are_free(8)
+    )
+    session.expand_runs()
     assert [(n, each.state.name) for n, each in table.entries.items()] == [
         (2, "WAIT_PUBCOMP"), (3, "WAIT_PUBREC"), (4, "WAIT_PUBACK"), (5, "WAIT_PUBACK"), (6, "WAIT_PUBREC"),
         (7, "WAIT_PUBREC"),
     ]  # fmt: skip
-    assert table.exact is None and table.runs is None and table.used == 6
+    assert table.qos2_runs is None and table.qos1_runs is None and table.used_slots == 6
     assert session.acknowledge(3, PacketType.PUBREC, 0) is not None
     for packet_id in (2, 3):
         assert session.acknowledge(packet_id, PacketType.PUBCOMP, 0) is not None
-    assert table.used == 4
+    assert table.used_slots == 4
 
 
 def test_a_message_that_stands_alone_passes_by_the_identifiers_of_runs() -> None:
     bench = Bench()
     bench.attach()
-    bench.session.send_run(sent_run(1, 3), 2)
-    bench.session.inflight.last, bench.session.inflight._unused_to = 0, 0  # all were used once
+    bench.session.track_sent_run(sent_run(1, 3), 2)
+    bench.session.inflight.last_packet_id, bench.session.inflight._unused_to = 0, 0  # all were used once
     bench.deliver(b"x")
     assert [*bench.session.inflight.entries] == [4]
 
@@ -120,31 +126,33 @@ def test_a_message_that_stands_alone_passes_by_the_identifiers_of_runs() -> None
 def test_what_is_held_is_told_apart_when_somebody_looks(version: Version) -> None:
     bench = Bench()
     session, used = bench.session, bench.budget.used
-    session.terms.overhead = OVERHEAD
+    session.context.overhead = OVERHEAD
     assert session.hold_run(held_run(1, 4, version)) and session.hold_run(held_run(5, 2, version))
-    first = session.let_go_run(3)
+    first = session.release_held_run(3)
     assert (first.count, first.pubrels[2:4], len(first.pubrels)) == (3, b"\0\1", 12)
-    assert [len(tail) - (version is V5) for tail in first.tails] == [1, 2, 3] and len(first.audiences) == 3
+    assert [len(tail) - (version is V5) for tail in first.tails] == [1, 2, 3] and len(
+        first.recipient_lists
+    ) == 3
     table = session.inflight
-    assert table.holds and not table.singles
+    assert table.has_held and not table.held_outside_runs
     assert {n: each.payload for n, each in table.held.items()} == {n: b"x" * (n % 4) for n in (4, 5, 6)}
     assert all(each.qos == 2 and each.client_id == "p" for each in table.held.values())
-    assert table.held_run is None and table.singles
-    assert session.bytes == sum(each.size + OVERHEAD for each in table.held.values())
+    assert table.held_run is None and table.held_outside_runs
+    assert session.message_bytes == sum(each.size + OVERHEAD for each in table.held.values())
     session.hold(9, message(b"alone", 2))
     assert sorted(table.held) == [4, 5, 6, 9]
     for packet_id in (4, 5, 6, 9):
-        assert session.let_go(packet_id) is not None
-    assert table.held is NO_HELD and session.bytes == 0 and bench.budget.used == used
+        assert session.release_held(packet_id) is not None
+    assert table.held is NO_HELD and session.message_bytes == 0 and bench.budget.used == used
 
 
 def test_what_is_held_goes_with_the_session() -> None:
     bench = Bench()
-    used, bench.session.terms.overhead = bench.budget.used, OVERHEAD
+    used, bench.session.context.overhead = bench.budget.used, OVERHEAD
     assert bench.session.hold_run(held_run(1, 4))
-    bench.session.send_run(sent_run(1, 3), 2)
+    bench.session.track_sent_run(sent_run(1, 3), 2)
     bench.session.clear()
-    assert bench.budget.used == used and bench.session.inflight.blank
+    assert bench.budget.used == used and bench.session.inflight.is_shared_empty
 
 
 def test_nothing_is_kept_of_a_run_that_is_done() -> None:
@@ -152,7 +160,7 @@ def test_nothing_is_kept_of_a_run_that_is_done() -> None:
     for first in (1, 3):
         bench.session.hold_run(held_run(first, 2))
     for _ in range(2):
-        bench.session.let_go_run(2)
+        bench.session.release_held_run(2)
     gc.collect()
     assert not any(isinstance(each, HeldRun) for each in gc.get_objects())
 
@@ -161,16 +169,16 @@ def test_a_table_that_holds_runs_is_not_given_back() -> None:
     bench = Bench()
     session = bench.session
     session.hold_run(held_run(1, 2))
-    session.spare_table()
-    assert session.inflight.holds
-    session.let_go_run(2)
-    session.send_run(sent_run(1, 1), 2)
-    session.spare_table()
-    assert not session.inflight.blank and session.inflight.exact is not None
-    session.inflight.exact.receive(1)
-    session.complete_run(1)
-    session.spare_table()
-    assert session.inflight.blank
+    session.release_empty_inflight()
+    assert session.inflight.has_held
+    session.release_held_run(2)
+    session.track_sent_run(sent_run(1, 1), 2)
+    session.release_empty_inflight()
+    assert not session.inflight.is_shared_empty and session.inflight.qos2_runs is not None
+    session.inflight.qos2_runs.on_pubrec(1)
+    session.complete_qos2_run(1)
+    session.release_empty_inflight()
+    assert session.inflight.is_shared_empty
 
 
 @pytest.mark.parametrize(("count", "most", "held"), [(1, 5, True), (2, 5, False), (2, 5000, True)])
@@ -178,7 +186,7 @@ def test_one_message_may_be_larger_than_a_session_may_hold_but_not_several(
     count: int, most: int, held: bool
 ) -> None:
     bench = Bench()
-    bench.session.terms.maximum_queued_bytes = most
+    bench.session.context.maximum_queued_bytes = most
     assert bench.session.hold_run(held_run(1, count)) is held
     assert bench.session.hold_run(held_run(9, 1)) is (not held or most > 5), "if there is one already"
 
@@ -187,6 +195,6 @@ def test_everybodys_table_takes_no_runs() -> None:
     bench = Bench()
     bench.attach(window=7)
     table: Inflight = bench.session.inflight
-    for change in (lambda: table.hold_run(held_run(1, 1)), lambda: table.add_exact(sent_run(1, 1))):
+    for change in (lambda: table.hold_run(held_run(1, 1)), lambda: table.add_qos2_run(sent_run(1, 1))):
         with pytest.raises(AssertionError):
             change()

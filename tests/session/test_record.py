@@ -15,7 +15,7 @@ from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
 from broker.session.context import NEVER
 from broker.session.record import session_row
-from broker.session.session import FOR_EVER, Session
+from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.session.will import PendingWill
 from broker.store.base import Fsync, Row, Table
 from broker.store.schema import names as columns
@@ -63,11 +63,11 @@ def test_its_row_while_it_is_connected_and_afterwards(world: World) -> None:
     world.cut("c")
     left = (0, 160.0 + OFFSET, message, 7, 107.0 + OFFSET)
     assert rows(world, Table.SESSION) == [(*owner, *left)]
-    assert (session.ends_at, session.will_due) == (160.0, 107.0)
-    world.connect("c", interval=FOR_EVER)
-    assert rows(world, Table.SESSION) == [(*owner[:3], FOR_EVER, 1, 1, None, None, 0, None)]
+    assert (session.expires_at, session.will_due) == (160.0, 107.0)
+    world.connect("c", interval=NEVER_EXPIRES_INTERVAL)
+    assert rows(world, Table.SESSION) == [(*owner[:3], NEVER_EXPIRES_INTERVAL, 1, 1, None, None, 0, None)]
     world.cut("c")
-    assert rows(world, Table.SESSION) == [(*owner[:3], FOR_EVER, 1, 0, None, None, 0, None)]
+    assert rows(world, Table.SESSION) == [(*owner[:3], NEVER_EXPIRES_INTERVAL, 1, 0, None, None, 0, None)]
 
 
 def test_one_that_ends_with_its_connection_has_none(world: World) -> None:
@@ -140,7 +140,7 @@ def test_a_session_that_is_to_end_with_its_next_connection_is_forgotten_at_once(
     assert link.payloads() == [b"queued"]
     session = world.session("c")
     session.acknowledge(1, PUBACK, 0)
-    assert session.let_go(1) is not None
+    assert session.release_held(1) is not None
     world.publish(Message("t", b"later", 2))
     world.unsubscribe("c", "#")
     world.cut("c")
@@ -228,7 +228,7 @@ def test_what_must_be_stored_before_it_leaves(world: World, qos: int) -> None:
 
     async def scene() -> None:
         await world.core.router.publish(Message("t", b"now", qos))
-        assert afters == [0 if qos == 1 else journal.number]
+        assert afters == [0 if qos == 1 else journal.open_batch]
         await world.core.router.publish(Message("t", b"waits", qos))
 
     world.run(scene())
@@ -238,7 +238,7 @@ def test_what_must_be_stored_before_it_leaves(world: World, qos: int) -> None:
         world.session("c").acknowledge(1, PUBCOMP, 0)
     else:
         world.session("c").acknowledge(1, PUBACK, 0)
-    assert afters[1:] == [journal.number], "its identifier would be unknown after a crash"
+    assert afters[1:] == [journal.open_batch], "its identifier would be unknown after a crash"
     assert link.take() == [Sent(b"now", qos, 1), Sent(b"waits", qos, 2)]
 
 
@@ -251,20 +251,20 @@ def test_queued_qos_0_leaves_when_it_is_not_stored_any_more() -> None:
     world.publish(Message("t", b"x", 0))
     assert [values[2] for values in rows(world, Table.DELIVERY)] == [0]
     seen: list[int] = []
-    session, number = world.session("c"), world.core.journal.number
+    session, number = world.session("c"), world.core.journal.open_batch
 
     class Link:
-        full, keeps_retain = False, True
+        full, supports_retain_as_published = False, True
 
         def publish(self, *args: Any, after: int = 0, **kwargs: Any) -> bool:
             seen.append(after)
             return True
 
-        def publish_queued(self, session: Any) -> bool:
+        def publish_queued_run(self, session: Any) -> bool:
             return False
 
     session.attach(Link(), 10)  # type: ignore[arg-type]
-    session.pump()
+    session.send_pending()
     assert seen == [number]
     assert names(world) == {"SESSION", "SUBSCRIPTION"}
     world.forget()
@@ -304,17 +304,17 @@ def test_what_is_sent_again_before_it_is_stored(world: World, qos: int) -> None:
             afters.append(after)
 
     session.attach(Link(), 10)
-    session.pump()
+    session.send_pending()
     assert afters == [0], "all of it is stored"
     if qos == 2:
         session.acknowledge(1, PUBREC, 0)
         session.attach(Link(), 10)
-        session.pump()
-        assert afters[1:] == [journal.number], "PUBREL, of what is not stored yet"
+        session.send_pending()
+        assert afters[1:] == [journal.open_batch], "PUBREL, of what is not stored yet"
     world.publish(Message("t", b"y", qos))
     session.attach(Link(), 10)
-    session.pump()
-    assert (afters[-1] > journal.done) == (qos == 2)
+    session.send_pending()
+    assert (afters[-1] > journal.committed_batch) == (qos == 2)
 
 
 def test_all_identifiers_and_what_a_subscribe_asked_for(world: World) -> None:
@@ -329,7 +329,8 @@ def test_all_identifiers_and_what_a_subscribe_asked_for(world: World) -> None:
     ]
     again = world.again()
     found = [
-        (one.identifiers, one.retain, one.requested) for one in again.session("c").inflight.entries.values()
+        (one.subscription_ids, one.retain, one.from_subscribe)
+        for one in again.session("c").inflight.entries.values()
     ]
     assert found == [((7, 268_435_455), False, False), ((7,), True, True)]
     again.forget()
@@ -340,9 +341,9 @@ def test_a_will_that_comes_and_goes_within_a_batch_costs_nothing(world: World) -
     async def scene() -> None:
         world.connect("c", interval=0, will=will())
         session = world.session("c")
-        session.detach(session.link)
+        session.detach(session.client)
         session.set_will(None)
-        await session_lifecycle.finish(session_lifecycle.end_session(world.core, session))
+        await session_lifecycle.maybe_await(session_lifecycle.end_session(world.core, session))
 
     world.run(scene())
     world.commit()
@@ -373,14 +374,14 @@ def test_a_connection_whose_end_was_not_seen_to_has_no_deadlines(world: World) -
     world.connect("z", interval=0, will=will(b"at once"))
     for client_id in ("c", "z"):
         session = world.session(client_id)
-        assert session.detach(session.link)
+        assert session.detach(session.client)
         world.links.pop(client_id)
     found = row_of(world, "c")
     assert (found["connected"], found["ends_at"], found["will_due"]) == (0, None, None)
     again = world.again(down=5.0)
     assert again.left == ["c", "z"]
     session = again.session("c")
-    assert (again.left_after(session.ends_at), again.left_after(session.will_due)) == (60.0, 10.0)
+    assert (again.left_after(session.expires_at), again.left_after(session.will_due)) == (60.0, 10.0)
     assert again.core.sessions.get("z") is None, "it ended with its connection"
     again.commit()
     again.check_rows()

@@ -14,8 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from broker.packet.enums import PacketType
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Pubrel
-from broker.session.delivery import State
-from broker.session.session import FOR_EVER, Session
+from broker.session.delivery import DeliveryState
+from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.session.will import PendingWill
 from broker.store.base import Table
 from broker.topic.subscription import Subscription
@@ -29,7 +29,7 @@ CLIENTS = st.sampled_from(["ann", "bob", "cid"])
 CONNECTED = st.integers(0, 2)  # which one of those that are
 TOPICS = st.sampled_from(["a", "a/b", "c"])
 FILTERS = st.sampled_from(["a", "a/#", "+/b", "#", "$share/g/a/#", "$share/h/#", "$share/g/c"])
-INTERVALS = st.sampled_from([0, 5, 60, 60, 3600, FOR_EVER])
+INTERVALS = st.sampled_from([0, 5, 60, 60, 3600, NEVER_EXPIRES_INTERVAL])
 PROPERTIES = st.sampled_from(
     [
         NO_PROPERTIES,
@@ -39,9 +39,9 @@ PROPERTIES = st.sampled_from(
     ]
 )
 ANSWERS = {
-    State.WAIT_PUBACK: PacketType.PUBACK,
-    State.WAIT_PUBREC: PacketType.PUBREC,
-    State.WAIT_PUBCOMP: PacketType.PUBCOMP,
+    DeliveryState.WAIT_PUBACK: PacketType.PUBACK,
+    DeliveryState.WAIT_PUBREC: PacketType.PUBREC,
+    DeliveryState.WAIT_PUBCOMP: PacketType.PUBCOMP,
 }
 connected = precondition(lambda self: self.world.links)
 
@@ -93,7 +93,7 @@ class RestartLaw(RuleBasedStateMachine):
         delay=st.sampled_from([None, 0, 3, 100]),
         retain=st.booleans(),
         properties=PROPERTIES,
-        keeps_retain=st.booleans(),
+        supports_retain_as_published=st.booleans(),
     )
     def connect(
         self,
@@ -103,13 +103,13 @@ class RestartLaw(RuleBasedStateMachine):
         delay: int | None,
         retain: bool,
         properties: Any,
-        keeps_retain: bool,
+        supports_retain_as_published: bool,
     ) -> None:
         will = None
         if delay is not None:
             message = Message("a/b", b"will of " + client_id.encode(), 1, retain, properties, client_id)
             will = PendingWill(message, delay)
-        self.world.connect(client_id, interval, window, will, keeps_retain)
+        self.world.connect(client_id, interval, window, will, supports_retain_as_published)
 
     @connected
     @rule(number=CONNECTED, normal=st.booleans())
@@ -133,7 +133,7 @@ class RestartLaw(RuleBasedStateMachine):
     @rule(number=CONNECTED, full=st.booleans())
     def socket(self, number: int, full: bool) -> None:
         self.world.links[self.who(number)].full = full
-        self.session(number).pump()
+        self.session(number).send_pending()
 
     # ---- subscriptions
 
@@ -203,7 +203,7 @@ class RestartLaw(RuleBasedStateMachine):
     @rule(number=CONNECTED, qos=st.integers(1, 2))
     def deliver_retained(self, number: int, qos: int) -> None:
         retained = self.world.core.retained
-        for message in chain.from_iterable(retained.stretches("#", self.world.clock())):
+        for message in chain.from_iterable(retained.find_in_chunks("#", self.world.clock())):
             self.session(number).deliver_retained(message, qos, (3,))
 
     @connected
@@ -228,7 +228,7 @@ class RestartLaw(RuleBasedStateMachine):
     @rule(number=CONNECTED, packet_id=st.integers(1, 3), refused=st.booleans())
     def release(self, number: int, packet_id: int, refused: bool) -> None:
         """PUBREL; *refused*: the store could not keep it, and its PUBREC says so."""
-        message = self.session(number).let_go(packet_id)
+        message = self.session(number).release_held(packet_id)
         if message is not None and not refused:
             self.world.publish(message)
 
@@ -241,7 +241,7 @@ class RestartLaw(RuleBasedStateMachine):
         journal = world.core.journal
         self.sent += 1
         message = Message(topic_name, b"refused %d" % self.sent, 1, retain)
-        before = journal.changes
+        before = journal.change_count
         world.store.fail()
         try:
             world.run(refuse(world, message, before))
@@ -273,15 +273,15 @@ class RestartLaw(RuleBasedStateMachine):
         world = self.world
         for session in [*world.core.sessions]:
             deliveries = (*session.queue, *session.inflight.entries.values())
-            if session.state is None and any(one.share for one in deliveries):
+            if session.state_recorder is None and any(one.shared_filter for one in deliveries):
                 world.cut(session.client_id)  # else others would get these after a cut, but not after a crash
         world.commit()
-        lasting = [session.client_id for session in world.core.sessions if session.state is not None]
+        lasting = [session.client_id for session in world.core.sessions if session.state_recorder is not None]
         here = [session for session in world.core.sessions if session.connected]
         again = world.again(down)
         for one in (world, again):
             begin_turns_anew(one)
-        assert again.left == sorted(one.client_id for one in here if one.state or one.will)
+        assert again.left == sorted(one.client_id for one in here if one.state_recorder or one.will)
         world.clock.now += down  # those that are connected leave when the broker is there again
         world.wall.now += down
         world.cut_all()
@@ -315,8 +315,8 @@ class RestartLaw(RuleBasedStateMachine):
     def only_sessions_that_last_are_kept(self) -> None:
         if hasattr(self, "world"):
             for session in self.world.core.sessions:
-                assert session.state in (None, session.recorder)
-                assert session.state is None or session.expiry_interval > 0
+                assert session.state_recorder in (None, session.recorder)
+                assert session.state_recorder is None or session.expiry_interval > 0
 
 
 def anonymous(packet: Sent | Pubrel) -> Sent | Pubrel:
@@ -332,7 +332,7 @@ def test_whose_turn_it_was_is_not_remembered() -> None:
     options = {"as_published": False, "handling": 0, "identifier": (), "no_local": False, "number": 0}
     law.subscribe(topic_filter="$share/g/a/#", qos=2, **options)
     law.refused(committed=False, retain=False, topic_name="a")
-    nothing = {"delay": 0, "keeps_retain": False, "properties": {}, "retain": False}
+    nothing = {"delay": 0, "supports_retain_as_published": False, "properties": {}, "retain": False}
     law.connect(client_id="bob", interval=5, window=1, **nothing)
     law.restart(down=0.0, goes_on=False)
     law.teardown()
@@ -344,7 +344,9 @@ def test_a_subscription_that_was_replaced_stays_the_later_one() -> None:
     options = {"as_published": False, "handling": 0, "no_local": False, "number": 0, "qos": 1}
     law.subscribe(topic_filter="+/b", identifier=(1,), **options)
     law.subscribe(topic_filter="a/#", identifier=(2,), **options)  # there was one, without an identifier
-    law.connect("ann", interval=5, window=1, delay=0, keeps_retain=False, properties={}, retain=False)
+    law.connect(
+        "ann", interval=5, window=1, delay=0, supports_retain_as_published=False, properties={}, retain=False
+    )
     law.teardown()
 
 
@@ -360,20 +362,20 @@ async def refuse(world: World, message: Message, before: int) -> None:
     """*message* is routed, and its publisher waits for a commit that fails."""
     journal = world.core.journal
     await world.core.router.publish_owned(message)
-    number = journal.promise(before, message.topic_name)
+    number = journal.require_commit(before, message.topic_name)
     if not number:
         return
 
     class Publisher:
-        def committed(self, committed: int) -> bool:
+        def on_commit(self, committed: int) -> bool:
             return committed < number  # nothing of it was left to be written
 
-        def not_committed(self, failed: int, failure: Exception) -> bool:
+        def on_commit_failed(self, failed: int, failure: Exception) -> bool:
             if failed >= number:
                 journal.revoke(message)
             return failed < number
 
-    journal.wait(Publisher())
+    journal.add_waiter(Publisher())
     for _ in range(5):
         await asyncio.sleep(0)
 
@@ -415,7 +417,7 @@ def test_what_was_restored_can_be_ended(world: World) -> None:
     again.connect("c")
     again.unsubscribe("c", "a")
     again.subscribe("c", Subscription("#", 0))
-    assert again.session("c").let_go(4) is not None
+    assert again.session("c").release_held(4) is not None
     again.commit()
     again.check_rows()
     again.publish(Message("t", b"x", 1, True))
@@ -431,7 +433,7 @@ def test_deadlines_go_on(world: World) -> None:
     world.pass_time(10.0)
     again = restarted(world, down=20.0)
     session = again.session("c")
-    assert (again.left_after(session.ends_at), again.left_after(session.will_due)) == (30.0, 20.0)
+    assert (again.left_after(session.expires_at), again.left_after(session.will_due)) == (30.0, 20.0)
     again.pass_time(19.0)
     assert session.will is not None
     again.pass_time(1.0)

@@ -14,7 +14,7 @@ from broker.session.context import NEVER
 from broker.session.delivery import Delivery
 from broker.session.inflight import NO_ENTRIES, NO_HELD, Inflight
 from broker.session.runs import SentRun
-from broker.session.session import FOR_EVER
+from broker.session.session import NEVER_EXPIRES_INTERVAL
 from broker.topic.subscription import Subscription
 from tests.session.make import Bench, FakeLink, Sent, message
 
@@ -111,7 +111,7 @@ def test_a_socket_that_takes_no_more_keeps_them_in_the_session() -> None:
     link.full = False
     bench.deliver(b"3")
     assert link.take() == [], "what waits goes first, and it is pumped by whoever knows that there is room"
-    bench.session.pump()
+    bench.session.send_pending()
     assert link.payloads() == [b"1", b"2", b"3"]
 
 
@@ -126,7 +126,7 @@ def test_after_a_cut_the_unfinished_come_first_then_the_queue() -> None:
     link = bench.attach(window=3)
     assert link.take() == [Sent(b"1", 1, 1, True), Sent(b"2", 2, 2, True), Pubrel(3), Sent(b"4", 1, 4)]
     assert bench.queued() == [b"5"]
-    assert bench.session.inflight.used == 3, "a PUBREL takes no slot"
+    assert bench.session.inflight.used_slots == 3, "a PUBREL takes no slot"
     bench.check_balance()
 
 
@@ -155,9 +155,9 @@ def test_retain_as_published_has_no_effect_for_3_x(keeps: bool) -> None:
     for qos in (0, 1):
         bench.session.deliver(message(b"queued", qos, retain=True), subscription)
     link = FakeLink()
-    link.keeps_retain = keeps
+    link.supports_retain_as_published = keeps
     bench.session.attach(link, 10)
-    bench.session.pump()
+    bench.session.send_pending()
     for qos in (0, 1):
         bench.session.deliver(message(b"live", qos, retain=True), subscription)
         bench.session.deliver_retained(message(b"asked", qos, retain=True), 1, ())
@@ -180,7 +180,7 @@ def test_a_window_of_one_resends_one_by_one() -> None:
     link = bench.attach(window=1)
     seen = link.payloads()
     while bench.session.inflight.entries:
-        [packet_id] = [i for i, d in bench.session.inflight.entries.items() if d.counted]
+        [packet_id] = [i for i, d in bench.session.inflight.entries.items() if d.holds_slot]
         bench.session.acknowledge(packet_id, PUBACK, 0)
         seen += link.payloads()
     assert seen == [b"1", b"2", b"3", b"4"]
@@ -218,7 +218,7 @@ def test_nothing_is_sent_before_pump() -> None:
     link = FakeLink()
     bench.session.attach(link, 5)
     assert link.take() == []
-    bench.session.pump()
+    bench.session.send_pending()
     assert link.payloads() == [b"1"]
 
 
@@ -256,7 +256,7 @@ def test_expired_while_it_waited_for_the_window() -> None:
     bench.deliver(b"1", b"2", b"3")
     bench.session.queue[0].message.expires_at = bench.clock() + 5
     bench.clock.now += 4.999
-    bench.session.pump()
+    bench.session.send_pending()
     assert bench.drops == []
     bench.clock.now += 0.001
     bench.session.acknowledge(1, PUBACK, 0)
@@ -293,7 +293,7 @@ def test_a_late_detach_of_an_old_connection_touches_nothing() -> None:
     bench.session.attach(link, 2)
     bench.deliver(b"1")
     assert bench.session.detach(old) is False
-    assert bench.session.link is link and bench.session.inflight.window == 2
+    assert bench.session.client is link and bench.session.inflight.window == 2
     assert bench.session.detach(link) is True
     assert bench.session.detach(link) is False
     assert not bench.session.connected
@@ -301,24 +301,25 @@ def test_a_late_detach_of_an_old_connection_touches_nothing() -> None:
 
 def test_attach_stops_every_deadline() -> None:
     session = Bench().session
-    session.ends_at, session.will_due = 10.0, 5.0
+    session.expires_at, session.will_due = 10.0, 5.0
     session.attach(FakeLink(), 1)
-    assert (session.ends_at, session.will_due) == (NEVER, NEVER)
+    assert (session.expires_at, session.will_due) == (NEVER, NEVER)
 
 
 @pytest.mark.parametrize(
-    ("interval", "ends"), [(0, 100.0), (60, 160.0), (FOR_EVER - 1, 100.0 + FOR_EVER - 1)]
+    ("interval", "ends"),
+    [(0, 100.0), (60, 160.0), (NEVER_EXPIRES_INTERVAL - 1, 100.0 + NEVER_EXPIRES_INTERVAL - 1)],
 )
 def test_when_a_session_ends(interval: int, ends: float) -> None:
     session = Bench().session
     session.expiry_interval = interval
-    assert session.ends_after(100.0) == ends
+    assert session.expiry_deadline(100.0) == ends
 
 
 def test_an_interval_of_all_ones_never_ends() -> None:
     session = Bench().session
-    session.expiry_interval = FOR_EVER
-    assert session.ends_after(100.0) == NEVER
+    session.expiry_interval = NEVER_EXPIRES_INTERVAL
+    assert session.expiry_deadline(100.0) == NEVER
 
 
 def test_a_message_that_is_shared_is_not_changed() -> None:
@@ -341,18 +342,24 @@ def test_those_that_never_sent_share_one_table_and_the_first_message_gives_it_it
     assert one.session.inflight is two.session.inflight and one.session.inflight.window == 7
     one.deliver(b"x")
     assert one.session.inflight is not two.session.inflight
-    assert (one.session.inflight.used, one.session.inflight.window) == (1, 7)
+    assert (one.session.inflight.used_slots, one.session.inflight.window) == (1, 7)
     shared = two.session.inflight
-    assert (shared.used, shared.window, shared.entries, shared.held, shared.runs) == (0, 7, {}, {}, None)
+    assert (shared.used_slots, shared.window, shared.entries, shared.held, shared.qos1_runs) == (
+        0,
+        7,
+        {},
+        {},
+        None,
+    )
     for change in (
         lambda: shared.start(Delivery(message(b"x"), 1, False)),
         lambda: shared.hold(1, message(b"x")),
-        lambda: shared.add_run(SentRun(1, 1, b"", 0, "p", False, 0.0)),
+        lambda: shared.add_qos1_run(SentRun(1, 1, b"", 0, "p", False, 0.0)),
     ):
         with pytest.raises(AssertionError):
             change()
-    two.session.detach(two.session.link)
-    assert not two.session.inflight.room and shared.window == 7
+    two.session.detach(two.session.client)
+    assert not two.session.inflight.has_free_slot and shared.window == 7
 
 
 def test_a_table_that_is_empty_again_holds_nothing() -> None:
@@ -361,11 +368,11 @@ def test_a_table_that_is_empty_again_holds_nothing() -> None:
     bench.deliver(b"x")
     bench.session.acknowledge(1, PUBACK, 0)
     bench.session.hold(9, message(b"held", 2))
-    bench.session.let_go(9)
-    bench.session.send_run(SentRun(2, 1, b"", 0, "p", False, 0.0))
-    bench.session.acknowledge_run(1)
+    bench.session.release_held(9)
+    bench.session.track_sent_run(SentRun(2, 1, b"", 0, "p", False, 0.0))
+    bench.session.complete_qos1_run(1)
     inflight = bench.session.inflight
-    assert inflight.entries is NO_ENTRIES and inflight.held is NO_HELD and inflight.runs is None
+    assert inflight.entries is NO_ENTRIES and inflight.held is NO_HELD and inflight.qos1_runs is None
 
 
 def test_a_table_that_is_given_back_goes_on_behind_its_last_identifier() -> None:
@@ -373,26 +380,26 @@ def test_a_table_that_is_given_back_goes_on_behind_its_last_identifier() -> None
     bench.attach(window=7)
     other.attach(window=3)
     session = bench.session
-    session.send_run(SentRun(5, 2, b"", 0, "p", False, 0.0))
+    session.track_sent_run(SentRun(5, 2, b"", 0, "p", False, 0.0))
     mine = session.inflight
-    session.spare_table()
+    session.release_empty_inflight()
     assert session.inflight is mine, "something is in it"
-    session.acknowledge_run(2)
-    session.spare_table()
-    assert session.inflight.blank and session.inflight.window == 7
+    session.complete_qos1_run(2)
+    session.release_empty_inflight()
+    assert session.inflight.is_shared_empty and session.inflight.window == 7
     other.deliver(b"x")
     table = other.session.inflight
-    assert (table.window, table.used, table.last, [*table.entries]) == (3, 1, 1, [1])
-    assert session.table().next_unused() == 7 and session.inflight is not table
+    assert (table.window, table.used_slots, table.last_packet_id, [*table.entries]) == (3, 1, 1, [1])
+    assert session.ensure_inflight().next_packet_id() == 7 and session.inflight is not table
 
 
 def test_a_table_stays_where_there_is_none_for_everybody() -> None:
     """More windows than there are such tables: in a process of its own, since those are everybody's."""
     program = """if True:
-        from broker.session.inflight import BLANKS, Inflight
-        tables = [Inflight(window, 9) for window in range(1, BLANKS + 10)]
-        assert all(table.rest() is table or table.rest().blank for table in tables)
-        assert not all(table.rest().blank for table in tables)
+        from broker.session.inflight import MAX_SHARED_EMPTY_TABLES, Inflight
+        tables = [Inflight(window, 9) for window in range(1, MAX_SHARED_EMPTY_TABLES + 10)]
+        assert all(t.shared_if_empty() is t or t.shared_if_empty().is_shared_empty for t in tables)
+        assert not all(table.shared_if_empty().is_shared_empty for table in tables)
     """
     subprocess.run([sys.executable, "-c", program], check=True)
 
@@ -401,14 +408,18 @@ def test_runs_go_on_from_one_to_the_next() -> None:
     table = Inflight(9)
     runs = [SentRun(first, 2, b"", 2, "p", False, 0.0) for first in (1, 3, 5)]
     for run in runs:
-        table.add_run(run)
-    assert [*(table.runs or ())] == runs and table.used == 6
-    assert table.acknowledge_run(2) == 2 and [*(table.runs or ())] == runs[1:]
-    assert table.acknowledge_run(1) == 1 and table.acknowledge_run(1) == 1 and table.acknowledge_run(2) == 2
-    assert table.runs is None and table.used == 0
+        table.add_qos1_run(run)
+    assert [*(table.qos1_runs or ())] == runs and table.used_slots == 6
+    assert table.complete_qos1_run(2) == 2 and [*(table.qos1_runs or ())] == runs[1:]
+    assert (
+        table.complete_qos1_run(1) == 1
+        and table.complete_qos1_run(1) == 1
+        and table.complete_qos1_run(2) == 2
+    )
+    assert table.qos1_runs is None and table.used_slots == 0
     again = SentRun(7, 1, b"", 0, "p", False, 0.0)
-    table.add_run(again)
-    assert [*(table.runs or ())] == [again], "and nothing of what was before"
+    table.add_qos1_run(again)
+    assert [*(table.qos1_runs or ())] == [again], "and nothing of what was before"
 
 
 def test_subscriptions_one_and_several() -> None:

@@ -6,17 +6,17 @@ import pytest
 
 from broker.packet.packets import NO_PROPERTIES, Connect, Will
 from broker.session.context import NEVER
-from broker.session.will import PendingWill, will_due, will_of
+from broker.session.will import PendingWill, will_deadline, will_from_connect
 from tests.session.make import message
 
 
 def test_no_will() -> None:
-    assert will_of(Connect("c")) is None
+    assert will_from_connect(Connect("c")) is None
 
 
 def test_the_message_is_the_clients_and_the_delay_stays_behind() -> None:
     properties = {"will_delay_interval": 30, "content_type": "text/plain", "message_expiry_interval": 5}
-    will = will_of(Connect("c", will=Will("t", b"bye", 2, True, properties)))
+    will = will_from_connect(Connect("c", will=Will("t", b"bye", 2, True, properties)))
     assert will is not None
     made = will.message
     assert (made.topic_name, made.payload, made.qos, made.retain, made.client_id) == (
@@ -34,7 +34,7 @@ def test_the_message_is_the_clients_and_the_delay_stays_behind() -> None:
 
 @pytest.mark.parametrize("properties", [{}, {"will_delay_interval": 7}])
 def test_without_other_properties_there_are_none(properties: dict[str, int]) -> None:
-    will = will_of(Connect("c", will=Will("t", b"", properties=properties)))
+    will = will_from_connect(Connect("c", will=Will("t", b"", properties=properties)))
     assert will is not None
     assert will.message.properties is NO_PROPERTIES
     assert will.delay == properties.get("will_delay_interval", 0)
@@ -55,4 +55,4 @@ def test_without_other_properties_there_are_none(properties: dict[str, int]) -> 
     ],
 )
 def test_when_it_is_due(delay: int, left_at: float, ends_at: float, due: float) -> None:
-    assert will_due(PendingWill(message(), delay), left_at, ends_at) == due
+    assert will_deadline(PendingWill(message(), delay), left_at, ends_at) == due

@@ -10,21 +10,21 @@ from typing import Any
 from unittest import mock
 
 from broker import assembly
-from broker.assembly import assemble, open_store
+from broker.assembly import build_core, open_store
 from broker.config import Capacity, Config, Limits, Store
 from broker.core.state import Core
 from broker.mqtt.session_lifecycle import (
     _keep_session,
-    after_restart,
-    due_work,
+    detach_restored_sessions,
+    due_session_tasks,
     end_session,
-    finish,
+    maybe_await,
     publish_will,
 )
 from broker.packet.message import Message
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
-from broker.session.record import record_session
+from broker.session.record import attach_recorder
 from broker.session.session import Session
 from broker.session.will import PendingWill
 from broker.store import journal as journals
@@ -58,15 +58,18 @@ class World:
             store=Store(path="fake.db"), limits=Limits(**limits), capacity=Capacity(maximum_bytes=1 << 22)
         )
         with mock.patch.object(assembly, "SqliteStore", lambda *_: store):
-            self.core: Core = assemble(config, (), clock, self._dropped, lambda _: iter(()))
+            self.core: Core = build_core(config, (), clock, self._dropped, lambda _: iter(()))
         self.run(self._open())
 
     async def _open(self) -> None:
-        with mock.patch.object(journals, "Writer", AtOnce), mock.patch.object(asyncio, "to_thread", at_once):
+        with (
+            mock.patch.object(journals, "WriterThread", AtOnce),
+            mock.patch.object(asyncio, "to_thread", at_once),
+        ):
             left = await open_store(self.core, self.wall)
         self.core.journal.ready = True
         self.left = sorted(session.client_id for session in left)
-        await after_restart(self.core, left)
+        await detach_restored_sessions(self.core, left)
 
     def _dropped(self, client_id: str, message: Message | None, reason: str) -> None:
         self.drops.append((client_id, reason))
@@ -79,10 +82,10 @@ class World:
         journal = self.core.journal
 
         async def quiet() -> None:
-            await journal.settle(journal.latest)
+            await journal.wait_committed(journal.pending_batch)
             for _ in range(5):
                 await asyncio.sleep(0)
-            assert not journal.latest and not journal._busy
+            assert not journal.pending_batch and not journal._busy
 
         self.run(quiet())
 
@@ -107,7 +110,7 @@ class World:
         interval: int = 60,
         window: int = 10,
         will: PendingWill | None = None,
-        keeps_retain: bool = True,
+        supports_retain_as_published: bool = True,
     ) -> FakeLink:
         """As mqtt/handlers/connect.py does it, without packets and hooks."""
         core = self.core
@@ -116,15 +119,15 @@ class World:
             self.cut(client_id)
             session, present = core.sessions.get_or_create(client_id)
         if not present:
-            session.charge(core.sessions.cost(client_id, f"user of {client_id}"))
+            session.reserve_fixed_bytes(core.sessions.empty_session_bytes(client_id, f"user of {client_id}"))
         session.expiry_interval = interval
         session.set_will(will)
         session.user_name = f"user of {client_id}"
-        record_session(session, core.journal)
+        attach_recorder(session, core.journal)
         link = self.links[client_id] = FakeLink()
-        link.keeps_retain = keeps_retain
+        link.supports_retain_as_published = supports_retain_as_published
         session.attach(link, window)
-        session.pump()
+        session.send_pending()
         return link
 
     def cut(self, client_id: str, *, normal: bool = False) -> None:
@@ -132,13 +135,13 @@ class World:
         session = self.session(client_id)
         del self.links[client_id]
         left_at = self.clock()
-        assert session.detach(session.link)
+        assert session.detach(session.client)
         if normal:
             session.set_will(None)
         if session.expiry_interval == 0:
-            self.run(finish(end_session(self.core, session)))
+            self.run(maybe_await(end_session(self.core, session)))
         else:
-            self.run(finish(_keep_session(self.core, session, left_at)))
+            self.run(maybe_await(_keep_session(self.core, session, left_at)))
 
     def cut_all(self) -> None:
         """What a restart is to look like: the network goes away, for all at once."""
@@ -146,14 +149,14 @@ class World:
         self.links.clear()
         sessions = [session for session in self.core.sessions if session.client_id in links]
         for session in sessions:
-            assert session.detach(session.link)
-        self.run(after_restart(self.core, sessions))
+            assert session.detach(session.client)
+        self.run(detach_restored_sessions(self.core, sessions))
 
     def end(self, client_id: str) -> None:
         self.links.pop(client_id, None)
         session = self.session(client_id)
-        session.detach(session.link)
-        self.run(finish(end_session(self.core, session)))
+        session.detach(session.client)
+        self.run(maybe_await(end_session(self.core, session)))
 
     def publish_will(self, client_id: str) -> None:
         self.run(publish_will(self.core, self.session(client_id)))
@@ -170,7 +173,7 @@ class World:
         if session.unsubscribe(topic_filter):
             self.core.tree.unsubscribe(session, topic_filter)
             if topic_filter.startswith("$share/"):
-                self.core.router.hand_on(session, session.take_shared(topic_filter))
+                self.core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
 
     def publish(self, message: Message) -> None:
         self.run(self.core.router.publish_owned(message))
@@ -184,12 +187,12 @@ class World:
         core, now = self.core, self.clock()
 
         async def all_of_it() -> None:
-            for work in due_work(core, now):
+            for work in due_session_tasks(core, now):
                 await work
 
         self.run(all_of_it())
         core.retained.clean_expired(now)
-        core.sessions.drop_expired(now)
+        core.sessions.drop_expired_messages(now)
 
     # ---- what is there
 
@@ -204,7 +207,14 @@ class World:
         return (*fields, properties, expires)
 
     def of_delivery(self, one: Delivery) -> tuple[Any, ...]:
-        options = (one.qos, one.retain, one.requested, one.identifiers, one.share, one.packet_id)
+        options = (
+            one.qos,
+            one.retain,
+            one.from_subscribe,
+            one.subscription_ids,
+            one.shared_filter,
+            one.packet_id,
+        )
         return (self.of_message(one.message), *options, one.state.name)
 
     def of_session(self, session: Session) -> dict[str, Any]:
@@ -212,12 +222,12 @@ class World:
         return {
             "user": (session.user_name, session.version, session.expiry_interval),
             "will": None if will is None else (self.of_message(will.message), will.delay),
-            "deadlines": (self.left_after(session.ends_at), self.left_after(session.will_due)),
+            "deadlines": (self.left_after(session.expires_at), self.left_after(session.will_due)),
             "subscriptions": sorted(session.subscriptions.values(), key=lambda each: each.topic_filter),
             "queue": [self.of_delivery(one) for one in session.queue],
             "in flight": [self.of_delivery(one) for one in session.inflight.entries.values()],
             "held": {number: self.of_message(one) for number, one in session.inflight.held.items()},
-            "bytes": (session.bytes, session.fixed_bytes, session.queued_qos_0),
+            "bytes": (session.message_bytes, session.fixed_bytes, session.queued_qos_0),
         }
 
     def image(self) -> dict[str, Any]:
@@ -225,7 +235,9 @@ class World:
         core = self.core
         found: dict[str, Any] = {session.client_id: self.of_session(session) for session in core.sessions}
         now = self.clock()
-        retained = [self.of_message(one) for one in chain.from_iterable(core.retained.stretches("#", now))]
+        retained = [
+            self.of_message(one) for one in chain.from_iterable(core.retained.find_in_chunks("#", now))
+        ]
         found["retained"] = sorted(retained, key=str), core.retained.size
         found["budget"] = core.budget.used
         return found
@@ -250,22 +262,22 @@ class World:
             assert message.record.journal is self.core.journal
 
         for session in self.core.sessions:
-            if session.state is not None:
+            if session.state_recorder is not None:
                 deliveries = [*session.queue, *session.inflight.entries.values()]
                 wanted[Table.SUBSCRIPTION] += len(session.subscriptions)
                 wanted[Table.DELIVERY] += len(deliveries)
                 wanted[Table.HELD] += len(session.inflight.held)
                 for delivery in deliveries:
-                    assert delivery.record is session.state
+                    assert delivery.record is session.state_recorder
                     holds(delivery.message)
                 for held in session.inflight.held.values():
                     holds(held)
             will = session.will
-            if session.state is not None or will is not None:
+            if session.state_recorder is not None or will is not None:
                 wanted[Table.SESSION] += 1
             if will is not None:
                 holds(will.message)
-        for message in chain.from_iterable(self.core.retained.stretches("#", -1e9)):
+        for message in chain.from_iterable(self.core.retained.find_in_chunks("#", -1e9)):
             wanted[Table.RETAINED] += 1
             holds(message)
         wanted[Table.MESSAGE] = len(holders)

@@ -18,14 +18,14 @@ from typing import Any
 
 import pytest
 
-from broker.core.rate_limits import REMEMBERED
-from broker.mqtt.fastlane.connect import KEEP_ALIVES
-from broker.mqtt.fastlane.runs import MAXIMUM
-from broker.mqtt.identity import ASKED
+from broker.core.rate_limits import MAX_TRACKED_CLIENT_IDS
+from broker.mqtt.fastlane.connect import MAX_CACHED_OPTIONS
+from broker.mqtt.fastlane.runs import MAX_CACHED_PROPERTY_BLOCKS
+from broker.mqtt.identity import MAX_INTERNED_OPTIONS
 from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
-from broker.session.inflight import BLANKS
+from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
 from broker.topic.subscription import SHARED
 from broker.topic.tree import CACHED_NAMES
 from broker.transport.base import PEERS, Peer
@@ -42,17 +42,19 @@ MEMORY = "resident"  # bytes, among the sizes
 BOUNDED: dict[str, int] = {
     "TopicNames": TopicNames.MAXIMUM,
     **dict.fromkeys(("SubscriptionTree.routes", "Route", "all Route"), CACHED_NAMES),
-    **dict.fromkeys(("Takeovers._quarrels", "Quarrel", "all Quarrel"), REMEMBERED),
+    **dict.fromkeys(
+        ("TakeoverLimiter._histories", "TakeoverHistory", "all TakeoverHistory"), MAX_TRACKED_CLIENT_IDS
+    ),
     "Stats.dropped": 20,  # reasons
-    "Blocks": MAXIMUM,
+    "PropertyBlockCache": MAX_CACHED_PROPERTY_BLOCKS,
     **dict.fromkeys(("PropertyBlocks", "all PropertyBlock"), 2 * PropertyBlocks.MAXIMUM),
     **dict.fromkeys(("PropertyBlock", "PropertyBlock.properties"), 2 * PropertyBlocks.MAXIMUM),
     **dict.fromkeys(("Dialect", "all Dialect", "Version"), 3),  # versions
     **dict.fromkeys(("Readers._spare", "PacketReader", "all PacketReader"), SPARE),
-    "all BlankInflight": BLANKS,
-    "all Asked": ASKED,
+    "all SharedEmptyInflight": MAX_SHARED_EMPTY_TABLES,
+    "all ConnectOptions": MAX_INTERNED_OPTIONS,
     "all Options": SHARED,
-    **dict.fromkeys(("Express._asked", "Asked"), KEEP_ALIVES),
+    **dict.fromkeys(("ConnectPath._options", "ConnectOptions"), MAX_CACHED_OPTIONS),
     **dict.fromkeys(("Peers._last", "all Peer"), 3 * PEERS),  # listeners
     "Peer": 3 * PEERS * len(Peer._fields),  # as tuples they are tables
     "Poll._connections": 20_000,  # the highest descriptor that there was

@@ -12,7 +12,7 @@ from unittest import mock
 from broker.errors import StoreError
 from broker.packet.message import Message
 from broker.store import journal as journals
-from broker.store.base import Batch, Fsync, Row, StoreClock, Table, levels_of
+from broker.store.base import Batch, Fsync, Row, StoreClock, Table, parse_fsync_policy
 from broker.store.journal import Journal
 from tests.support.peer import Clock
 
@@ -109,13 +109,13 @@ class Waits:
         self.name, self.number, self.told = name, number, told
         self.failure: Any = None
 
-    def committed(self, number: int) -> bool:
+    def on_commit(self, number: int) -> bool:
         if number < self.number:
             return True
         self.told.append((self.name, "committed"))
         return False
 
-    def not_committed(self, number: int, failure: Exception) -> bool:
+    def on_commit_failed(self, number: int, failure: Exception) -> bool:
         if number < self.number:
             return True
         self.failure = failure
@@ -133,14 +133,14 @@ class Bench:
     def __init__(self, fsync: str = "always", fsync_for: tuple[str, ...] = (), at_once: bool = False) -> None:
         self.clock, self.wall = Clock(100.0), Clock(5000.0)
         self.store = FakeStore()
-        self.journal = Journal(self.store, levels_of(fsync, fsync_for), self.clock)
+        self.journal = Journal(self.store, parse_fsync_policy(fsync, fsync_for), self.clock)
         self.told: list[tuple[str, str]] = []
         self.at_once = at_once
         self.failures: list[StoreError | None] = []
-        self.journal.told = self.failures.append
+        self.journal.on_status_change = self.failures.append
 
     def start(self) -> None:
-        with mock.patch.object(journals, "Writer", HandWriter):
+        with mock.patch.object(journals, "WriterThread", HandWriter):
             self.journal.start(self.store.open(), self.wall)  # type: ignore[arg-type]
         self.writer.at_once = self.at_once
         self.journal.ready = True
@@ -155,7 +155,7 @@ class Bench:
 
     def wait(self, name: str, number: int) -> Waits:
         waiter = Waits(name, number, self.told)
-        self.journal.wait(waiter)
+        self.journal.add_waiter(waiter)
         return waiter
 
     async def turn(self) -> None:
@@ -204,7 +204,7 @@ class Holds:
 
 def hold(bench: Bench, message: Message, table: Table = Table.DELIVERY) -> Holds:
     held = Holds(message)
-    bench.journal.refer(message)
+    bench.journal.add_reference(message)
     bench.journal.put(
         table, bench.journal.new_id(), lambda found: row_of(found.message.record.id), held, new=True
     )
@@ -230,7 +230,7 @@ def with_bench(*, started: bool = True, **fields: Any) -> Callable[[Callable[...
             async def whole() -> None:
                 if started:
                     bench.start()
-                    bench.journal.see_to_clock()  # written once, so that it is in nobody's way
+                    bench.journal.record_clock_jump()  # written once, so that it is in nobody's way
                     await bench.quiet()
                     bench.store.batches.clear()
                 await test(bench, **params)

@@ -50,19 +50,19 @@ async def test_put_and_deleted_in_one_batch_is_never_written(bench: Bench) -> No
     commits = bench.journal.commits
     bench.put(1)
     bench.put(1, "again", new=False)
-    number = bench.journal.promise(-1)
+    number = bench.journal.require_commit(-1)
     bench.wait("a", number)
     bench.journal.delete(Table.SESSION, 1)
     await bench.turn()
     assert bench.writer.batch is None and bench.journal.commits == commits
     assert bench.told == [("a", "committed")], "nothing is left that could be waited for"
-    assert (bench.journal.done, bench.journal.latest) == (number, 0)
+    assert (bench.journal.committed_batch, bench.journal.pending_batch) == (number, 0)
 
 
 @with_bench()
 async def test_it_leaves_no_level_behind(bench: Bench) -> None:
     bench.put(1)
-    bench.journal.promise(-1)
+    bench.journal.require_commit(-1)
     bench.journal.delete(Table.SESSION, 1)
     await bench.turn()
     bench.put(2)
@@ -74,7 +74,7 @@ async def test_who_waits_for_it_while_the_writer_is_busy_is_told(bench: Bench) -
     bench.put(1)
     await bench.turn()
     bench.put(2)
-    bench.wait("a", bench.journal.promise(-1))
+    bench.wait("a", bench.journal.require_commit(-1))
     bench.journal.delete(Table.SESSION, 2)
     bench.writer.finish()
     assert bench.told == [("a", "committed")] and bench.writer.batch is None
@@ -112,8 +112,8 @@ async def test_put_again_after_it_was_deleted(bench: Bench) -> None:
 
 def test_identifiers_grow_and_are_never_those_of_the_store() -> None:
     journal = Bench().journal
-    journal.known(7)
-    journal.known(3)
+    journal.mark_id_used(7)
+    journal.mark_id_used(3)
     assert [journal.new_id(), journal.new_id()] == [8, 9]
 
 
@@ -127,15 +127,17 @@ def texts(bench: Bench) -> dict[int, str]:
 @with_bench()
 async def test_a_message_has_one_row_for_all_that_hold_it(bench: Bench) -> None:
     message = Message("t", b"once", 1)
-    number = bench.journal.refer(message)
-    assert {bench.journal.refer(copy) for copy in (message, message.bare(), message.bare())} == {number}
+    number = bench.journal.add_reference(message)
+    assert {bench.journal.add_reference(copy) for copy in (message, message.bare(), message.bare())} == {
+        number
+    }
     await bench.quiet()
     assert texts(bench) == {number: "once"}
     for _ in range(3):
-        bench.journal.let_go(message)
+        bench.journal.remove_reference(message)
     await bench.quiet()
     assert list(texts(bench).values()) == ["once"]
-    bench.journal.let_go(message)
+    bench.journal.remove_reference(message)
     await bench.quiet()
     assert texts(bench) == {}
 
@@ -144,9 +146,9 @@ async def test_a_message_has_one_row_for_all_that_hold_it(bench: Bench) -> None:
 async def test_a_message_that_all_let_go_before_the_commit_costs_nothing(bench: Bench) -> None:
     message = Message("t", b"x", 1)
     for _ in range(3):
-        bench.journal.refer(message)
+        bench.journal.add_reference(message)
     for _ in range(3):
-        bench.journal.let_go(message)
+        bench.journal.remove_reference(message)
     await bench.turn()
     assert bench.writer.batch is None
 
@@ -156,17 +158,17 @@ async def test_a_message_that_all_let_go_before_the_commit_costs_nothing(bench: 
 async def test_a_message_that_is_taken_up_again_is_there(bench: Bench, stored: bool) -> None:
     """PUBREL: it leaves the publisher's session and enters the subscribers'."""
     message = Message("t", b"x", 2)
-    number = bench.journal.refer(message)
+    number = bench.journal.add_reference(message)
     if stored:
         await bench.quiet()
         bench.store.batches.clear()
-    bench.journal.let_go(message)
-    assert bench.journal.refer(message) == number
+    bench.journal.remove_reference(message)
+    assert bench.journal.add_reference(message) == number
     await bench.quiet()
     assert texts(bench) == {number: "x"}
     if stored:
         assert [batch.rows for batch in bench.store.batches if batch.rows] == [], "it is not written twice"
-    bench.journal.let_go(message)
+    bench.journal.remove_reference(message)
     await bench.quiet()
     assert texts(bench) == {}
 
@@ -174,11 +176,11 @@ async def test_a_message_that_is_taken_up_again_is_there(bench: Bench, stored: b
 @with_bench()
 async def test_a_message_that_is_taken_up_again_while_its_end_is_on_the_way(bench: Bench) -> None:
     message = Message("t", b"x", 2)
-    number = bench.journal.refer(message)
+    number = bench.journal.add_reference(message)
     await bench.quiet()
-    bench.journal.let_go(message)
+    bench.journal.remove_reference(message)
     await bench.turn()
-    bench.journal.refer(message)
+    bench.journal.add_reference(message)
     await bench.quiet()
     assert texts(bench) == {number: "x"}
 
@@ -186,15 +188,15 @@ async def test_a_message_that_is_taken_up_again_while_its_end_is_on_the_way(benc
 @with_bench()
 async def test_a_message_whose_end_failed_and_that_was_taken_up_again_has_an_end(bench: Bench) -> None:
     message = Message("t", b"x", 2)
-    bench.journal.refer(message)
+    bench.journal.add_reference(message)
     await bench.quiet()
-    bench.journal.let_go(message)
+    bench.journal.remove_reference(message)
     await bench.turn()
-    bench.journal.refer(message)
+    bench.journal.add_reference(message)
     bench.store.fail()
     bench.writer.finish()
     bench.store.mend()
-    bench.journal.let_go(message)
+    bench.journal.remove_reference(message)
     await bench.quiet()
     assert texts(bench) == {}
 
@@ -203,12 +205,12 @@ async def test_a_message_whose_end_failed_and_that_was_taken_up_again_has_an_end
 @with_bench()
 async def test_a_message_that_wanders_keeps_its_row(bench: Bench, fails: bool) -> None:
     message = Message("t", b"x", 1)
-    number = bench.journal.refer(message)
+    number = bench.journal.add_reference(message)
     if fails:
         await bench.commit(fail=True)
     for _ in range(3):
-        bench.journal.let_go(message)
-        bench.journal.refer(message)
+        bench.journal.remove_reference(message)
+        bench.journal.add_reference(message)
     await bench.quiet()
     assert texts(bench) == {number: "x"}
 
@@ -216,8 +218,8 @@ async def test_a_message_that_wanders_keeps_its_row(bench: Bench, fails: bool) -
 @with_bench()
 async def test_a_copy_with_other_fields_is_another_message(bench: Bench) -> None:
     message = Message("t", b"x", 1)
-    number = bench.journal.refer(message)
-    other = bench.journal.refer(message.with_(payload=b"y"))
+    number = bench.journal.add_reference(message)
+    other = bench.journal.add_reference(message.with_(payload=b"y"))
     await bench.quiet()
     assert texts(bench) == {number: "x", other: "y"}
 
@@ -226,7 +228,7 @@ async def test_a_copy_with_other_fields_is_another_message(bench: Bench) -> None
 async def test_a_message_that_another_journal_knows_is_new_to_this_one(bench: Bench) -> None:
     """A hook keeps the objects that it was given, and outlives a broker."""
     message = Message("t", b"x", 1)
-    Bench().journal.refer(message)
-    number = bench.journal.refer(message)
+    Bench().journal.add_reference(message)
+    number = bench.journal.add_reference(message)
     await bench.quiet()
     assert texts(bench) == {number: "x"}

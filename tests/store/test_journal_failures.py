@@ -11,7 +11,7 @@ import pytest
 from broker.errors import StoreError, StoreUnavailable
 from broker.packet.message import Message
 from broker.store.base import Batch, Fsync, Table
-from broker.store.journal import RETRY, Writer
+from broker.store.journal import RETRY_SECONDS, WriterThread
 from tests.store.make import Bench, FakeStore, hold, row_of, with_bench
 from tests.support.peer import run_async
 
@@ -60,7 +60,7 @@ async def test_what_changed_since_goes_over_what_failed(
 @with_bench()
 async def test_the_level_of_a_batch_that_failed_is_kept(bench: Bench) -> None:
     bench.put(1)
-    bench.journal.promise(-1)
+    bench.journal.require_commit(-1)
     assert (await bench.commit(fail=True)).fsync is Fsync.ALWAYS
     assert (await bench.commit()).fsync is Fsync.ALWAYS
 
@@ -77,9 +77,9 @@ async def test_it_is_tried_at_once_and_then_every_second(bench: Bench) -> None:
         bench.writer.finish()
         bench.put(2)
         bench.wait("patient", 1_000)
-        await bench.later(RETRY * 0.9)
+        await bench.later(RETRY_SECONDS * 0.9)
         assert bench.writer.batch is None
-        await bench.later(RETRY * 0.2)
+        await bench.later(RETRY_SECONDS * 0.2)
         assert bench.writer.batch is not None
     bench.store.mend()
     await bench.quiet()
@@ -89,7 +89,7 @@ async def test_it_is_tried_at_once_and_then_every_second(bench: Bench) -> None:
 @with_bench()
 async def test_each_is_told_of_the_failure_of_its_batch_and_no_other(bench: Bench) -> None:
     bench.put(1)
-    number = bench.journal.promise(-1)
+    number = bench.journal.require_commit(-1)
     first, second = bench.wait("first", number), bench.wait("second", number)
     later = bench.wait("later", number + 1)
     await bench.commit(fail=True)
@@ -103,16 +103,16 @@ async def test_each_is_told_of_the_failure_of_its_batch_and_no_other(bench: Benc
 @with_bench()
 async def test_one_that_waits_on_is_told_when_it_works_again(bench: Bench) -> None:
     class Patient(type(bench.wait("x", 0))):  # type: ignore[misc]
-        def not_committed(self, number: int, failure: Exception) -> bool:
+        def on_commit_failed(self, number: int, failure: Exception) -> bool:
             return True
 
     await bench.quiet()
     bench.told.clear()
     bench.put(1)
-    bench.journal.wait(Patient("patient", bench.journal.promise(-1), bench.told))
+    bench.journal.add_waiter(Patient("patient", bench.journal.require_commit(-1), bench.told))
     for _ in range(3):
         await bench.commit(fail=True)
-        await bench.later(RETRY)
+        await bench.later(RETRY_SECONDS)
     assert bench.told == []
     await bench.quiet()
     assert bench.told == [("patient", "committed")]
@@ -127,12 +127,12 @@ async def test_failure_and_recovery_are_told_once(bench: Bench) -> None:
             await bench.commit(fail=True)
             assert len(bench.failures) == 1 and bench.failures[0] is not None
             with pytest.raises(StoreUnavailable):
-                bench.journal.check()
-            await bench.later(RETRY)
+                bench.journal.check_writable()
+            await bench.later(RETRY_SECONDS)
         assert bench.journal.gauges()["store/state"] == "failed: fake.db: no room"
         await bench.quiet()
         assert len(bench.failures) == 2 and bench.failures[1] is None
-        bench.journal.check()
+        bench.journal.check_writable()
     assert bench.journal.failures == 6
     assert bench.journal.gauges()["store/state"] == "ok"
 
@@ -143,7 +143,7 @@ async def test_it_works_again_without_anything_to_write(bench: Bench) -> None:
     bench.put(1)
     await bench.commit(fail=True)
     bench.journal.delete(Table.SESSION, 1)
-    await bench.later(RETRY)
+    await bench.later(RETRY_SECONDS)
     assert bench.writer.batch is not None
     await bench.quiet()
     assert bench.journal.failure is None and bench.stored() == {}
@@ -158,16 +158,16 @@ async def test_a_message_is_taken_back_from_all_that_hold_it(bench: Bench) -> No
     bench.journal.delete(Table.DELIVERY, 900)
 
     class Refuses:
-        def committed(self, number: int) -> bool:
+        def on_commit(self, number: int) -> bool:
             raise AssertionError
 
-        def not_committed(self, number: int, failure: Exception) -> bool:
+        def on_commit_failed(self, number: int, failure: Exception) -> bool:
             bench.journal.revoke(message)
             bench.journal.revoke(message)
             bench.journal.revoke(Message("t", b"never seen"))
             return False
 
-    bench.journal.wait(Refuses())
+    bench.journal.add_waiter(Refuses())
     await bench.commit(fail=True)
     assert [held.revoked for held in (*mine, *others)] == [1, 1, 1, 0]
     bench.journal.revoke(other)
@@ -178,7 +178,7 @@ async def test_a_message_is_taken_back_from_all_that_hold_it(bench: Bench) -> No
 async def test_one_that_changed_in_the_next_batch_too_is_taken_back(bench: Bench) -> None:
     message = Message("t", b"x", 1)
     held = hold(bench, message)
-    bench.wait("a", bench.journal.promise(-1)).not_committed = (  # type: ignore[method-assign]
+    bench.wait("a", bench.journal.require_commit(-1)).on_commit_failed = (  # type: ignore[method-assign]
         lambda number, failure: bench.journal.revoke(message) or False
     )
     await bench.turn()
@@ -192,11 +192,11 @@ async def test_one_that_changed_in_the_next_batch_too_is_taken_back(bench: Bench
 
 
 class Answers:
-    """What a Writer tells, and when."""
+    """What a WriterThread tells, and when."""
 
     def __init__(self, store: Any) -> None:
         self.got: list[tuple[int, StoreError | None]] = []
-        self.writer = Writer(store, asyncio.get_running_loop(), self._answer)
+        self.writer = WriterThread(store, asyncio.get_running_loop(), self._answer)
         self.writer.start()
 
     def _answer(self, batch: Batch, failure: StoreError | None) -> None:

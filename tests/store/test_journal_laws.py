@@ -19,7 +19,7 @@ from hypothesis.stateful import (
 
 from broker.packet.message import Message
 from broker.store.base import Fsync, Table
-from broker.store.journal import RETRY
+from broker.store.journal import RETRY_SECONDS
 from tests.store.make import Bench, loop_of
 from tests.support.effort import examples
 
@@ -47,7 +47,7 @@ class Promise:
         self.since = len(law.history)
         self.end = ""
 
-    def committed(self, number: int) -> bool:
+    def on_commit(self, number: int) -> bool:
         assert not self.end
         if number < self.number:
             return True
@@ -55,7 +55,7 @@ class Promise:
         self.law.check_kept(self)
         return False
 
-    def not_committed(self, number: int, failure: Exception) -> bool:
+    def on_commit_failed(self, number: int, failure: Exception) -> bool:
         assert not self.end
         if number < self.number:
             return True
@@ -140,19 +140,19 @@ class JournalLaw(RuleBasedStateMachine):
     def refer(self, count: int) -> Any:
         message = Message("t", b"%d" % len(self.history))
         for _ in range(count):
-            self.bench.journal.refer(message)
+            self.bench.journal.add_reference(message)
         self.model[Table.MESSAGE, message.record.id] = message.payload
         self.changed()
         return multiple(*[message] * count)
 
     @rule(target=messages, message=messages)
     def refer_again(self, message: Message) -> Message:
-        self.bench.journal.refer(message.bare())
+        self.bench.journal.add_reference(message.bare())
         return message
 
     @rule(message=consumes(messages))
     def let_go(self, message: Message) -> None:
-        self.bench.journal.let_go(message)
+        self.bench.journal.remove_reference(message)
         if message.record.references == 0:
             del self.model[Table.MESSAGE, message.record.id]
             self.changed()
@@ -160,8 +160,8 @@ class JournalLaw(RuleBasedStateMachine):
     @rule(target=messages, message=consumes(messages))
     def hand_on(self, message: Message) -> Message:
         """Let go by one and taken up by another, with nothing in between."""
-        self.bench.journal.let_go(message)
-        self.bench.journal.refer(message)
+        self.bench.journal.remove_reference(message)
+        self.bench.journal.add_reference(message)
         return message
 
     # ---- who waits
@@ -169,14 +169,17 @@ class JournalLaw(RuleBasedStateMachine):
     @rule(name=st.sampled_from([*NAMES]), back=st.integers(0, 3))
     def promise(self, name: str, back: int) -> None:
         journal = self.bench.journal
-        number = journal.promise(journal.changes - back, name)
+        number = journal.require_commit(journal.change_count - back, name)
         if number:
             self.promises.append(
                 promise := Promise(
-                    self, number, self.history[-1], NAMES[name] if number == journal.number else Fsync.NEVER
+                    self,
+                    number,
+                    self.history[-1],
+                    NAMES[name] if number == journal.open_batch else Fsync.NEVER,
                 )
             )
-            journal.wait(promise)
+            journal.add_waiter(promise)
         else:
             assert back == 0 or self.on_disk() == self.history[-1]
 
@@ -222,7 +225,7 @@ class JournalLaw(RuleBasedStateMachine):
     @rule()
     def pass_time(self) -> None:
         before = self.bench.writer.batch
-        self.run(self.bench.later(RETRY))
+        self.run(self.bench.later(RETRY_SECONDS))
         if before is None and self.bench.writer.batch is not None:
             self.closed = len(self.history) - 1
 

@@ -9,8 +9,8 @@ import pytest
 
 from broker.errors import BrokerError, QuotaExceeded, ReasonCode, StoreUnavailable
 from broker.packet.message import Message
-from broker.store.base import Fsync, StoreClock, Table, levels_of
-from broker.store.journal import NOTE, Journal
+from broker.store.base import Fsync, StoreClock, Table, parse_fsync_policy
+from broker.store.journal import CLOCK_RECORD_SECONDS, Journal
 from tests.store.make import Bench, hold, with_bench
 from tests.support.peer import Clock, run_async
 
@@ -20,22 +20,22 @@ from tests.support.peer import Clock, run_async
 @with_bench()
 async def test_nothing_changed_is_nothing_to_wait_for(bench: Bench) -> None:
     journal = bench.journal
-    assert journal.promise(journal.changes) == 0
+    assert journal.require_commit(journal.change_count) == 0
     bench.put(1)
-    assert journal.promise(journal.changes) == 0, "others have changed something, before"
+    assert journal.require_commit(journal.change_count) == 0, "others have changed something, before"
 
 
 @with_bench()
 async def test_a_promise_is_for_the_batch_with_the_change(bench: Bench) -> None:
     journal = bench.journal
-    before = journal.changes
+    before = journal.change_count
     bench.put(1)
-    assert journal.promise(before) == journal.number == 2
+    assert journal.require_commit(before) == journal.open_batch == 2
     await bench.turn()
-    assert journal.number == 3
-    assert journal.promise(before) == 2, "it is on its way"
+    assert journal.open_batch == 3
+    assert journal.require_commit(before) == 2, "it is on its way"
     await bench.quiet()
-    assert journal.promise(before) == 0, "it is there"
+    assert journal.require_commit(before) == 0, "it is there"
 
 
 LEVELS = (
@@ -59,10 +59,10 @@ LEVELS = (
 @with_bench(fsync="always", fsync_for=LEVELS)
 async def test_how_durable(bench: Bench, topic_name: str | None, level: Fsync) -> None:
     bench.put(1)
-    bench.journal.promise(-1, topic_name)
+    bench.journal.require_commit(-1, topic_name)
     assert (await bench.commit()).fsync is level
     bench.put(2)
-    bench.journal.promise(-1, topic_name)
+    bench.journal.require_commit(-1, topic_name)
     assert (await bench.commit()).fsync is level, "remembered"
 
 
@@ -71,12 +71,12 @@ async def test_a_batch_is_as_durable_as_the_most_careful_in_it(bench: Bench) -> 
     for number, names in enumerate((["b"], ["b", "a"], ["a", "b"], [None, "b"], [])):
         bench.put(number)
         for name in names:
-            bench.journal.promise(-1, name)
+            bench.journal.require_commit(-1, name)
     assert (await bench.commit()).fsync is Fsync.ALWAYS
     for number, names in enumerate(([], ["b"], ["b", None])):
         bench.put(10 + number)
         for name in names:
-            bench.journal.promise(-1, name)
+            bench.journal.require_commit(-1, name)
         assert (await bench.commit()).fsync is (Fsync.NORMAL if None in names else Fsync.NEVER)
 
 
@@ -92,15 +92,15 @@ async def test_a_batch_is_as_durable_as_the_most_careful_in_it(bench: Bench) -> 
     ],
 )
 def test_the_lowest_level_of_all(fsync: str, fsync_for: tuple[str, ...], lowest: Fsync) -> None:
-    assert levels_of(fsync, fsync_for).lowest is lowest
+    assert parse_fsync_policy(fsync, fsync_for).lowest is lowest
 
 
 def test_the_levels_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.store.base.REMEMBERED", 10)
-    levels = levels_of("always", ("a/+=never",))
+    monkeypatch.setattr("broker.store.base.MAX_CACHED_TOPICS", 10)
+    levels = parse_fsync_policy("always", ("a/+=never",))
     for number in range(100):
-        assert levels.of(f"a/{number}") is Fsync.NEVER
-        assert levels.of(f"b/{number}") is Fsync.ALWAYS
+        assert levels.level_for(f"a/{number}") is Fsync.NEVER
+        assert levels.level_for(f"b/{number}") is Fsync.ALWAYS
         assert len(levels._known) <= 10
 
 
@@ -110,7 +110,7 @@ def test_the_levels_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPa
 @with_bench()
 async def test_they_are_told_in_order_after_the_commit_and_not_before(bench: Bench) -> None:
     bench.put(1)
-    first = bench.journal.number
+    first = bench.journal.open_batch
     for name in "abc":
         bench.wait(name, first)
     bench.wait("later", first + 1)
@@ -127,7 +127,7 @@ async def test_they_are_told_in_order_after_the_commit_and_not_before(bench: Ben
 
 @with_bench()
 async def test_who_waits_for_nothing_that_is_on_its_way_is_told_soon(bench: Bench) -> None:
-    bench.wait("a", bench.journal.number)
+    bench.wait("a", bench.journal.open_batch)
     await bench.turn()
     assert bench.told == [("a", "committed")] and bench.writer.batch is None
 
@@ -137,39 +137,39 @@ async def test_one_that_is_told_may_begin_to_wait_again(bench: Bench) -> None:
     class Again:
         rounds = 0
 
-        def committed(self, number: int) -> bool:
+        def on_commit(self, number: int) -> bool:
             self.rounds += 1
             bench.put(self.rounds)
-            bench.journal.wait(self)
+            bench.journal.add_waiter(self)
             return self.rounds < 3
 
-        def not_committed(self, number: int, failure: Exception) -> bool:
+        def on_commit_failed(self, number: int, failure: Exception) -> bool:
             raise AssertionError
 
     again = Again()
     bench.put(100)
-    bench.journal.wait(again)
+    bench.journal.add_waiter(again)
     await bench.quiet()
     assert again.rounds == 3 and bench.stored().keys() == {1, 2, 3, 100}
 
 
 @with_bench()
 async def test_settle_returns_after_the_commit(bench: Bench) -> None:
-    await bench.journal.settle(0)
+    await bench.journal.wait_committed(0)
     bench.put(1)
-    settling = asyncio.ensure_future(bench.journal.settle(bench.journal.promise(-1)))
+    settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1)))
     await bench.turn()
     assert not settling.done()
     bench.writer.finish()
     await bench.turn()
     assert settling.done() and settling.result() is None
-    await bench.journal.settle(bench.journal.done)
+    await bench.journal.wait_committed(bench.journal.committed_batch)
 
 
 @with_bench()
 async def test_whoever_settles_may_give_up(bench: Bench) -> None:
     bench.put(1)
-    settling = asyncio.ensure_future(bench.journal.settle(bench.journal.promise(-1)))
+    settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1)))
     await bench.turn()
     settling.cancel()
     await bench.turn()
@@ -180,7 +180,7 @@ async def test_whoever_settles_may_give_up(bench: Bench) -> None:
 @with_bench()
 async def test_settle_raises_when_it_fails(bench: Bench) -> None:
     bench.put(1)
-    settling = asyncio.ensure_future(bench.journal.settle(bench.journal.promise(-1)))
+    settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1)))
     await bench.commit(fail=True)
     await bench.turn()
     with pytest.raises(StoreUnavailable):
@@ -192,7 +192,7 @@ async def test_settle_does_not_mind_the_failure_of_an_earlier_batch(bench: Bench
     bench.put(1)
     await bench.turn()
     bench.put(2)
-    settling = asyncio.ensure_future(bench.journal.settle(bench.journal.promise(-1)))
+    settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1)))
     await bench.turn()
     bench.store.fail()
     bench.writer.finish()
@@ -208,7 +208,7 @@ async def test_settle_does_not_mind_the_failure_of_an_earlier_batch(bench: Bench
 async def test_what_settles_is_taken_back_when_it_fails(bench: Bench, full: bool) -> None:
     message = Message("t", b"x", 1)
     delivery = hold(bench, message)
-    settling = asyncio.ensure_future(bench.journal.settle(bench.journal.promise(-1), message))
+    settling = asyncio.ensure_future(bench.journal.wait_committed(bench.journal.require_commit(-1), message))
     await bench.turn()
     bench.store.fail(full)
     bench.writer.finish()
@@ -223,16 +223,16 @@ async def test_what_settles_is_taken_back_when_it_fails(bench: Bench, full: bool
 @with_bench()
 async def test_one_that_breaks_keeps_no_other_from_hearing_it(bench: Bench) -> None:
     class Breaks:
-        def committed(self, number: int) -> bool:
+        def on_commit(self, number: int) -> bool:
             raise RuntimeError("a bug")
 
-        def not_committed(self, number: int, failure: Exception) -> bool:
+        def on_commit_failed(self, number: int, failure: Exception) -> bool:
             raise RuntimeError("a bug")
 
     for fail in (False, True):
         bench.put(1)
-        bench.journal.wait(Breaks())
-        waiter = bench.wait("other", bench.journal.promise(-1))
+        bench.journal.add_waiter(Breaks())
+        waiter = bench.wait("other", bench.journal.require_commit(-1))
         await bench.commit(fail=fail)
         assert bench.told[-1] == ("other", "refused" if fail else "committed") and waiter.number
         assert not bench.journal._waiting
@@ -249,7 +249,7 @@ async def test_a_row_that_cannot_be_made_keeps_no_other_from_the_file(bench: Ben
     bench.journal.put(Table.SESSION, 2, breaks, "rubbish", new=True)
     bench.put(3)
     await bench.quiet()
-    assert bench.stored() == {1: "x", 3: "x"} and not bench.journal.latest
+    assert bench.stored() == {1: "x", 3: "x"} and not bench.journal.pending_batch
 
 
 # ---- the clock
@@ -258,7 +258,7 @@ async def test_a_row_that_cannot_be_made_keeps_no_other_from_the_file(bench: Ben
 @with_bench(started=False)
 async def test_the_clock_of_a_new_store_is_the_time_of_day(bench: Bench) -> None:
     bench.start()
-    assert bench.journal.offset == 5000 - 100
+    assert bench.journal.clock_offset == 5000 - 100
     bench.put(1)
     await bench.quiet()
     assert bench.store.noted == StoreClock(5000, 5000)
@@ -271,7 +271,7 @@ async def test_the_time_in_between_counts(bench: Bench, wall: float, down: float
     bench.store.noted = StoreClock(70_000.0, 4000.0)
     bench.wall.now = wall
     bench.start()
-    assert bench.journal.offset + bench.clock() == 70_000 + down
+    assert bench.journal.clock_offset + bench.clock() == 70_000 + down
     bench.put(1)
     await bench.quiet()
     assert bench.store.noted == StoreClock(70_000 + down, wall)
@@ -283,20 +283,20 @@ async def test_it_is_noted_once_a_second_at_most(bench: Bench) -> None:
     for number in range(10):
         bench.put(number)
         noted.append((await bench.commit()).clock)
-        await bench.later(NOTE / 4)
+        await bench.later(CLOCK_RECORD_SECONDS / 4)
     assert [each is not None for each in noted] == [False] * 4 + [True] + [False] * 3 + [True] + [False]
 
 
 @with_bench()
 async def test_a_jump_of_the_wall_clock_is_noted_at_once(bench: Bench) -> None:
-    bench.journal.see_to_clock()
+    bench.journal.record_clock_jump()
     await bench.turn()
     assert bench.writer.batch is None
     bench.wall.now += 365 * 86400
-    bench.journal.see_to_clock()
+    bench.journal.record_clock_jump()
     await bench.quiet()
     assert bench.store.noted is not None and bench.store.noted.wall == bench.wall()
-    assert bench.store.noted.time == bench.clock() + bench.journal.offset, "no time has passed"
+    assert bench.store.noted.time == bench.clock() + bench.journal.clock_offset, "no time has passed"
 
 
 @with_bench()
@@ -322,7 +322,7 @@ async def test_stop_writes_what_is_open_and_the_time(bench: Bench) -> None:
     bench.clock.now += 0.1
     await bench.journal.stop()
     assert bench.stored() == {1: "x"} and bench.store.closed == 1
-    assert bench.store.noted == StoreClock(bench.clock() + bench.journal.offset, 5000.0)
+    assert bench.store.noted == StoreClock(bench.clock() + bench.journal.clock_offset, 5000.0)
     await bench.journal.stop()
     assert bench.store.closed == 1
 
@@ -332,7 +332,7 @@ async def test_stop_waits_for_what_is_on_its_way(bench: Bench) -> None:
     bench.put(1)
     await bench.turn()
     bench.put(2)
-    waiter = bench.wait("a", bench.journal.number)
+    waiter = bench.wait("a", bench.journal.open_batch)
     stop, writer = asyncio.ensure_future(bench.journal.stop()), bench.writer
     await bench.turn()
     for _ in range(2):
@@ -367,7 +367,7 @@ async def test_after_the_stop_nobody_waits_in_vain(bench: Bench) -> None:
     await bench.journal.stop()
     bench.put(1)
     with pytest.raises(BrokerError):
-        await bench.journal.settle(bench.journal.promise(-1))
+        await bench.journal.wait_committed(bench.journal.require_commit(-1))
 
 
 # ---- what hooks keep elsewhere
@@ -418,7 +418,7 @@ async def test_what_hooks_cannot_keep_is_not_committed_until_they_can(bench: Ben
     keeper = Keeper(bench)
     until = keeper.hold()
     bench.put(1, table=Table.NOTE)
-    waiter = bench.wait("a", bench.journal.number)
+    waiter = bench.wait("a", bench.journal.open_batch)
     await bench.turn()
     until.set_exception(QuotaExceeded("no room"))
     await bench.turn()
@@ -456,11 +456,11 @@ async def test_stop_waits_for_hooks_as_well(bench: Bench, well: bool) -> None:
 
 @run_async
 async def test_without_a_store_nothing_waits() -> None:
-    journal = Journal(None, levels_of("always", ()), Clock())
-    assert not journal.writes and journal.gauges() == {}
-    assert journal.promise(journal.changes) == 0
-    journal.check()
+    journal = Journal(None, parse_fsync_policy("always", ()), Clock())
+    assert not journal.has_store and journal.gauges() == {}
+    assert journal.require_commit(journal.change_count) == 0
+    journal.check_writable()
     journal.check_open()
-    journal.see_to_clock()
-    await journal.settle(0)
+    journal.record_clock_jump()
+    await journal.wait_committed(0)
     await journal.stop()

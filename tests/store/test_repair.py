@@ -89,7 +89,7 @@ def test_beside_a_store_that_is_open(fixed: Path, name: str) -> None:
     before = snapshot(fixed)
     lock = Path(f"{fixed}-lock").read_bytes()
     said = COMMANDS[name](fixed)
-    text = str(said.facts) if isinstance(said, maintenance.Verdict) else str(said)
+    text = str(said.facts) if isinstance(said, maintenance.VerifyResult) else str(said)
     assert ("message: 7 rows" if name == "verify" else '"later"') in text
     after = snapshot(fixed)
     assert {name: data for name, data in after.items() if "-shm" not in name} == {
@@ -294,7 +294,7 @@ def test_many_problems_are_not_all_told(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     rows = {number: Row(("a", 1, 0, "", None), (b"", b"")) for number in range(1, 200)}
     write_store(path, {Table.MESSAGE: rows})
-    assert len(verify(str(path)).problems) == maintenance.MOST + 1
+    assert len(verify(str(path)).problems) == maintenance.MAX_REPORTED_PROBLEMS + 1
 
 
 # ---- dump

@@ -37,7 +37,7 @@ def message(topic_name: str = "t", payload: bytes = b"x", expires_at: float | No
 
 def walk(kept: RetainedStore, topic_filter: str, now: float) -> Iterator[Message | None]:
     """As a subscriber is fed: what is still current, and None after each stretch of the search."""
-    stretches = kept.stretches(topic_filter, now)
+    stretches = kept.find_in_chunks(topic_filter, now)
 
     def steps() -> Iterator[Message | None]:
         for stretch in stretches:
@@ -121,7 +121,7 @@ def test_the_limit_of_messages() -> None:
     kept, budget = store(messages=2)
     kept.put(message("a"))
     kept.put(message("b"))
-    for method in (kept.check, kept.put):
+    for method in (kept.check_quota, kept.put):
         with pytest.raises(QuotaExceeded, match="2 retained messages"):
             method(message("c"))
     assert (found(kept), kept.size, budget.used) == ({"a": b"x", "b": b"x"}, 4, 4), "nothing has changed"
@@ -134,13 +134,13 @@ def test_the_limit_of_messages() -> None:
 def test_the_limit_of_bytes() -> None:
     kept, _ = store(size=6)
     kept.put(message("a", b"12"))
-    assert kept.check(message("b", b"12")) == 3
+    assert kept.check_quota(message("b", b"12")) == 3
     kept.put(message("b", b"12"))
     for bad in (message("c", b""), message("a", b"123")):
         with pytest.raises(QuotaExceeded, match="6 bytes"):
             kept.put(bad)
     assert found(kept) == {"a": b"12", "b": b"12"}
-    assert kept.check(message("a", b"")) == -2, "one that shrinks is always taken"
+    assert kept.check_quota(message("a", b"")) == -2, "one that shrinks is always taken"
     kept.put(message("a", b""))
     kept.put(message("b", b"1234"[:3]))
     assert kept.size == 5
@@ -148,14 +148,14 @@ def test_the_limit_of_bytes() -> None:
 
 def test_the_byte_budget_of_the_process() -> None:
     kept, budget = store(budget=10)
-    budget.take(6)
+    budget.try_reserve(6)
     kept.put(message("a", b"123"))
     for bad in (message("b"), message("a", b"1234")):
         with pytest.raises(QuotaExceeded, match="byte budget"):
             kept.put(bad)
     assert (budget.used, found(kept)) == (10, {"a": b"123"})
     kept.put(message("a", b"321"))
-    budget.take_anyway(50)
+    budget.reserve(50)
     kept.put(message("a", b"3"))
     kept.delete("a")
     assert budget.used == 56
@@ -361,9 +361,9 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(size=st.integers(0, 60))
     def somebody_else(self, size: int) -> None:
-        self.budget.give(self.others)
+        self.budget.release(self.others)
         self.others = size
-        self.budget.take_anyway(size)
+        self.budget.reserve(size)
 
     @rule(seconds=st.integers(0, 3))
     def wait(self, seconds: int) -> None:

@@ -36,21 +36,21 @@ class Kept:
             def __init__(self, number: int) -> None:
                 self.number = number
 
-            def committed(self, number: int) -> bool:
+            def on_commit(self, number: int) -> bool:
                 return number < self.number
 
-            def not_committed(self, number: int, failure: Exception) -> bool:
+            def on_commit_failed(self, number: int, failure: Exception) -> bool:
                 if number < self.number:
                     return True
                 journal.revoke(message)
                 return False
 
-        journal.wait(Publisher(journal.promise(-1)))
+        journal.add_waiter(Publisher(journal.require_commit(-1)))
         return message
 
     @property
     def payload(self) -> bytes | None:
-        found = [message.payload for message in chain.from_iterable(self.store.stretches("#", 0.0))]
+        found = [message.payload for message in chain.from_iterable(self.store.find_in_chunks("#", 0.0))]
         return found[0] if found else None
 
     def stored(self) -> dict[int, bytes]:

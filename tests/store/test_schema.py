@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from broker.errors import MqttError
 from broker.packet.message import Message
 from broker.packet.properties import PROPERTIES, Place
-from broker.session.delivery import State
+from broker.session.delivery import DeliveryState
 from broker.store import schema
 from broker.store.base import Row, Table
 from broker.store.rows import message_of, message_row
@@ -138,5 +138,7 @@ def test_the_document_has_the_states() -> None:
     (row,) = [row for row in tables_in(DOCUMENT)["delivery"] if row[0] == "`state`"]
     told = {int(number): words for number, words in re.findall(r"(\d) ([a-zA-Z ]+)", row[2])}
     assert {number: words.split()[-1].upper() for number, words in told.items()} == {
-        state.value: state.name.removeprefix("WAIT_") for state in State if state is not State.DONE
+        state.value: state.name.removeprefix("WAIT_")
+        for state in DeliveryState
+        if state is not DeliveryState.DONE
     }

@@ -10,13 +10,13 @@ from typing import Any
 
 from broker import Broker, Capacity, Config, HookBase, Limits, Message, MqttError, ReasonCode, Version
 from broker.config import Protocol
-from broker.mqtt.client import Client, ClientTerms, Phase, no_lane
-from broker.mqtt.identity import asked
+from broker.mqtt.client import Client, ClientContext, Phase, no_fast_lane
+from broker.mqtt.identity import intern_connect_options
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet
 from broker.packet.reader import Readers, TopicNames
 from broker.stats import Stats
-from broker.store.base import levels_of
+from broker.store.base import parse_fsync_policy
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from tests.support.peer import Clock, Peer, memory_broker
@@ -38,14 +38,23 @@ class Bench:
         self.budget = ByteBudget(1 << 30)
         self.handler: Callable[[Client, Packet], Awaitable[None]] = self._accept
         readers = Readers(Limits(**limits).maximum_packet_size, TopicNames(True))
-        terms = ClientTerms(
-            limits=Limits(**limits), protocol=Protocol(), clock=self.clock, stats=Stats(0),
-            budget=self.budget, readers=readers, dropped=self._dropped, dispatch=self._dispatch,
-            journal=Journal(None, levels_of("always", ()), self.clock), not_stored=lambda *_: None,
-            serve=lambda *_: None, lane=no_lane, express=None,
-        )  # fmt: skip
+        context = ClientContext(
+            limits=Limits(**limits),
+            protocol=Protocol(),
+            clock=self.clock,
+            stats=Stats(0),
+            budget=self.budget,
+            readers=readers,
+            dropped=self._dropped,
+            dispatch=self._dispatch,
+            journal=Journal(None, parse_fsync_policy("always", ()), self.clock),
+            reject_unstored=lambda *_: None,
+            serve=lambda *_: None,
+            fast_lane=no_fast_lane,
+            fast_connect=None,
+        )
         self.version = version
-        self.client = Client(self.wire, terms)
+        self.client = Client(self.wire, context)
 
     async def live(self) -> None:
         """As `serve_client` does, but one task for the whole life."""
@@ -67,7 +76,7 @@ class Bench:
     def connected(self) -> None:
         """As after CONNACK, without one."""
         self.client.phase, self.client.version = Phase.CONNECTED, self.version
-        self.client.asked = asked()
+        self.client.options = intern_connect_options()
 
     def receive(self, *packets: Packet) -> None:
         self.wire.incoming.put_nowait(b"".join(encode(packet, self.version) for packet in packets))
@@ -108,16 +117,16 @@ async def passes(broker: Broker, clock: Clock, seconds: float) -> None:
 
 async def to_the_border(broker: Broker, clock: Clock, seconds: float) -> None:
     """Nothing happens a moment before; then the border is reached."""
-    connections = len(broker._connections)
+    connections = len(broker._mqtt_server)
     await passes(broker, clock, seconds - 0.001)
-    assert len(broker._connections) == connections, "too early"
+    assert len(broker._mqtt_server) == connections, "too early"
     await passes(broker, clock, 0.001)
 
 
 async def joined(broker: Broker, client_id: str, *packets: Packet) -> Wire:
     """A client over a Wire, connected, whose *packets* are answered."""
     wire = Wire()
-    broker._connections.accept(wire)
+    broker._mqtt_server.accept(wire)
     wire.incoming.put_nowait(b"".join(encode(packet, V5) for packet in (Connect(client_id), *packets)))
     await until(lambda: client_id in broker.clients)
     await turns(10)

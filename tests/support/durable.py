@@ -27,7 +27,7 @@ def journal_of(broker: Broker) -> Journal:
 async def committed(broker: Broker) -> None:
     """Wait until all that has changed is in the file."""
     async with asyncio.timeout(WAIT):
-        await journal_of(broker).settle(journal_of(broker).latest)
+        await journal_of(broker).wait_committed(journal_of(broker).pending_batch)
 
 
 async def until(condition: Any, what: str = "") -> None:
@@ -49,7 +49,7 @@ def broken_disk(broker: Broker, full: bool = True) -> Iterator[None]:
 
     store.write = refuse
     try:
-        with mock.patch.object(journals, "RETRY", 0.005):
+        with mock.patch.object(journals, "RETRY_SECONDS", 0.005):
             yield
     finally:
         del store.write

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from broker import Broker, Config
-from broker.mqtt.fastlane.lane import Lane
+from broker.mqtt.fastlane.lane import FastLane
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import (
@@ -69,10 +69,10 @@ def stop_clocks(broker: Broker) -> None:
 
     Else what takes the lane longer than it may, on a machine that is busy, is left to the readable one.
     """
-    lane = getattr(broker._connections._terms.lane, "__self__", None)
-    for room in (lane.known, lane.judged) if isinstance(lane, Lane) else ():
-        if room.now is monotonic:
-            room.now = lambda: 1.0
+    lane = getattr(broker._mqtt_server._context.fast_lane, "__self__", None)
+    for room in (lane.route_cache, lane.precheck) if isinstance(lane, FastLane) else ():
+        if room.clock is monotonic:
+            room.clock = lambda: 1.0
 
 
 class Peer:
@@ -162,7 +162,7 @@ async def settle(broker: Broker, client_id: str) -> None:
 def message_bytes(broker: Broker) -> int:
     """What messages take of the byte budget: without what sessions and connections take by being there."""
     core = broker._core
-    connections = MemoryConnection.cost * len(broker._connections)
+    connections = MemoryConnection.cost * len(broker._mqtt_server)
     return core.budget.used - connections - sum(session.fixed_bytes for session in core.sessions)
 
 

@@ -1,4 +1,4 @@
-"""Sending: the Outbound of a Client that is connected, over a Wire, with what it does told."""
+"""Sending: the OutputQueue of a Client that is connected, over a Wire, with what it does told."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from broker.config import Limits, Protocol
-from broker.mqtt.client import Client, ClientTerms, Phase, no_lane
-from broker.mqtt.identity import asked
+from broker.mqtt.client import Client, ClientContext, Phase, no_fast_lane
+from broker.mqtt.identity import intern_connect_options
 from broker.packet.message import Message
 from broker.packet.reader import Readers, TopicNames
-from broker.session.context import Terms
+from broker.session.context import SessionContext
 from broker.session.delivery import Delivery
 from broker.session.flow_control import FlowControl
 from broker.session.session import Session
@@ -42,17 +42,17 @@ class Sending:
         of_client, readers = Limits(**limits), Readers(Limits().maximum_packet_size, TopicNames(True))
         self.outbound = Client(
             self.wire,
-            ClientTerms(
+            ClientContext(
                 limits=of_client, protocol=Protocol(), clock=clock, stats=self.stats, budget=self.budget,
                 readers=readers, dropped=lambda *_: None, dispatch=lambda *_: None, journal=journal,
-                not_stored=refused, serve=lambda *_: None, lane=no_lane, express=None,
+                reject_unstored=refused, serve=lambda *_: None, fast_lane=no_fast_lane, fast_connect=None,
             ),
         )  # fmt: skip
-        self.outbound.phase, self.outbound.asked = Phase.CONNECTED, asked()
+        self.outbound.phase, self.outbound.options = Phase.CONNECTED, intern_connect_options()
         memory = ByteBudget(1 << 30)
         flow = FlowControl(memory, clock, 1 << 26, 30)
-        terms = Terms(clock=clock, budget=memory, flow=flow, dropped=self._resumed)
-        session = self.outbound.session = Session("c", terms)
+        context = SessionContext(clock=clock, budget=memory, flow=flow, dropped=self._resumed)
+        session = self.outbound.session = Session("c", context)
         session.attach(self.outbound, 10)
         session.enqueue(Delivery(EXPIRED, 1, False))
 
@@ -73,7 +73,7 @@ class Sending:
         """Whatever happened, no byte of the budget is held then, and nothing went wrong."""
         assert len(self.loops) <= Sending.alive, "one each"
         Sending.alive -= 1
-        if self.outbound.extra.writer is not None:
-            self.outbound.extra.writer.cancel()
-        self.outbound.end_writing()
-        assert self.budget.used == 0 and not isinstance(self.outbound.ending, AssertionError)
+        if self.outbound.optional.write_task is not None:
+            self.outbound.optional.write_task.cancel()
+        self.outbound.close_output()
+        assert self.budget.used == 0 and not isinstance(self.outbound.close_reason, AssertionError)

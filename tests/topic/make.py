@@ -8,14 +8,14 @@ from typing import Any
 from hypothesis import strategies as st
 
 from broker.topic.index import TopicIndex
-from broker.topic.shared import Turn
+from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
 
 
 class Peer:
     """A Subscriber that answers every `turn` with what the test said."""
 
-    def __init__(self, client_id: str, says: int = Turn.READY) -> None:
+    def __init__(self, client_id: str, says: int = MemberReadiness.READY) -> None:
         self.client_id = client_id
         self.says = says
         self.asked = 0

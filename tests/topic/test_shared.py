@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from broker.topic.shared import SharedGroup, Turn
+from broker.topic.shared import MemberReadiness, SharedGroup
 from broker.topic.subscription import Subscription
 from tests.topic.make import Peer
 
-READY, FULL, OFFLINE, REFUSES = Turn
+READY, FULL, OFFLINE, CONGESTED, REFUSES = MemberReadiness
 
 
 def group_of(*peers: Peer) -> SharedGroup[Peer]:
@@ -95,7 +95,7 @@ def test_nobody_has_two_turns_between_two_of_a_member_that_is_always_ready(
     since: Counter[Peer] = Counter()
     for _ in range(data.draw(st.integers(1, 40))):
         for peer in peers[1:]:
-            peer.says = data.draw(st.sampled_from(list(Turn)))
+            peer.says = data.draw(st.sampled_from(list(MemberReadiness)))
         chosen = group.choose("message")
         assert chosen is not None
         assert chosen[0].says == READY

@@ -146,7 +146,7 @@ def test_nobody_is_ever_more_than_sure() -> None:
 
 @pytest.mark.parametrize("lasts", [0.0, 30e-6])
 def test_the_setting_says_for_how_long(lasts: float) -> None:
-    awake = Broker(Config(capacity=Capacity(stay_awake=lasts)))._connections.turn.awake
+    awake = Broker(Config(capacity=Capacity(stay_awake=lasts)))._mqtt_server.loop_iteration.awake
     awake.woken()
     awake._pays = TRIAL
     assert list(awake.look(lambda: ["it"])) == (["it"] if lasts else [])

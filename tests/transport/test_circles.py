@@ -46,10 +46,10 @@ async def test_a_reset_leaves_no_circles(scheme: str, engine: str) -> None:
                 await loop.sock_sendall(sock, BEGINNINGS[scheme])
                 if scheme == "ws":
                     await loop.sock_recv(sock, 1000)
-                await until(lambda: len(broker._connections) == 1)
+                await until(lambda: len(broker._mqtt_server) == 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 sock.close()
-                await until(lambda: not broker._connections)
+                await until(lambda: not broker._mqtt_server)
             left: dict[str, int] = {}
             for _ in range(40):  # some linger for a second
                 left = {kind: number - before[kind] for kind, number in count().items()}

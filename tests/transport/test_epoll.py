@@ -18,12 +18,12 @@ import pytest
 
 from broker.errors import ConfigError
 from broker.transport import epoll, tcp
-from broker.transport.base import CHUNK, Awake, Connection, TransportOptions, Turn
+from broker.transport.base import CHUNK, Awake, Connection, LoopIteration, TransportOptions
 from broker.transport.epoll import EVENTS, LONG, READ, TURN, EpollConnection, Poll
 from broker.transport.listen import SocketListener, listen
 from broker.transport.tcp import TcpConnection
 from tests.support.peer import run_async
-from tests.transport.sockets import FOREVER, read_size, receive, run, send, serving, turns
+from tests.transport.sockets import FOREVER, read_size, read_state, receive, run, send, turns
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="epoll is Linux's")
 
@@ -34,7 +34,7 @@ BIG = bytes(range(256)) * (32 << 10)  # 8 MiB
 class Eager:
     """A Reader that takes everything, by a function that gets its connection too."""
 
-    serving = False
+    read_state = False
 
     def __init__(self, connection: Connection, work: Callable[[Connection, bytes], None]) -> None:
         self.connection, self.work = connection, work
@@ -67,7 +67,7 @@ def reset(sock: socket.socket) -> None:
 @run
 async def test_the_engine_is_chosen(engine: str, kind: type) -> None:
     for name in (engine, "auto") if kind is EpollConnection else (engine,):
-        async with serving(engine=name) as server:
+        async with read_state(engine=name) as server:
             connection, sock = await server.pair()
             sock.close()
             assert type(connection) is kind
@@ -82,7 +82,7 @@ def test_a_system_without_epoll(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @run
 async def test_what_the_peer_said_before_it_went_is_read_though_a_write_failed() -> None:
-    async with serving(engine="epoll") as server:
+    async with read_state(engine="epoll") as server:
         connection, sock = await server.pair()
         await send(sock, b"last words")
         reset(sock)
@@ -99,7 +99,7 @@ async def test_what_the_peer_said_before_it_went_is_read_though_a_write_failed()
 
 @run
 async def test_a_write_that_fails_when_nothing_more_can_come_is_the_end() -> None:
-    async with serving(engine="epoll") as server:
+    async with read_state(engine="epoll") as server:
         connection, sock = await server.pair()
         sock.shutdown(socket.SHUT_WR)
         assert await connection.read() == b""
@@ -111,7 +111,7 @@ async def test_a_write_that_fails_when_nothing_more_can_come_is_the_end() -> Non
 
 @run
 async def test_a_write_that_fails_drains_though_nobody_reads() -> None:
-    async with serving(engine="epoll") as server:
+    async with read_state(engine="epoll") as server:
         connection, sock = await server.pair()
         sending = asyncio.create_task(send(sock, BIG))
         connection.write(BIG)
@@ -129,7 +129,7 @@ async def test_a_write_that_fails_drains_though_nobody_reads() -> None:
 async def test_no_connection_takes_more_of_a_turn_than_one_full_read() -> None:
     order: list[int] = []
 
-    async with serving(engine="epoll") as server:
+    async with read_state(engine="epoll") as server:
         pairs = [await server.pair() for _ in range(3)]
         for number, (connection, _) in enumerate(pairs):
             connection.attach(Eager(connection, lambda _, data, n=number: order.append(n)))
@@ -155,9 +155,9 @@ async def test_who_is_ready_by_then_is_read_in_the_same_turn(
     name: str, most: int, expected: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(epoll, name, most)
-    turn, happened = Turn(), list[str]()
+    turn, happened = LoopIteration(), list[str]()
 
-    async with serving(engine="epoll", turn=turn) as server:
+    async with read_state(engine="epoll", turn=turn) as server:
         (first, first_sock), (second, second_sock) = [await server.pair() for _ in range(2)]
 
         def note(connection: Connection, data: bytes) -> None:
@@ -192,7 +192,7 @@ class Wakeful(Awake):
 @run
 async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_another_turn() -> None:
     happened = list[str]()
-    async with serving(engine="epoll", turn=(turn := Turn())) as server:
+    async with read_state(engine="epoll", turn=(turn := LoopIteration())) as server:
         connection, sock = await server.pair()
 
         def note(connection: Connection, data: bytes) -> None:
@@ -213,19 +213,19 @@ async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_a
 @run
 async def test_it_falls_asleep_at_once_where_a_task_has_something_to_do(how: str) -> None:
     """Who is served by a task, or reads by itself, waits for the loop."""
-    async with serving(engine="epoll", turn=(turn := Turn())) as server:
+    async with read_state(engine="epoll", turn=(turn := LoopIteration())) as server:
         connection, sock = await server.pair()
         reader = Picky()
         if how != "nobody":
             connection.attach(reader)
         asked = list[str]()
         turn.awake = Wakeful(lambda: asked.append("first"), lambda: asked.append("second"))
-        reader.leaves, reader.serving = int(how == "leaves"), how == "serving"
+        reader.leaves, reader.read_state = int(how == "leaves"), how == "serving"
         sock.send(b"x")
         await turns(10)
         assert not asked
         assert how == "serving" or await connection.read() == b"x"
-        reader.leaves, reader.serving = 0, False
+        reader.leaves, reader.read_state = 0, False
         if how != "nobody":
             sock.send(b"y")
             await turns(10)
@@ -235,7 +235,7 @@ async def test_it_falls_asleep_at_once_where_a_task_has_something_to_do(how: str
 
 @run
 async def test_outside_of_a_turn_its_end_is_that_of_the_loop_s() -> None:
-    turn, happened = Turn(), list[str]()
+    turn, happened = LoopIteration(), list[str]()
     turn.at_end(lambda: happened.append("later"))
     assert happened == []
     await asyncio.sleep(0)
@@ -253,9 +253,9 @@ async def test_outside_of_a_turn_its_end_is_that_of_the_loop_s() -> None:
 
 @run
 async def test_a_turn_ends_though_a_poll_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    turn = Turn()
+    turn = LoopIteration()
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
-    async with serving(engine="epoll", turn=turn) as server:
+    async with read_state(engine="epoll", turn=turn) as server:
         connection, sock = await server.pair()
         monkeypatch.setattr(epoll, "log", None)  # so that not even that is told
 
@@ -273,7 +273,7 @@ class Picky:
     """A Reader that leaves what it is told to, and what it was offered."""
 
     def __init__(self) -> None:
-        self.leaves, self.serving, self.sizes = 0, False, list[int]()
+        self.leaves, self.read_state, self.sizes = 0, False, list[int]()
 
     def take(self, data: bytes) -> bytes:
         self.sizes.append(len(data))
@@ -287,7 +287,7 @@ class Flood:
     """As many bytes as anybody reads, in place of the system's `read`; and connections to read them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, long: bool = True) -> None:
-        self.poll = Poll(asyncio.get_running_loop(), lambda address: None, 1.0, Turn(), long)  # type: ignore[arg-type, return-value]
+        self.poll = Poll(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), long)  # type: ignore[arg-type, return-value]
         self.most = 1 << 30
         self.connections: list[EpollConnection] = []
         self._sockets: list[socket.socket] = []
@@ -324,16 +324,16 @@ async def test_who_is_done_with_a_full_read_gets_long_ones(monkeypatch: pytest.M
 async def test_who_leaves_some_or_is_not_done_with_it_gets_none(monkeypatch: pytest.MonkeyPatch) -> None:
     flood = Flood(monkeypatch)
     connection, reader = flood.connection()
-    reader.serving = True
+    reader.read_state = True
     connection.receive()
     connection.receive()
-    reader.serving = False
+    reader.read_state = False
     connection.receive()
-    reader.serving = True
+    reader.read_state = True
     connection.receive()
     connection.receive()
     assert reader.sizes == [CHUNK, CHUNK, CHUNK, LONG, CHUNK]
-    reader.serving = False
+    reader.read_state = False
     connection.receive()
     reader.leaves = 1
     connection.receive()
@@ -352,7 +352,7 @@ async def test_memory_is_kept_from_the_first_full_read_on(
     kept: list[bool] = []
     for module in (epoll, tcp):
         monkeypatch.setattr(module, "keep_memory", lambda: kept.append(True))
-    async with serving(engine=engine) as server:
+    async with read_state(engine=engine) as server:
         connection, sock = await server.pair()
         await send(sock, b"x")
         assert await connection.read() == b"x" and not kept
@@ -404,7 +404,7 @@ async def test_few_hold_much_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     pairs[2][0].receive()
     assert [reader.sizes[-1] for _, reader in pairs[:3]] == [LONG, LONG, CHUNK]
     await pairs[0][0].read()
-    pairs[1][1].serving = True
+    pairs[1][1].read_state = True
     await pairs[1][0].read()
     for connection, _ in pairs[2:]:
         connection.receive()
@@ -451,7 +451,7 @@ async def test_what_has_frames_around_it_gets_no_long_reads(monkeypatch: pytest.
     assert reader.sizes == [CHUNK, CHUNK]
     flood.close()
     for url, long in (("ws://127.0.0.1:0", False), ("tcp://127.0.0.1:0", True)):
-        async with serving(url=url, engine="epoll") as server:
+        async with read_state(url=url, engine="epoll") as server:
             assert isinstance(server.listener, SocketListener) and server.listener._poll is not None
             assert bool(server.listener._poll._most_fast) is long
 
@@ -466,7 +466,7 @@ async def test_one_may_end_others_within_a_turn(caplog: pytest.LogCaptureFixture
         for other in connections:
             other.abort()
 
-    async with serving(engine="epoll") as server:
+    async with read_state(engine="epoll") as server:
         pairs = [await server.pair() for _ in range(5)]
         connections += [connection for connection, _ in pairs]
         for connection in connections:
@@ -486,7 +486,7 @@ async def test_a_reader_that_raises_harms_no_other(caplog: pytest.LogCaptureFixt
     def fail(connection: Connection, data: bytes) -> None:
         raise RuntimeError("no")
 
-    async with serving(engine="epoll") as server:
+    async with read_state(engine="epoll") as server:
         first, one = await server.pair()
         second, two = await server.pair()
         with one, two:
@@ -503,7 +503,7 @@ async def test_a_reader_that_raises_harms_no_other(caplog: pytest.LogCaptureFixt
 
 @run
 async def test_more_connections_than_one_turn_looks_at() -> None:
-    async with serving(engine="epoll", backlog=2 * TURN) as server:
+    async with read_state(engine="epoll", backlog=2 * TURN) as server:
         pairs = [await server.pair() for _ in range(TURN + 50)]
         for connection, _ in pairs:
             connection.attach(Eager(connection, lambda connection, data: connection.write(data)))
@@ -517,7 +517,7 @@ async def test_more_connections_than_one_turn_looks_at() -> None:
 @run
 async def test_nothing_is_watched_without_need() -> None:
     """Reading stops at 64 KiB, at the end of the stream, and writing is watched only while it is blocked."""
-    async with serving(engine="epoll", linger=FOREVER) as server:
+    async with read_state(engine="epoll", linger=FOREVER) as server:
         connection, sock = await server.pair()
         made: Any = connection
         with sock:
@@ -542,7 +542,7 @@ async def test_nothing_is_watched_without_need() -> None:
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
 @run
 async def test_its_address_is_known_after_its_end_whoever_has_its_descriptor_then(host: str) -> None:
-    async with serving(f"tcp://{host}:0", engine="epoll") as server:
+    async with read_state(f"tcp://{host}:0", engine="epoll") as server:
         addresses = []
         for _ in range(2):  # the second gets the descriptor of the first
             connection, sock = await server.pair()
@@ -555,7 +555,7 @@ async def test_its_address_is_known_after_its_end_whoever_has_its_descriptor_the
 
 @run
 async def test_the_end_of_the_peer_that_is_here_already_needs_no_linger_time() -> None:
-    async with serving(engine="epoll", linger=FOREVER) as server:
+    async with read_state(engine="epoll", linger=FOREVER) as server:
         connection, sock = await server.pair()
         await send(sock, b"DISCONNECT")
         assert await connection.read() == b"DISCONNECT"
@@ -569,7 +569,7 @@ async def test_the_end_of_the_peer_that_is_here_already_needs_no_linger_time() -
 async def test_the_poll_ends_with_its_last_connection() -> None:
     before = descriptors()
     for kept in (0, 1, 3):
-        async with serving(engine="epoll") as server:
+        async with read_state(engine="epoll") as server:
             pairs = [await server.pair() for _ in range(kept)]
             await server.listener.stop()
             for connection, sock in pairs:
@@ -584,7 +584,7 @@ async def test_the_poll_ends_with_its_last_connection() -> None:
 def test_a_loop_that_ends_before_its_connections_leaves_no_descriptor_open() -> None:
     async def leave() -> None:
         loop = asyncio.get_running_loop()
-        poll = Poll(loop, lambda address: None, 1.0, Turn(), True)  # type: ignore[arg-type, return-value]
+        poll = Poll(loop, lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
         for _ in range(3):
             near, far = socket.socketpair()
             far.close()
@@ -599,7 +599,7 @@ def test_a_loop_that_ends_before_its_connections_leaves_no_descriptor_open() -> 
 
 @run
 async def test_a_descriptor_that_cannot_be_watched_is_closed(caplog: pytest.LogCaptureFixture) -> None:
-    poll = Poll(asyncio.get_running_loop(), lambda address: None, 1.0, Turn(), True)  # type: ignore[arg-type, return-value]
+    poll = Poll(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
     before = descriptors()
     descriptor = os.open(os.devnull, os.O_RDONLY)  # no epoll takes that
     with caplog.at_level(logging.ERROR), pytest.raises(PermissionError):
@@ -610,7 +610,7 @@ async def test_a_descriptor_that_cannot_be_watched_is_closed(caplog: pytest.LogC
 
 @run
 async def test_a_socket_that_another_process_has_too_is_not_watched_after_its_end() -> None:
-    async with serving(engine="epoll") as server:
+    async with read_state(engine="epoll") as server:
         connection, sock = await server.pair()
         made: Any = connection
         poll, inherited = made._poll, os.dup(made.descriptor)  # as a child of fork() has it

@@ -18,32 +18,37 @@ from typing import Any, Final
 
 from broker.core.state import Core
 from broker.mqtt.client import Client, Phase
-from broker.mqtt.fastlane.hook_precheck import Allowed, Judged, Untold
-from broker.mqtt.fastlane.qos1 import AtLeastOnce
-from broker.mqtt.fastlane.qos2 import PUBCOMP, PUBLISH_2, PUBREC, PUBREL, Exactly
-from broker.mqtt.fastlane.recipients import Audience, Audience1, Member
-from broker.mqtt.fastlane.retained import PUBLISH_RETAINED, STORED, Retaining, plain_packet
-from broker.mqtt.fastlane.route_cache import LONGEST, Known
-from broker.mqtt.fastlane.runs import (
-    FEW,
-    FEW_1,
-    LARGE,
-    SHORT,
-    Blocks,
-    Run,
-    Stretch,
-    acknowledged,
-    count_equal,
-    is_begun,
-    part,
-    repeats,
-    rewrite_aliases,
+from broker.mqtt.fastlane.hook_precheck import AllowedTopics, HookPrecheck, RunNotifier
+from broker.mqtt.fastlane.qos1 import Qos1Path
+from broker.mqtt.fastlane.qos2 import PUBCOMP, PUBLISH_2, PUBREC, PUBREL, Qos2Path
+from broker.mqtt.fastlane.recipients import AckedRecipients, Qos0Recipients, Recipient
+from broker.mqtt.fastlane.retained import (
+    PUBLISH_RETAINED,
+    WORK_PER_RETAINED_MESSAGE,
+    RetainedPath,
+    encode_retained_packet,
 )
-from broker.mqtt.fastlane.uniform import Alike
-from broker.mqtt.identity import IDLE
+from broker.mqtt.fastlane.route_cache import MAX_CACHED_TOPIC_BYTES, RouteCache
+from broker.mqtt.fastlane.runs import (
+    MAX_LANE_PACKET_BYTES,
+    MIN_UNIFORM_ACKED_PACKETS,
+    MIN_UNIFORM_QOS0_PACKETS,
+    MIN_VIEW_BYTES,
+    MixedRun,
+    PropertyBlockCache,
+    UniformRun,
+    count_acknowledged,
+    count_uniform,
+    expand_topic_aliases,
+    is_partial_packet,
+    looks_uniform,
+    slice_or_view,
+)
+from broker.mqtt.fastlane.uniform import UniformPath
+from broker.mqtt.identity import NO_BACKPRESSURE
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
-from broker.packet.raw import bounds, rewrite
+from broker.packet.raw import convert_publishes, packet_bounds
 from broker.packet.wire import TopicNames
 
 CONNECTED: Final = Phase.CONNECTED
@@ -51,15 +56,17 @@ PUBLISH_0: Final = 0x30  # first bytes
 PUBLISH_1: Final = 0x32
 PUBACK: Final = 0x40
 PINGREQ: Final = 0xC0
-STEPS: Final = (PUBLISH_2, PUBREC, PUBREL, PUBCOMP)
+QOS2_FIRST_BYTES: Final = (PUBLISH_2, PUBREC, PUBREL, PUBCOMP)
 PINGREQS: Final = re.compile(rb"(?:\xc0\0)++")  # possessive: what may be given back costs 64 bytes each
 PINGRESP: Final = b"\xd0\0"
-MOST: Final = 20_000  # slices handed out for one read, two milliseconds about: then others have a turn
-EACH: Final = 10  # QoS 1 packets that are numbered for one member cost about as much as a slice
-ASKED: Final = 50  # and so do hooks that are asked about a topic
+# slices handed out for one read, two milliseconds about: then others have a turn
+MAX_WORK_PER_READ: Final = 20_000
+# QoS 1 packets that are numbered for one member cost about as much as a slice
+QOS1_PACKETS_PER_WORK: Final = 10
+PERMISSION_CHECK_WORK: Final = 50  # and so do hooks that are asked about a topic
 
 
-class Lane:
+class FastLane:
     """One for all clients of a broker; in the event loop's thread."""
 
     def __init__(
@@ -73,77 +80,79 @@ class Lane:
         limits, hooks = core.config.limits, core.hooks
         self._core = core
         self._budget = core.budget
-        self.known = Known(core, names, check_topic)
+        self.route_cache = RouteCache(core, names, check_topic)
         self._reads = 0
         self._work = 0  # slices handed out for this read
-        self._overhead = core.sessions.terms.overhead
-        self._blocks = Blocks(core.config, names)
-        self._retaining = Retaining(core, LONGEST)
-        self._allowed = Allowed(core, self.known, names, check_topic)
-        self._at_least_once = AtLeastOnce(core)
-        self._untold = Untold(core)
-        self._exactly = Exactly(core, names, self.known, self._allowed, self._at_least_once)
-        self._alike = Alike(core, self.known, self._at_least_once)
-        rooms = self.known, self._allowed, self._alike, self._untold
-        self.judged = Judged(core, names, *rooms, self._take, handle)
+        self._overhead = core.sessions.context.overhead
+        self._blocks = PropertyBlockCache(core.config, names)
+        self._retained_path = RetainedPath(core, MAX_CACHED_TOPIC_BYTES)
+        self._allowed = AllowedTopics(core, self.route_cache, names, check_topic)
+        self._qos1 = Qos1Path(core)
+        self._run_notifier = RunNotifier(core)
+        self._qos2 = Qos2Path(core, names, self.route_cache, self._allowed, self._qos1)
+        self._uniform = UniformPath(core, self.route_cache, self._qos1)
+        rooms = self.route_cache, self._allowed, self._uniform, self._run_notifier
+        self.precheck = HookPrecheck(core, names, *rooms, self._consume_packets, handle)
         self._most_qos = limits.maximum_qos
         self._watched = hooks.inspects_publish
-        self._holds = hooks.holds  # an acknowledgement may have to wait: QoS 0 alone
+        self._holds = hooks.may_hold_acks  # an acknowledgement may have to wait: QoS 0 alone
         few = (PUBLISH_0, PUBLISH_1) if self._most_qos and not self._holds else (PUBLISH_0,)
-        self._alike_for = () if self._watched else few  # first bytes of the packets for it
+        self._uniform_first_bytes = () if self._watched else few  # first bytes of the packets for it
         # What would have to look at every message that is sent.
-        watched = hooks.inspects_delivery or hooks.follows_messages
-        self.open = not (watched or limits.message_expiry_interval or limits.maximum_packet_size < SHORT)
+        watched = hooks.inspects_delivery or hooks.observes_each_message
+        self.enabled = not (
+            watched or limits.message_expiry_interval or limits.maximum_packet_size < MAX_LANE_PACKET_BYTES
+        )
 
-    def take(self, client: Client, data: bytes) -> bytes:
+    def consume(self, client: Client, data: bytes) -> bytes:
         """Serve what can be served of *data*, which *client* sent; gives the rest, from a packet's start on.
 
         The beginning of a packet that is not whole yet is left with the reader.
         """
-        budget, reader, untold = self._budget, client.reader, self._untold
-        if client.session is None or client.phase is not CONNECTED or client.ending is not None:
+        budget, reader, run_notifier = self._budget, client.reader, self._run_notifier
+        if client.session is None or client.phase is not CONNECTED or client.close_reason is not None:
             return data
         shut, at = False, 0
-        if client.waiting is not IDLE or budget.used >= budget.low_from:
-            shut = client.blocked or budget.low or client.swamped
-        if self.judged.asks:  # a hook has done something that leads here
-            self.judged.settle()
+        if client.backpressure is not NO_BACKPRESSURE or budget.used >= budget.low_threshold:
+            shut = client.blocked or budget.is_low or client.should_pause_reading
+        if self.precheck.hook_running:  # a hook has done something that leads here
+            self.precheck.flush_pending()
             return data
-        untold.begin(0)
-        if reader is None and not shut and data[0] in self._alike_for:
-            at = self._alike.take(client, data)
+        run_notifier.start_at(0)
+        if reader is None and not shut and data[0] in self._uniform_first_bytes:
+            at = self._uniform.consume(client, data)
             if at == len(data):
-                client.heard()
-                untold.tell(client, data, at)
+                client.record_activity()
+                run_notifier.notify(client, data, at)
                 return b""
         held = 0 if reader is None else reader.partial
         if shut and data[0] != PUBACK and not held:
             return data
         if held:
-            if held > SHORT:
+            if held > MAX_LANE_PACKET_BYTES:
                 return data
-            data = client.own_reader().take_partial() + data
-        if not at and client.extra.aliases is not None:
-            data = self._without_aliases(client.extra.aliases.names, data)
-        self.known.begin()
+            data = client.ensure_reader().take_partial() + data
+        if not at and client.optional.inbound_aliases is not None:
+            data = self._without_aliases(client.optional.inbound_aliases.names, data)
+        self.route_cache.begin_read()
         try:
-            if self.judged.open and not shut:
-                at = self.judged.take(client, data)
+            if self.precheck.enabled and not shut:
+                at = self.precheck.consume(client, data)
             else:
-                at = self._take(client, data, shut, at, self._watched)
+                at = self._consume_packets(client, data, shut, at, self._watched)
         except BaseException:
-            self.known.forget()  # what was collected half
+            self.route_cache.clear()  # what was collected half
             raise
         end = len(data)
         took = at > 0
-        untold.tell(client, data, at)
-        if at < end and is_begun(data, at):
-            client.own_reader().hold(data[at:])
+        run_notifier.notify(client, data, at)
+        if at < end and is_partial_packet(data, at):
+            client.ensure_reader().hold(data[at:])
             at = end
         if took:
-            client.heard()
-        if (held or client.partial) and (took or at == end):  # else the read loop goes on with it
-            client.note_partial(took)
+            client.record_activity()
+        if (held or client.partial_bytes) and (took or at == end):  # else the read loop goes on with it
+            client.track_partial_packet(took)
         if at == end:
             return b""
         return data[at:] if at else data
@@ -152,17 +161,17 @@ class Lane:
         """*data* with Topic Names in place of the Topic Aliases that it begins with, if it does."""
         if data[2:4] != b"\0\0" and data[3:5] != b"\0\0":
             return data
-        packets, end = rewrite_aliases(data, names, self._blocks.alias_in)
+        packets, end = expand_topic_aliases(data, names, self._blocks.split_alias)
         return packets + data[end:] if end else data
 
-    def _take(self, client: Client, data: bytes, shut: bool, at: int, watched: bool) -> int:
+    def _consume_packets(self, client: Client, data: bytes, shut: bool, at: int, watched: bool) -> int:
         """Where the packets from *at* on end that were served; *shut*: only PUBACKs, which end something.
 
         *watched*: no PUBLISH.
         """
         end, first, allowed = len(data), -1, self._allowed
         self._work = 0
-        allowed.begin(client)
+        allowed.begin_read(client)
         while at < end and data[at] != first:  # whoever stops before more of its kind has a reason
             first = data[at]
             if shut and first != PUBACK:
@@ -173,29 +182,29 @@ class Lane:
                 at = self._take_qos_0(client, data, at)
             elif first == PUBLISH_1 and self._most_qos > 0:
                 at = self._take_qos_1(client, data, at)
-            elif first == PUBLISH_RETAINED and self._retaining.open:
+            elif first == PUBLISH_RETAINED and self._retained_path.enabled:
                 at = self._take_retained(client, data, at)
             elif first == PUBACK:
                 at = self._take_pubacks(client, data, at)
                 if at < end and data[at] == PUBACK:
                     at = self._take_step(client, data, at)
-            elif first in STEPS and self._exactly.open:
+            elif first in QOS2_FIRST_BYTES and self._qos2.enabled:
                 at = self._take_step(client, data, at)
             elif first == PINGREQ:
                 at = self._take_pingreqs(client, data, at)
             else:
                 break
-            if allowed.unasked and allowed.ask(client):  # that was the reason
-                self._work += ASKED
+            if allowed.unchecked_topic and allowed.authorize_unchecked(client):  # that was the reason
+                self._work += PERMISSION_CHECK_WORK
                 first = -1
         return at
 
     def _take_step(self, client: Client, data: bytes, at: int) -> int:
         """Packets of which each is looked up in the tables of its session; where they end."""
-        exactly = self._exactly
-        exactly.left = MOST - self._work
-        at = exactly.take(client, data, at)
-        self._work = MOST - exactly.left
+        qos2 = self._qos2
+        qos2.work_left = MAX_WORK_PER_READ - self._work
+        at = qos2.consume(client, data, at)
+        self._work = MAX_WORK_PER_READ - qos2.work_left
         return at
 
     # ---- PUBLISH
@@ -205,10 +214,10 @@ class Lane:
 
         A hot path. The header is read in place, as in `_take_qos_1`: 35 of 480 ns less (benchmarks/lane.py).
         """
-        five, allowed = client.version is Version.MQTT_5, self._allowed.topics
-        known = self.known.qos_0[five]
-        audience: Audience | None = None
-        opened: list[Member] = []
+        is_v5, allowed = client.version is Version.MQTT_5, self._allowed.topics
+        known = self.route_cache.qos_0[is_v5]
+        recipients: Qos0Recipients | None = None
+        opened: list[Recipient] = []
         begin, count, received, sent, size, last_topic, last_length = at, 0, 0, 0, len(data), b"", 0
         self._reads += 1
         while at + 4 < size and data[at] == PUBLISH_0:
@@ -219,10 +228,10 @@ class Lane:
                 length, start = length & 0x7F | data[at + 2] << 7, at + 3
             end = start + length
             topic_end = start + 2 + (data[start] << 8 | data[start + 1])
-            if end > size or topic_end + five > end:
+            if end > size or topic_end + is_v5 > end:
                 break
-            block_end, changed = topic_end + five, False
-            if five and data[topic_end]:
+            block_end, changed = topic_end + is_v5, False
+            if is_v5 and data[topic_end]:
                 block_end += data[topic_end]
                 block = self._blocks[data[topic_end:block_end]] if block_end <= end else b""
                 if not block:
@@ -231,33 +240,39 @@ class Lane:
             topic = data[start:topic_end]
             if topic != last_topic:
                 if allowed is not None and topic not in allowed:
-                    self._allowed.unasked = topic
+                    self._allowed.unchecked_topic = topic
                     break
-                found = known.get(topic) or self.known.find_0(known, topic, five)
-                if found is None or found is not audience:
-                    if audience is not None:
-                        self._collect(audience, data, begin, at, five)
-                        sent += count * audience.size
+                found = known.get(topic) or self.route_cache.find_qos0(known, topic, is_v5)
+                if found is None or found is not recipients:
+                    if recipients is not None:
+                        self._collect(recipients, data, begin, at, is_v5)
+                        sent += count * recipients.size
                     received, begin, count = received + count, at, 0
-                    audience = found if self._work < MOST and self._opens(found, opened) else None
-                    if audience is None:
+                    recipients = (
+                        found if self._work < MAX_WORK_PER_READ and self._opens(found, opened) else None
+                    )
+                    if recipients is None:
                         break
-                    self._work += audience.size
+                    self._work += recipients.size
                 last_topic = topic
-            elif length == last_length and not changed and repeats(data, at, end, FEW):
-                if number := count_equal(data, at, end - at, data[at:block_end]):
+            elif (
+                length == last_length
+                and not changed
+                and looks_uniform(data, at, end, MIN_UNIFORM_QOS0_PACKETS)
+            ):
+                if number := count_uniform(data, at, end - at, data[at:block_end]):
                     count, at, last_length = count + number, at + number * (end - at), 0
                     continue
                 length = 0
-            if changed and audience is not None:
+            if changed and recipients is not None:
                 other = data[begin:topic_end] + block + data[block_end:end]
-                self._collect(audience, other, 0, len(other), five)
+                self._collect(recipients, other, 0, len(other), is_v5)
                 begin = end
             last_length, count = length, count + 1
             at = end
-        if audience is not None:
-            self._collect(audience, data, begin, at, five)
-            sent += count * audience.size
+        if recipients is not None:
+            self._collect(recipients, data, begin, at, is_v5)
+            sent += count * recipients.size
         self._hand_over(opened, received + count, sent)
         return at
 
@@ -267,87 +282,92 @@ class Lane:
         A hot path: 7.0 us a message of a new topic by the handlers, 2.4 here (50,000 topics of 64 bytes;
         CPython 3.11, 2 cores). For those who hear it, it is the same message without RETAIN.
         """
-        five, size, retaining = client.version is Version.MQTT_5, len(data), self._retaining
-        known, client_id = self.known.retained[five], client.info.client_id
+        is_v5, size, retained_path = client.version is Version.MQTT_5, len(data), self._retained_path
+        known, client_id = self.route_cache.retained[is_v5], client.info.client_id
         allowed = self._allowed.topics
-        room = retaining.room(size - at)
-        opened: list[Member] = []
+        room = retained_path.free_slots(size - at)
+        opened: list[Recipient] = []
         received = sent = 0
         self._reads += 1
-        while at + 4 < size and data[at] == PUBLISH_RETAINED and received < room and self._work < MOST:
-            start, end = bounds(data, at)
+        while (
+            at + 4 < size
+            and data[at] == PUBLISH_RETAINED
+            and received < room
+            and self._work < MAX_WORK_PER_READ
+        ):
+            start, end = packet_bounds(data, at)
             topic_end = start + 2 + (data[start] << 8 | data[start + 1])
-            if end > size or topic_end + five >= end or (five and data[topic_end]):  # empty: it is deleted
+            if end > size or topic_end + is_v5 >= end or (is_v5 and data[topic_end]):  # empty: it is deleted
                 break
             topic = data[start:topic_end]
             if allowed is not None and topic not in allowed:
-                self._allowed.unasked = topic
+                self._allowed.unchecked_topic = topic
                 break
-            name = retaining.name(topic[2:])
+            name = retained_path.decode_simple_topic(topic[2:])
             if not name:
                 break
-            found = known.get(topic) or self.known.find_retained(known, topic, name, five)
+            found = known.get(topic) or self.route_cache.find_retained(known, topic, name, is_v5)
             if found is None:
                 break
             if found.size:
                 if not self._opens(found, opened):
                     break
-                self._collect(found, b"\x30" + data[at + 1 : end], 0, end - at, five)
+                self._collect(found, b"\x30" + data[at + 1 : end], 0, end - at, is_v5)
                 sent += found.size
                 self._work += found.size
-            packet = plain_packet(topic, data[topic_end + 1 : end]) if five else data[at:end]
-            retaining.found.append((packet, name, client_id))
+            packet = encode_retained_packet(topic, data[topic_end + 1 : end]) if is_v5 else data[at:end]
+            retained_path.pending.append((packet, name, client_id))
             received += 1
-            self._work += STORED
+            self._work += WORK_PER_RETAINED_MESSAGE
             at = end
-        retaining.store()
+        retained_path.store_pending()
         self._hand_over(opened, received, sent)
         return at
 
-    def _hand_over(self, opened: list[Member], received: int, sent: int) -> None:
+    def _hand_over(self, opened: list[Recipient], received: int, sent: int) -> None:
         """What was collected of one read leaves, and is counted."""
         for member in opened:
-            member.hand_over()
+            member.flush()
         stats = self._core.stats
         stats.publish_received += received
         stats.messages_received += received
         stats.publish_sent += sent
         stats.messages_sent += sent
 
-    def _opens(self, audience: Audience | None, opened: list[Member]) -> bool:
-        """Whether all of *audience* can take packets of this read."""
-        if audience is None:
+    def _opens(self, recipients: Qos0Recipients | None, opened: list[Recipient]) -> bool:
+        """Whether all of *recipients* can take packets of this read."""
+        if recipients is None:
             return False
-        if audience.read != self._reads:
-            for member in audience.members:
-                if not member.collects:
+        if recipients.checked_in_read != self._reads:
+            for member in recipients.members:
+                if not member.is_collecting:
                     if not member.ready:
                         return False
-                    member.collects = True
+                    member.is_collecting = True
                     opened.append(member)
-            audience.read = self._reads
+            recipients.checked_in_read = self._reads
         return True
 
     @staticmethod
-    def _collect(audience: Audience, data: bytes, begin: int, end: int, five: bool) -> None:
-        stretch = part(data, begin, end) if end - begin > LARGE else data[begin:end]
-        for append in audience.same:
+    def _collect(recipients: Qos0Recipients, data: bytes, begin: int, end: int, is_v5: bool) -> None:
+        stretch = slice_or_view(data, begin, end) if end - begin > MIN_VIEW_BYTES else data[begin:end]
+        for append in recipients.append_same_version:
             append(stretch)
-        if audience.rewritten:
-            other = rewrite(bytes(stretch), five, 0, not five, 0)
-            for append in audience.rewritten:
+        if recipients.append_other_version:
+            other = convert_publishes(bytes(stretch), is_v5, 0, not is_v5, 0)
+            for append in recipients.append_other_version:
                 append(other)
 
     def _take_qos_1(self, client: Client, data: bytes, at: int) -> int:
         """PUBLISH of QoS 1 from *at* on; where what was served, and acknowledged, ends."""
         session = client.session
         assert session is not None
-        if session.inflight.holds or self._core.journal.failure:
+        if session.inflight.has_held or self._core.journal.failure:
             return at
-        five, allowed = client.version is Version.MQTT_5, self._allowed.topics
-        known = self.known.qos_1[five]
-        audience: Audience1 | None = None
-        opened: list[Audience1] = []
+        is_v5, allowed = client.version is Version.MQTT_5, self._allowed.topics
+        known = self.route_cache.qos_1[is_v5]
+        recipients: AckedRecipients | None = None
+        opened: list[AckedRecipients] = []
         identifiers: list[bytes] = []
         size, last_topic, last_length, runs = len(data), b"", 0, True
         while at + 6 < size and data[at] == PUBLISH_1:
@@ -360,10 +380,10 @@ class Lane:
             topic_end = start + 2 + (data[start] << 8 | data[start + 1])
             block_at = topic_end + 2
             identifier = data[topic_end:block_at]
-            if end > size or block_at + five > end or identifier == b"\0\0":
+            if end > size or block_at + is_v5 > end or identifier == b"\0\0":
                 break
-            block_end, block = block_at + five, b""
-            if five and data[block_at]:
+            block_end, block = block_at + is_v5, b""
+            if is_v5 and data[block_at]:
                 block_end += data[block_at]
                 block = self._blocks[data[block_at:block_end]] if block_end <= end else b""
                 if not block:
@@ -371,98 +391,110 @@ class Lane:
             topic = data[start:topic_end]
             if topic != last_topic:
                 if allowed is not None and topic not in allowed:
-                    self._allowed.unasked = topic
+                    self._allowed.unchecked_topic = topic
                     break
-                found = known.get(topic) or self.known.find_1(known, topic, five)
-                if found is None or found is not audience:
-                    if audience is not None and audience.stored:
+                found = known.get(topic) or self.route_cache.find_acked(known, topic, is_v5)
+                if found is None or found is not recipients:
+                    if recipients is not None and recipients.has_durable_member:
                         self._answer_all(client, opened, identifiers)
-                    audience = None
-                    if self._work < MOST:
-                        audience = self._turn_to(found, opened, client, size, identifiers)
+                    recipients = None
+                    if self._work < MAX_WORK_PER_READ:
+                        recipients = self._turn_to(found, opened, client, size, identifiers)
                     self._work += 1 if found is None else len(found.members)
                 last_topic = topic
-            elif runs and length == last_length and audience and not block and repeats(data, at, end, FEW_1):
+            elif (
+                runs
+                and length == last_length
+                and recipients
+                and not block
+                and looks_uniform(data, at, end, MIN_UNIFORM_ACKED_PACKETS)
+            ):
                 self._answer_all(client, opened, identifiers)
-                begin, at = at, self._take_run(client, audience, data, at, end, topic_end)
+                begin, at = at, self._take_run(client, recipients, data, at, end, topic_end)
                 runs = at > begin
-                audience, last_topic, last_length = None, b"", 0
+                recipients, last_topic, last_length = None, b"", 0
                 continue
-            if audience is None or not audience.room or (block and (audience.queued or audience.stored)):
+            if (
+                recipients is None
+                or not recipients.free_slots
+                or (block and (recipients.queuing_count or recipients.has_durable_member))
+            ):
                 break
             last_length = length
             identifiers.append(identifier)
-            audience.heads.append(data[at:topic_end])
-            audience.tails.append(block + data[block_end if block else block_at : end])
-            audience.room -= 1
+            recipients.heads.append(data[at:topic_end])
+            recipients.tails.append(block + data[block_end if block else block_at : end])
+            recipients.free_slots -= 1
             at = end
         self._answer_all(client, opened, identifiers)
         return at
 
     def _turn_to(
         self,
-        found: Audience1 | None,
-        opened: list[Audience1],
+        found: AckedRecipients | None,
+        opened: list[AckedRecipients],
         client: Client,
         size: int,
         identifiers: list[bytes],
-    ) -> Audience1 | None:
+    ) -> AckedRecipients | None:
         """*found*, ready to collect; None if it is not."""
-        if found is None or found.opened:
+        if found is None or found.is_collecting:
             return found
         # Somebody may get messages of two audiences, and in order, and has room for both together.
-        if not found.alone or (opened and not opened[-1].alone):
+        if not found.is_disjoint or (opened and not opened[-1].is_disjoint):
             self._send_all(client, opened)
-        if not self._at_least_once.has_room(found, size):
+        if not self._qos1.has_room(found, size):
             return None
-        if found.stored:  # what is stored is acknowledged by itself
+        if found.has_durable_member:  # what is stored is acknowledged by itself
             self._answer_all(client, opened, identifiers)
-        found.opened = True
+        found.is_collecting = True
         opened.append(found)
         return found
 
-    def _answer_all(self, client: Client, opened: list[Audience1], identifiers: list[bytes]) -> None:
+    def _answer_all(self, client: Client, opened: list[AckedRecipients], identifiers: list[bytes]) -> None:
         """Hand over what was collected, and acknowledge it."""
         stored = self._send_all(client, opened)
         if identifiers:
-            self._at_least_once.answer(client, b"\x40\x02" + b"\x40\x02".join(identifiers), stored)
+            self._qos1.send_pubacks(client, b"\x40\x02" + b"\x40\x02".join(identifiers), stored)
             identifiers.clear()
 
-    def _send_all(self, client: Client, opened: list[Audience1]) -> Any:
+    def _send_all(self, client: Client, opened: list[AckedRecipients]) -> Any:
         """Hand over the QoS 1 packets that were collected; what was stored of the last ones, or None."""
         stored = None
-        five, client_id = client.version is Version.MQTT_5, client.client_id
-        for audience in opened:
-            audience.opened = False
-            if audience.heads:
-                stored = self._send(audience, Stretch(audience.heads, audience.tails, five, client_id))
-                audience.heads, audience.tails = [], []
+        is_v5, client_id = client.version is Version.MQTT_5, client.client_id
+        for recipients in opened:
+            recipients.is_collecting = False
+            if recipients.heads:
+                stored = self._send(
+                    recipients, MixedRun(recipients.heads, recipients.tails, is_v5, client_id)
+                )
+                recipients.heads, recipients.tails = [], []
         opened.clear()
         return stored
 
     def _take_run(
-        self, client: Client, audience: Audience1, data: bytes, at: int, end: int, topic_end: int
+        self, client: Client, recipients: AckedRecipients, data: bytes, at: int, end: int, topic_end: int
     ) -> int:
         """QoS 1 packets that are like the one at *at* but for identifier and payload; where they end."""
-        size, five = end - at, client.version is Version.MQTT_5
-        number = count_equal(data, at, size, data[at:topic_end])
+        size, is_v5 = end - at, client.version is Version.MQTT_5
+        number = count_uniform(data, at, size, data[at:topic_end])
         end = at + number * size
-        if five and data[topic_end + 2 : end : size].count(0) != number:
+        if is_v5 and data[topic_end + 2 : end : size].count(0) != number:
             return at
-        if not number or not self._at_least_once.has_room(audience, end - at):
+        if not number or not self._qos1.has_room(recipients, end - at):
             return at
-        end = at + min(number, audience.room) * size
-        run = Run(data[at:end], size, topic_end - at, five, client.client_id)
-        answer = run.acknowledgements(PUBACK)
+        end = at + min(number, recipients.free_slots) * size
+        run = UniformRun(data[at:end], size, topic_end - at, is_v5, client.client_id)
+        answer = run.encode_acks(PUBACK)
         if not answer:
             return at
-        self._at_least_once.answer(client, answer, self._send(audience, run))
+        self._qos1.send_pubacks(client, answer, self._send(recipients, run))
         return end
 
-    def _send(self, audience: Audience1, stretch: Stretch | Run) -> Any:
-        """See AtLeastOnce.send."""
-        self._work += len(audience.numbered) * stretch.count // EACH
-        return self._at_least_once.send(audience, stretch)
+    def _send(self, recipients: AckedRecipients, stretch: MixedRun | UniformRun) -> Any:
+        """See Qos1Path.forward."""
+        self._work += len(recipients.acked_members) * stretch.count // QOS1_PACKETS_PER_WORK
+        return self._qos1.forward(recipients, stretch)
 
     # ---- PUBACK
 
@@ -471,14 +503,14 @@ class Lane:
         session = client.session
         assert session is not None
         inflight, begin = session.inflight, at
-        while (run := inflight.runs) is not None:
-            number = acknowledged(data, at, PUBACK, run)
+        while (run := inflight.qos1_runs) is not None:
+            number = count_acknowledged(data, at, PUBACK, run)
             if not number:
                 break
-            session.acknowledge_run(number)
+            session.complete_qos1_run(number)
             at += 4 * number
         if at > begin:
-            self._at_least_once.finished(client, session, (at - begin) // 4)
+            self._qos1.resume_after_acks(client, session, (at - begin) // 4)
         return at
 
     def _take_pingreqs(self, client: Client, data: bytes, at: int) -> int:

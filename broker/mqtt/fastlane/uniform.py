@@ -6,41 +6,45 @@ from typing import Final
 
 from broker.core.state import Core
 from broker.mqtt.client import Client
-from broker.mqtt.fastlane.qos1 import AtLeastOnce
-from broker.mqtt.fastlane.route_cache import Known
-from broker.mqtt.fastlane.runs import Run, count_equal, part
-from broker.mqtt.identity import IDLE
+from broker.mqtt.fastlane.qos1 import Qos1Path
+from broker.mqtt.fastlane.route_cache import RouteCache
+from broker.mqtt.fastlane.runs import UniformRun, count_uniform, slice_or_view
+from broker.mqtt.identity import NO_BACKPRESSURE
 from broker.packet.enums import Version
-from broker.packet.raw import rewrite
+from broker.packet.raw import convert_publishes
 
 MQTT_5: Final = Version.MQTT_5
 PUBACK: Final = 0x40  # first byte
 
 
-class Alike:
-    """One for all clients, as the Lane, which can do all of this as well.
+class UniformPath:
+    """One for all clients, as the FastLane, which can do all of this as well.
 
     A read of ten packets costs 3.5 us there and 1.5 here (QoS 0), 11 and 6 (QoS 1; CPython 3.11, 2 cores).
     """
 
-    __slots__ = ("_at_least_once", "_journal", "_known", "_stats", "_terms", "_tree", "_verdicts")
+    __slots__ = ("_context", "_journal", "_permissions", "_qos1", "_route_cache", "_stats", "_tree")
 
-    def __init__(self, core: Core, known: Known, at_least_once: AtLeastOnce) -> None:
-        self._known = known
-        self._at_least_once = at_least_once
+    def __init__(self, core: Core, route_cache: RouteCache, qos1: Qos1Path) -> None:
+        self._route_cache = route_cache
+        self._qos1 = qos1
         self._journal = core.journal
         self._tree = core.tree
-        self._terms = core.sessions.terms
+        self._context = core.sessions.context
         self._stats = core.stats
-        self._verdicts = core.hooks.verdicts
+        self._permissions = core.hooks.permissions
 
-    def take(self, client: Client, data: bytes) -> int:
+    def consume(self, client: Client, data: bytes) -> int:
         """Where the packets end that were served: the first, and those like it if no other kind follows it.
 
         *data* begins with PUBLISH of QoS 0 or 1. Those that need a look at more than their header are left.
         """
-        size, five, known = len(data), client.version is MQTT_5, self._known
-        if size < 6 or self._tree.generation != known.generation or self._terms.turnover != known.turnover:
+        size, is_v5, route_cache = len(data), client.version is MQTT_5, self._route_cache
+        if (
+            size < 6
+            or self._tree.generation != route_cache.tree_generation
+            or self._context.connection_generation != route_cache.connection_generation
+        ):
             return 0
         length, start = data[1], 2
         if length > 0x7F:
@@ -50,59 +54,63 @@ class Alike:
         end, first = start + length, data[0]
         topic_end = start + 2 + (data[start] << 8 | data[start + 1])
         block_at = topic_end + (first & 2)
-        if end > size or block_at + five > end or (five and data[block_at]):
+        if end > size or block_at + is_v5 > end or (is_v5 and data[block_at]):
             return 0
         if end + 1 < size and (data[end] != first or data[end + 1] != data[1]):
             return 0
-        verdicts = self._verdicts
-        if verdicts is not None and data[start:topic_end] not in verdicts.of(client.info):
+        permissions = self._permissions
+        if permissions is not None and data[start:topic_end] not in permissions.allowed_topics(client.info):
             return 0
         if first & 2:
-            return self._take_1(client, data, end, topic_end, five)
-        return self._take_0(data, end, topic_end, five)
+            return self._take_1(client, data, end, topic_end, is_v5)
+        return self._take_0(data, end, topic_end, is_v5)
 
-    def _take_0(self, data: bytes, end: int, topic_end: int, five: bool) -> int:
+    def _take_0(self, data: bytes, end: int, topic_end: int, is_v5: bool) -> int:
         """QoS 0: the bytes as they came are handed on. The first packet ends at *end*."""
-        audience = self._known.qos_0[five].get(data[data[1] >> 7 | 2 : topic_end])
-        if audience is None:
+        recipients = self._route_cache.qos_0[is_v5].get(data[data[1] >> 7 | 2 : topic_end])
+        if recipients is None:
             return 0
-        members = audience.members
+        members = recipients.members
         for member in members:
-            queued = member.session.extra.queued_qos_0
-            if queued or (member.outbound.waiting is not IDLE and not member.ready):
+            queued = member.session.optional.queued_qos_0
+            if queued or (member.output.backpressure is not NO_BACKPRESSURE and not member.ready):
                 return 0
         count = 1
         packets: bytes | memoryview = data
         if end < len(data):
-            count = count_equal(data, 0, end, data[: topic_end + five])
+            count = count_uniform(data, 0, end, data[: topic_end + is_v5])
             end *= count
             if end < len(data):
-                packets = part(data, 0, end)
-        other = rewrite(bytes(packets), five, 0, not five, 0) if audience.rewritten else b""
+                packets = slice_or_view(data, 0, end)
+        other = (
+            convert_publishes(bytes(packets), is_v5, 0, not is_v5, 0)
+            if recipients.append_other_version
+            else b""
+        )
         for member in members:
-            member.outbound.put(packets if member.five == five else other, count)
+            member.output.put(packets if member.is_v5 == is_v5 else other, count)
         stats = self._stats
         stats.publish_received += count
         stats.messages_received += count
-        stats.publish_sent += count * audience.size
+        stats.publish_sent += count * recipients.size
         return end
 
-    def _take_1(self, client: Client, data: bytes, end: int, topic_end: int, five: bool) -> int:
+    def _take_1(self, client: Client, data: bytes, end: int, topic_end: int, is_v5: bool) -> int:
         """QoS 1: numbered, sent and acknowledged. The first packet ends at *end*."""
         session = client.session
-        if session is None or session.inflight.holds or self._journal.failure:
+        if session is None or session.inflight.has_held or self._journal.failure:
             return 0
-        audience = self._known.qos_1[five].get(data[data[1] >> 7 | 2 : topic_end])
-        if audience is None or not self._at_least_once.has_room(audience, len(data)):
+        recipients = self._route_cache.qos_1[is_v5].get(data[data[1] >> 7 | 2 : topic_end])
+        if recipients is None or not self._qos1.has_room(recipients, len(data)):
             return 0
-        count = 1 if end == len(data) else count_equal(data, 0, end, data[:topic_end])
-        count = count if count < audience.room else audience.room
+        count = 1 if end == len(data) else count_uniform(data, 0, end, data[:topic_end])
+        count = count if count < recipients.free_slots else recipients.free_slots
         stop = end * count
-        if five and data[topic_end + 2 : stop : end].count(0) != count:
+        if is_v5 and data[topic_end + 2 : stop : end].count(0) != count:
             return 0
-        run = Run(data if stop == len(data) else data[:stop], end, topic_end, five, client.client_id)
-        answer = run.acknowledgements(PUBACK)
+        run = UniformRun(data if stop == len(data) else data[:stop], end, topic_end, is_v5, client.client_id)
+        answer = run.encode_acks(PUBACK)
         if not answer:
             return 0
-        self._at_least_once.answer(client, answer, self._at_least_once.send(audience, run))
+        self._qos1.send_pubacks(client, answer, self._qos1.forward(recipients, run))
         return stop

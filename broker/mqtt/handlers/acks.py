@@ -12,7 +12,7 @@ from broker.mqtt.handlers.publish import slow_down
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import NEVER_ROUTED, Message
 from broker.packet.packets import Puback, Pubcomp, Pubrec, Pubrel
-from broker.session.delivery import State
+from broker.session.delivery import DeliveryState
 from broker.session.session import Session
 
 PUBREL: Final = 0x62  # first bytes
@@ -23,25 +23,25 @@ def handle_puback(core: Core, client: Client, packet: Puback) -> None:
     """PUBACK: the QoS 1 message is done, whatever the code says [MQTT-4.4.0-2]. Unknown: ignored."""
     assert client.session is not None
     delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBACK, packet.reason_code)
-    if delivery is not None and core.hooks.hears_acknowledged:
+    if delivery is not None and core.hooks.has_on_acknowledged:
         core.hooks.on_acknowledged(client.client_id, delivery.message, 1, packet.reason_code)
-    client.resume_feed()
+    client.resume_retained_feeds()
 
 
 def handle_pubrec(core: Core, client: Client, packet: Pubrec) -> None:
     """PUBREC: PUBREL, or the end of the flow for 0x80 and above [MQTT-4.3.3-4]."""
     assert client.session is not None
-    before = core.journal.changes
+    before = core.journal.change_count
     delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBREC, packet.reason_code)
     if delivery is None:
         if packet.reason_code < 0x80:  # a failure ends the flow, so the client expects no PUBREL
             _answer_unknown(core, client, Pubrel, packet.packet_id, PUBREL)
-    elif delivery.state is State.WAIT_PUBCOMP:  # from PUBREL on the client may forget the identifier
-        after = core.journal.promise(before, delivery.message.topic_name)
-        client.acknowledge(PUBREL, packet.packet_id, after)
-    elif core.hooks.hears_acknowledged:  # it was refused
+    elif delivery.state is DeliveryState.WAIT_PUBCOMP:  # from PUBREL on the client may forget the identifier
+        after = core.journal.require_commit(before, delivery.message.topic_name)
+        client.send_success_ack(PUBREL, packet.packet_id, after)
+    elif core.hooks.has_on_acknowledged:  # it was refused
         core.hooks.on_acknowledged(client.client_id, delivery.message, 2, packet.reason_code)
-    client.resume_feed()
+    client.resume_retained_feeds()
 
 
 def handle_pubrel(core: Core, client: Client, packet: Pubrel) -> Awaitable[None] | None:
@@ -51,16 +51,16 @@ def handle_pubrel(core: Core, client: Client, packet: Pubrel) -> Awaitable[None]
     """
     session = client.session
     assert session is not None
-    message = session.inflight.held_as(packet.packet_id)
+    message = session.inflight.get_held(packet.packet_id)
     if message is None:
         _answer_unknown(core, client, Pubcomp, packet.packet_id, PUBCOMP)
         return None
     expired = message.expires_at is not None and message.expires_at < core.clock()
-    before = core.journal.changes
+    before = core.journal.change_count
     if message.retain and not expired:
-        if core.hooks.stores_retained:
+        if core.hooks.has_store_retained:
             return _store_by_hook(core, client, session, packet.packet_id, message, before)
-        core.router.retain_now(message, owned=True)
+        core.router.retain_builtin(message, owned=True)
     return _let_go(core, client, session, packet.packet_id, message, before, expired)
 
 
@@ -84,17 +84,17 @@ def _let_go(
     expired: bool,
 ) -> Awaitable[None] | None:
     """Route *message*, which nobody holds any more, and answer; *before* is from when PUBREL came."""
-    session.let_go(packet_id)
+    session.release_held(packet_id)
     if expired:  # the flow goes on, the message does not [MQTT-4.3.3-13]
         if (message.expires_at or 0.0) > NEVER_ROUTED / 2:  # what a hook has seen to was counted at PUBLISH
             core.dropped(client.client_id, message, "expired")
     else:
-        _route_held(core, message, core.journal.promise(before, message.topic_name))
+        _route_held(core, message, core.journal.require_commit(before, message.topic_name))
     paused = slow_down(core, client) if core.flow.overflowed and not expired else None
-    if client.extra.receiving is not None:
-        client.extra.receiving.discard(packet_id)
-    client.acknowledge(PUBCOMP, packet_id, core.journal.promise(before, message.topic_name))
-    client.resume_feed()
+    if client.optional.inbound_qos2_ids is not None:
+        client.optional.inbound_qos2_ids.discard(packet_id)
+    client.send_success_ack(PUBCOMP, packet_id, core.journal.require_commit(before, message.topic_name))
+    client.resume_retained_feeds()
     return paused
 
 
@@ -103,20 +103,20 @@ def _route_held(core: Core, message: Message, after: int) -> None:
 
     Else a crash would make the client repeat its PUBREL, and us route the message once more.
     """
-    core.journal.gate = after
+    core.journal.delivery_gate_batch = after
     try:
         core.router.route(message)
     finally:
-        core.journal.gate = 0
+        core.journal.delivery_gate_batch = 0
 
 
 def handle_pubcomp(core: Core, client: Client, packet: Pubcomp) -> None:
     """PUBCOMP: the QoS 2 message is done. Unknown: ignored."""
     assert client.session is not None
     delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBCOMP, packet.reason_code)
-    if delivery is not None and core.hooks.hears_acknowledged:
+    if delivery is not None and core.hooks.has_on_acknowledged:
         core.hooks.on_acknowledged(client.client_id, delivery.message, 2, packet.reason_code)
-    client.resume_feed()
+    client.resume_retained_feeds()
 
 
 def _answer_unknown(
@@ -126,9 +126,9 @@ def _answer_unknown(
 
     What it stood for may be on its way to the disk, and the answer must not come before it.
     """
-    after = core.journal.latest
+    after = core.journal.pending_batch
     if client.version is Version.MQTT_5:
         unknown = MqttError("packet identifier not found", ReasonCode.PACKET_IDENTIFIER_NOT_FOUND)
-        client.answer(answer(packet_id, unknown.reason, client.explain(unknown)), after)
+        client.send_ack(answer(packet_id, unknown.reason, client.error_properties(unknown)), after)
     else:
-        client.acknowledge(first_byte, packet_id, after)
+        client.send_success_ack(first_byte, packet_id, after)

@@ -17,8 +17,8 @@ from broker.errors import (
 from broker.hook.base import AuthStep
 from broker.log_limiter import quote
 from broker.mqtt.client import Client, Phase
-from broker.mqtt.handlers.subscribe import check_subscriptions_again
-from broker.mqtt.session_lifecycle import count_user
+from broker.mqtt.handlers.subscribe import reauthorize_subscriptions
+from broker.mqtt.session_lifecycle import update_user_count
 from broker.packet.enums import Version
 from broker.packet.packets import Auth, Connect, Properties
 from broker.packet.wire import string_bytes
@@ -27,7 +27,7 @@ Accept = Callable[[Core, Client, Connect, dict[str, Any]], Awaitable[None] | Non
 
 
 @dataclass(slots=True)
-class Exchange:
+class AuthExchange:
     """An exchange on its way. *packet* began it, None when re-authenticating; *accept* comes after it.
 
     *claimed* is the User Name that the hook gives a connection which authenticates again: until the
@@ -41,10 +41,10 @@ class Exchange:
 
 
 async def begin_authentication(core: Core, client: Client, packet: Connect, accept: Accept) -> None:
-    """CONNECT names an Authentication Method: go on by AUTH packets until the hook is content."""
+    """CONNECT names an Authentication HookMethod: go on by AUTH packets until the hook is content."""
     client.phase = Phase.AUTHENTICATING
     method = packet.properties["authentication_method"]
-    client.own().exchange = Exchange(method, packet, accept)
+    client.ensure_optional().auth_exchange = AuthExchange(method, packet, accept)
     await _step(core, client, packet.properties)
 
 
@@ -57,24 +57,24 @@ async def handle_auth(core: Core, client: Client, packet: Auth) -> None:
     if packet.properties.get("authentication_method") != method:
         other = BadAuthenticationMethod if before_connack else ProtocolError
         raise other("AUTH and CONNECT name different Authentication Methods")
-    if client.extra.exchange is None:
+    if client.optional.auth_exchange is None:
         if packet.reason_code != ReasonCode.RE_AUTHENTICATE:
             raise ProtocolError("the client sent AUTH, but no authentication is in progress")
-        client.own().exchange = Exchange(method)
+        client.ensure_optional().auth_exchange = AuthExchange(method)
     elif packet.reason_code != ReasonCode.CONTINUE_AUTHENTICATION:
         raise ProtocolError(f"AUTH 0x{packet.reason_code:02X} during an exchange")
     await _step(core, client, packet.properties)
 
 
 async def _step(core: Core, client: Client, properties: Properties) -> None:
-    exchange = client.extra.exchange
-    assert isinstance(exchange, Exchange)
+    exchange = client.optional.auth_exchange
+    assert isinstance(exchange, AuthExchange)
     step = await _ask(core, client, exchange, properties.get("authentication_data"))
     answer = _answer(core, client, exchange.method, step)
     if not step.done:
         client.send(Auth(ReasonCode.CONTINUE_AUTHENTICATION, answer))
         return
-    client.own().exchange = None
+    client.ensure_optional().auth_exchange = None
     if exchange.packet is not None and exchange.accept is not None:
         waits = exchange.accept(core, client, exchange.packet, _for_connack(answer))
         if waits is not None:
@@ -84,7 +84,7 @@ async def _step(core: Core, client: Client, properties: Properties) -> None:
         client.send(Auth(ReasonCode.SUCCESS, answer))
 
 
-async def _ask(core: Core, client: Client, exchange: Exchange, data: bytes | None) -> AuthStep:
+async def _ask(core: Core, client: Client, exchange: AuthExchange, data: bytes | None) -> AuthStep:
     """The hook's answer. A User Name that it sets while re-authenticating is kept apart for now."""
     info, user_name = client.info, client.info.user_name
     try:
@@ -104,12 +104,12 @@ async def _re_authenticated(core: Core, client: Client, claimed: str | None) -> 
             )
         check_user_name(claimed)
         client.info.user_name = claimed
-        count_user(core, client, claimed)
+        update_user_count(core, client, claimed)
         if client.session is not None:
             client.session.user_name = claimed
-            client.session.note()
+            client.session.save()
     if protocol.re_check_subscriptions:
-        await check_subscriptions_again(core, client)
+        await reauthorize_subscriptions(core, client)
 
 
 def check_user_name(user_name: object) -> None:
@@ -125,7 +125,7 @@ def _answer(core: Core, client: Client, method: str, step: AuthStep) -> dict[str
     answer: dict[str, Any] = {"authentication_method": method}
     if step.data is not None:
         answer["authentication_data"] = step.data
-    if client.asked.problem_information:
+    if client.options.request_problem_information:
         if step.reason_string is not None and core.config.protocol.reason_strings:
             answer["reason_string"] = step.reason_string
         if step.user_properties:

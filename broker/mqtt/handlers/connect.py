@@ -27,24 +27,24 @@ from broker.log_limiter import quote
 from broker.mqtt.client import Client, Phase
 from broker.mqtt.handlers.auth import begin_authentication, check_user_name
 from broker.mqtt.handlers.publish import check_publish_topic, check_user_properties, is_utf8
-from broker.mqtt.identity import Asked, asked
-from broker.mqtt.refusal import sendable
+from broker.mqtt.identity import ConnectOptions, intern_connect_options
+from broker.mqtt.refusal import encodable_properties
 from broker.mqtt.session_lifecycle import (
-    _check_owner,
-    _take_over,
-    count_user,
+    check_session_owner,
     end_session,
-    finish,
+    maybe_await,
     publish_will,
+    take_over_session,
+    update_user_count,
 )
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Properties, Will
 from broker.packet.properties import Place, property_block
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.session.alias import OutboundAliases
-from broker.session.record import record_session
+from broker.session.record import attach_recorder
 from broker.session.session import Session
-from broker.session.will import PendingWill, will_of
+from broker.session.will import PendingWill, will_from_connect
 from broker.topic.name import check_topic_name
 
 log = logging.getLogger("broker.client")
@@ -66,12 +66,12 @@ def handle_connect(core: Core, client: Client, packet: Connect) -> Awaitable[Non
         )
     _check_version(core, packet)
     client.version = packet.version
-    client.asked = _asked(core, packet, packet.keep_alive)
+    client.options = _asked(core, packet, packet.keep_alive)
     _check_connect(core, packet)
     _introduce(core, client, packet)
     if "authentication_method" in packet.properties:
-        return begin_authentication(core, client, packet, accept)
-    return accept(core, client, packet, {})
+        return begin_authentication(core, client, packet, accept_connect)
+    return accept_connect(core, client, packet, {})
 
 
 def _check_version(core: Core, packet: Connect) -> None:
@@ -127,11 +127,13 @@ def _check_will(core: Core, will: Will) -> None:
 
 def _introduce(core: Core, client: Client, packet: Connect) -> None:
     if core.config.tls.user_name != "connect":  # then nothing else gives a name
-        packet.user_name = certificate_name(client.peer.certificate or {}, core.config.tls.user_name)
+        packet.user_name = user_name_from_certificate(
+            client.peer.certificate or {}, core.config.tls.user_name
+        )
     client.client_id = packet.client_id
     client.user_name = packet.user_name
     method = packet.properties.get("authentication_method")
-    if core.hooks.look or method is not None:
+    if core.hooks.has_hooks or method is not None:
         info = client.info
         info.version, info.clean_start = packet.version, packet.clean_start
         info.keep_alive = packet.keep_alive
@@ -140,7 +142,7 @@ def _introduce(core: Core, client: Client, packet: Connect) -> None:
         info.session_expiry_interval = _expiry_asked(core, packet)
 
 
-def certificate_name(certificate: dict[str, Any], source: str) -> str | None:
+def user_name_from_certificate(certificate: dict[str, Any], source: str) -> str | None:
     """The Common Name of a verified certificate, or its first Subject Alternative Name; None without [B29].
 
     *certificate* is in the form of `SSLSocket.getpeercert()`.
@@ -152,7 +154,7 @@ def certificate_name(certificate: dict[str, Any], source: str) -> str | None:
     return names[-1] if names else None
 
 
-def accept(
+def accept_connect(
     core: Core, client: Client, packet: Connect, announcements: dict[str, Any]
 ) -> Awaitable[None] | None:
     """The peer is who it says: authorize it and give it its session. May have to wait.
@@ -160,7 +162,7 @@ def accept(
     *announcements* go into the CONNACK as they are: the last word of enhanced authentication.
     """
     hooks, asks = core.hooks, core.config.protocol.authorize_will == "connect" and packet.will is not None
-    if hooks.authenticates or (asks and hooks.judges_publish):
+    if hooks.authenticates or (asks and hooks.checks_publish):
         return _authorize(core, client, packet, announcements)
     check_user_name(client.user_name)
     _check_anonymous(core, client, packet)
@@ -194,11 +196,11 @@ def _admit(
     will = None if packet.will is None else _will(core, packet)
     if not core.turns.is_free(packet.client_id) or _comes_after(core, packet):
         return _admit_in_turn(core, client, packet, will, announcements)
-    changes = core.journal.changes
+    changes = core.journal.change_count
     _check_store(core, packet)
     session, present = _session_for(core, client, packet, core.sessions.get(packet.client_id))
     _start(core, client, packet, session, present, will, announcements, changes)
-    return _begin_greeting(core, client, present, None) if core.hooks.greets else None
+    return _begin_greeting(core, client, present, None) if core.hooks.observes_connects else None
 
 
 def _comes_after(core: Core, packet: Connect) -> bool:
@@ -208,21 +210,21 @@ def _comes_after(core: Core, packet: Connect) -> bool:
     session = core.sessions.get(packet.client_id)
     if session is None:
         return False
-    return packet.clean_start or min(session.will_due, session.ends_at) <= core.clock()
+    return packet.clean_start or min(session.will_due, session.expires_at) <= core.clock()
 
 
 async def _admit_in_turn(
     core: Core, client: Client, packet: Connect, will: PendingWill | None, announcements: dict[str, Any]
 ) -> None:
-    async with core.turns.of(packet.client_id):
-        changes = core.journal.changes
+    async with core.turns.lock(packet.client_id):
+        changes = core.journal.change_count
         _check_store(core, packet)
-        before = await _take_over(core, client, packet)
+        before = await take_over_session(core, client, packet)
         left = await _session_left(core, client, packet)
         _check_room(core, client, packet)  # again, after all that may wait
         session, present = _session_for(core, client, packet, left)
         _start(core, client, packet, session, present, will, announcements, changes)
-    if core.hooks.greets:
+    if core.hooks.observes_connects:
         await _begin_greeting(core, client, present, before)
 
 
@@ -230,7 +232,9 @@ def _begin_greeting(
     core: Core, client: Client, present: bool, before: asyncio.Task[None] | None
 ) -> Awaitable[None]:
     """A takeover ends this connection, but not what the hooks are owed about it."""
-    greeting = client.own().greeting = asyncio.create_task(_greet(core, client, present, before))
+    greeting = client.ensure_optional().connect_hooks_task = asyncio.create_task(
+        _greet(core, client, present, before)
+    )
     return asyncio.shield(greeting)
 
 
@@ -247,7 +251,11 @@ async def _greet(core: Core, client: Client, present: bool, before: asyncio.Task
 
 def _check_given(client_id: object) -> None:
     """A ClientID that a hook gave must be one that CONNACK can carry."""
-    if not isinstance(client_id, str) or not client_id or not sendable({ASSIGNED: client_id}, Place.CONNACK):
+    if (
+        not isinstance(client_id, str)
+        or not client_id
+        or not encodable_properties({ASSIGNED: client_id}, Place.CONNACK)
+    ):
         raise ImplementationSpecificError(
             f"on_connect set an invalid client_id: expected a non-empty string, got {client_id!r}"
         )
@@ -256,7 +264,7 @@ def _check_given(client_id: object) -> None:
 def _will(core: Core, packet: Connect) -> PendingWill | None:
     """The will of *packet*, which a hook may have changed; QuotaExceeded when there is no room for it."""
     try:
-        will = will_of(packet)
+        will = will_from_connect(packet)
         if will is not None:
             check_topic_name(will.message.topic_name)
             property_block(will.message.properties, Place.PUBLISH)
@@ -266,14 +274,14 @@ def _will(core: Core, packet: Connect) -> PendingWill | None:
                 raise ValueError("the payload must be bytes and the QoS must be 0, 1 or 2")
     except (AttributeError, TypeError, ValueError, KeyError) as error:
         raise ImplementationSpecificError(f"on_connect set an invalid will: {error}") from error
-    if will is not None and not core.budget.has(will.message.size):
+    if will is not None and not core.budget.has_room(will.message.size):
         raise QuotaExceeded("not enough memory for the will (capacity.maximum_bytes)")
     return will
 
 
 async def _authorize_will(core: Core, client: Client, packet: Connect) -> None:
     """A will that could not be published now refuses the connection [B26]; it is asked about again later."""
-    will = will_of(packet)
+    will = will_from_connect(packet)
     assert will is not None
     await core.hooks.on_publish(client.info, will.message)
 
@@ -325,10 +333,10 @@ def _check_store(core: Core, packet: Connect) -> None:
     if core.journal.failure is None:
         return
     session = core.sessions.get(packet.client_id)
-    stored = session is not None and session.recorder is not None and session.recorder.stored
+    stored = session is not None and session.recorder is not None and session.recorder.is_committed
     lasts = min(_expiry_asked(core, packet), core.config.limits.session_expiry_interval) > 0
     if (stored and packet.clean_start) or (lasts and not stored):
-        core.journal.check()
+        core.journal.check_writable()
 
 
 async def _session_left(core: Core, client: Client, packet: Connect) -> Session | None:
@@ -338,11 +346,11 @@ async def _session_left(core: Core, client: Client, packet: Connect) -> Session 
         return None
     if session.will_due <= core.clock():
         await publish_will(core, session)  # due before the next look at deadlines
-    over = session.ends_at <= core.clock()
+    over = session.expires_at <= core.clock()
     if over or packet.clean_start:
         if not over:
-            _check_owner(core, session.user_name, client)
-        await finish(end_session(core, session, "expired" if over else "ended"))
+            check_session_owner(core, session.user_name, client)
+        await maybe_await(end_session(core, session, "expired" if over else "ended"))
         return None
     return session
 
@@ -353,16 +361,16 @@ def _session_for(
     """The session to go on with, and whether it was there before: *session*, or a new one."""
     sessions = core.sessions
     if session is not None:
-        _check_owner(core, session.user_name, client)
+        check_session_owner(core, session.user_name, client)
         return session, True
     if len(sessions) >= core.config.capacity.maximum_sessions:
         raise QuotaExceeded(
             f"too many sessions (capacity.maximum_sessions = {core.config.capacity.maximum_sessions})"
         )
-    if core.budget.scarce:
+    if core.budget.is_critical:
         raise QuotaExceeded("not enough memory for a new session (capacity.maximum_bytes)")
     session = sessions.create(packet.client_id)
-    session.charge(sessions.cost(packet.client_id, packet.user_name))
+    session.reserve_fixed_bytes(sessions.empty_session_bytes(packet.client_id, packet.user_name))
     return session, False
 
 
@@ -385,36 +393,36 @@ def _start(
     properties = packet.properties
     session.expiry_interval = min(_expiry_asked(core, packet), limits.session_expiry_interval)
     session.set_will(will)
-    if core.hooks.look:
-        session.info = None if will is None else client.info
+    if core.hooks.has_hooks:
+        session.will_client_info = None if will is None else client.info
         client.info.session_expiry_interval = session.expiry_interval
     session.user_name = client.user_name
     session.version = client.version
-    record_session(session, core.journal)
+    attach_recorder(session, core.journal)
     client.session = session
     keep_alive = _keep_alive(core, packet)
     if keep_alive != packet.keep_alive:
         client.info  # noqa: B018  made now, since it says what the client asked for
     else:
-        keep_alive = client.asked.keep_alive
-    client.asked = _asked(core, packet, keep_alive)  # again: a hook may have changed the packet
+        keep_alive = client.options.keep_alive
+    client.options = _asked(core, packet, keep_alive)  # again: a hook may have changed the packet
     _note_limits(core, client, properties)
     window = min(properties.get("receive_maximum", 65535), limits.outbound_receive_maximum)
     session.attach(client, window)
     core.clients[session.client_id] = client
-    count_user(core, client, client.user_name)
+    update_user_count(core, client, client.user_name)
     client.phase = Phase.CONNECTED
-    client.accepted()
+    client.mark_authenticated()
     if packet.version is Version.MQTT_5:
         announcements.update(_announce(core, client, packet, session))
     if core.journal.failure is None:
-        client.cork(core.journal.promise(changes))
+        client.cork(core.journal.require_commit(changes))
     client.send(Connack(present and packet.version is not Version.MQTT_3_1, 0, announcements))
     log_connected(client, present)
-    if core.hooks.look:
+    if core.hooks.has_hooks:
         core.hooks.on_connack(client.info, 0, present)
         core.hooks.on_session(session.client_id, "resumed" if present else "created", len(session.queue))
-    session.pump()
+    session.send_pending()
 
 
 def log_connected(client: Client, present: bool) -> None:
@@ -428,12 +436,12 @@ def _note_limits(core: Core, client: Client, properties: Properties) -> None:
     limits = core.config.limits
     allowed = min(properties.get("topic_alias_maximum", 0), limits.outbound_topic_alias_maximum)
     if allowed:
-        client.own().outbound_aliases = OutboundAliases(allowed)
+        client.ensure_optional().outbound_aliases = OutboundAliases(allowed)
 
 
-def _asked(core: Core, packet: Connect, keep_alive: int) -> Asked:
+def _asked(core: Core, packet: Connect, keep_alive: int) -> ConnectOptions:
     properties = packet.properties
-    return asked(
+    return intern_connect_options(
         packet.clean_start, keep_alive, _expiry_asked(core, packet), properties.get("maximum_packet_size"),
         bool(properties.get("request_problem_information", 1)), packet.bridge,
     )  # fmt: skip
@@ -456,7 +464,7 @@ def _keep_alive(core: Core, packet: Connect) -> int:
     return packet.keep_alive
 
 
-def announced(limits: Limits) -> dict[str, Any]:
+def connack_limit_properties(limits: Limits) -> dict[str, Any]:
     """What each CONNACK of 5.0 says of *limits*: what differs from the standard's default [MQTT5 3.2.2.3]."""
     found: dict[str, Any] = {}
     if limits.receive_maximum < 65535:
@@ -480,16 +488,16 @@ def announced(limits: Limits) -> dict[str, Any]:
 
 def _announce(core: Core, client: Client, packet: Connect, session: Session) -> dict[str, Any]:
     """The CONNACK properties for *client*."""
-    found = announced(core.config.limits)
+    found = connack_limit_properties(core.config.limits)
     said: dict[str, Any] = {}  # by hooks and settings: may be more than a packet can carry
-    if session.expiry_interval != client.asked.expiry_interval:
+    if session.expiry_interval != client.options.session_expiry_interval:
         found["session_expiry_interval"] = session.expiry_interval
-    if client.asked.keep_alive != packet.keep_alive:
-        found["server_keep_alive"] = client.asked.keep_alive
+    if client.options.keep_alive != packet.keep_alive:
+        found["server_keep_alive"] = client.options.keep_alive
     template = core.config.protocol.response_information
     if template and packet.properties.get("request_response_information"):
         said["response_information"] = template.replace("{client_id}", client.client_id)
     asks = core.hooks.authenticates or "authentication_method" in packet.properties
     if asks and client.info.user_properties:
         said["user_property"] = list(client.info.user_properties)
-    return found | sendable(said, Place.CONNACK)
+    return found | encodable_properties(said, Place.CONNACK)

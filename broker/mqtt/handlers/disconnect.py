@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 from broker.core.state import Core
 from broker.errors import DisconnectedByClient, ProtocolError
 from broker.mqtt.client import Client
-from broker.mqtt.session_lifecycle import _see_off, finish
+from broker.mqtt.session_lifecycle import clean_up_connection, maybe_await
 from broker.packet.packets import Disconnect
 
 
@@ -16,15 +16,15 @@ def handle_disconnect(core: Core, client: Client, packet: Disconnect) -> None:
     session = client.session
     interval = packet.properties.get("session_expiry_interval")
     if interval is not None and session is not None:
-        if interval and not client.asked.expiry_interval:
+        if interval and not client.options.session_expiry_interval:
             raise ProtocolError("DISCONNECT sets a Session Expiry Interval that CONNECT left at 0")
         session.expiry_interval = min(interval, core.config.limits.session_expiry_interval)
     text = "DISCONNECT by the client"
     if packet.properties:
         said = [packet.properties.get("reason_string"), packet.properties.get("user_property")]
         text = " ".join(str(part) for part in [text, *said] if part)
-    client.ending = DisconnectedByClient(text, packet.reason_code)
-    client.finish()
+    client.close_reason = DisconnectedByClient(text, packet.reason_code)
+    client.flush_and_close()
 
 
 async def serve_client(core: Core, client: Client, data: bytes) -> bool:
@@ -36,12 +36,12 @@ async def serve_client(core: Core, client: Client, data: bytes) -> bool:
         stays = await client.run(data)
     finally:
         if not stays:
-            await finish(_see_off(core, client))
+            await maybe_await(clean_up_connection(core, client))
     return stays
 
 
-def say_goodbye(core: Core, client: Client) -> Awaitable[None] | None:
+def handle_empty_disconnect(core: Core, client: Client) -> Awaitable[None] | None:
     """*client*, which nobody serves, has sent DISCONNECT and nothing else: as `serve_client` does it."""
     handle_disconnect(core, client, Disconnect())
     client.end_reading()
-    return _see_off(core, client)
+    return clean_up_connection(core, client)

@@ -54,16 +54,18 @@ HANDLERS: Final[dict[type, Handler]] = {
 }
 
 # Before CONNACK 0x00 only these; after it everything above [MQTT-3.1.0-1, MQTT-3.1.2-30].
-EARLY: Final = {Phase.NEW: (Connect,), Phase.AUTHENTICATING: (Auth, Disconnect)}
+ALLOWED_BEFORE_CONNACK: Final = {Phase.NEW: (Connect,), Phase.AUTHENTICATING: (Auth, Disconnect)}
 
 
-def dispatcher(core: Core) -> Callable[[Client, Packet], Awaitable[None] | None]:
+def make_dispatcher(core: Core) -> Callable[[Client, Packet], Awaitable[None] | None]:
     """The function that a Client calls with each packet, in order; gives what must be waited for."""
 
     def dispatch(client: Client, packet: Packet) -> Awaitable[None] | None:
         if type(packet) is Publish and client.phase is CONNECTED:  # as below, but sooner
             return handle_publish(core, client, packet)
-        if client.phase is not CONNECTED and not isinstance(packet, EARLY.get(client.phase, ())):
+        if client.phase is not CONNECTED and not isinstance(
+            packet, ALLOWED_BEFORE_CONNACK.get(client.phase, ())
+        ):
             raise ProtocolError(f"{type(packet).__name__} before the connection was accepted")
         handler = HANDLERS.get(type(packet))
         if handler is None:

@@ -23,7 +23,7 @@ from broker.errors import (
 )
 from broker.hook.base import ClientInfo, Hold
 from broker.mqtt.client import Client
-from broker.mqtt.output import Held
+from broker.mqtt.output import HeldAck
 from broker.packet.codec import fit
 from broker.packet.enums import QoS, Version
 from broker.packet.message import NEVER_ROUTED, Message
@@ -38,7 +38,7 @@ from broker.topic.name import levels
 PUBACK: Final = 0x40  # first bytes
 PUBREC: Final = 0x50
 # What PUBACK and PUBREC may say besides success [MQTT5 3.4.2.1, 3.5.2.1].
-REFUSALS: Final = frozenset({0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99})
+ACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99})
 # Another try may succeed: a 3.x connection is closed and the client comes back [MQTT-4.8.0-2].
 TRANSIENT: Final = (ReasonCode.QUOTA_EXCEEDED, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR)
 
@@ -51,9 +51,9 @@ def handle_publish(core: Core, client: Client, packet: Publish) -> Awaitable[Non
     session = client.session
     assert session is not None
     core.stats.publish_received += 1
-    client.count_published()
-    judged = client.extra.judged
-    asked = judged.popleft() if judged else None  # the fast lane has asked about it already
+    client.count_publish_received()
+    prechecked = client.optional.prechecked
+    asked = prechecked.popleft() if prechecked else None  # the fast lane has asked about it already
     limits, topic_name, qos = core.config.limits, packet.topic_name, packet.qos
     block = packet.block
     if block is not None and not block.is_plain:
@@ -62,9 +62,9 @@ def handle_publish(core: Core, client: Client, packet: Publish) -> Awaitable[Non
     if packet.retain or qos > limits.maximum_qos:
         _check_capability(core, client, packet)
     if qos:
-        receiving, inflight = client.extra.receiving, session.inflight
+        receiving, inflight = client.optional.inbound_qos2_ids, session.inflight
         # What came in runs is in `receiving` as well: they need not be told apart for each packet.
-        here = packet.packet_id in inflight.singles or (receiving and packet.packet_id in receiving)
+        here = packet.packet_id in inflight.held_outside_runs or (receiving and packet.packet_id in receiving)
         if here and packet.packet_id in inflight.held:
             _repeated(core, client, packet)
             return None
@@ -81,9 +81,9 @@ def handle_publish(core: Core, client: Client, packet: Publish) -> Awaitable[Non
             check_publish_topic(core, topic_name)
         if block is not None and not block.is_plain:
             _check_payload(core, message)
-        if core.hooks.judges_publish:
-            if core.hooks.verdicts is not None:
-                core.hooks.verdicts.check(client.info, topic_name)
+        if core.hooks.checks_publish:
+            if core.hooks.permissions is not None:
+                core.hooks.permissions.check(client.info, topic_name)
             if core.hooks.inspects_publish:
                 found = core.hooks.inspect_publish(client.info, message) if asked is None else asked[1]
                 if isinstance(found, MqttError):
@@ -94,7 +94,7 @@ def handle_publish(core: Core, client: Client, packet: Publish) -> Awaitable[Non
     except MqttError as refusal:
         refuse_publish(core, client, packet, message, refusal)
         return None
-    if qos or message.retain or core.hooks.accepts or core.hooks.hears_taken:
+    if qos or message.retain or core.hooks.has_on_accepted or core.hooks.has_on_taken:
         return _accept(core, client, session, packet, message)
     core.router.route(message)  # nothing to store, nothing to acknowledge
     return None
@@ -119,21 +119,23 @@ def _accept(
 ) -> Awaitable[None] | None:
     """Nobody has anything against *message*: store it, if that is asked for, and hand it over."""
     qos, journal = packet.qos, core.journal
-    before = journal.changes
-    if core.hooks.accepts and not _is_accepted(core, client, packet, message):
+    before = journal.change_count
+    if core.hooks.has_on_accepted and not _is_accepted(core, client, packet, message):
         return None
     try:
         if journal.failure is not None and qos:
-            check_store(core, message, qos == QoS.EXACTLY_ONCE and session.state is not None)
-        if qos and needs_check(session.terms, message):
-            check_room(session.terms, core.tree.match(message.topic_name), message, session)
+            check_store_available(
+                core, message, qos == QoS.EXACTLY_ONCE and session.state_recorder is not None
+            )
+        if qos and needs_check(session.context, message):
+            check_room(session.context, core.tree.match(message.topic_name), message, session)
         if qos == QoS.EXACTLY_ONCE:
             return _hold(core, client, session, packet, message)
-        if message.retain and core.hooks.stores_retained:
+        if message.retain and core.hooks.has_store_retained:
             return _store_by_hook(core, client, packet, message, before)
-        held = _tell_taken(core, client, packet, message) if core.hooks.hears_taken else None
+        held = _tell_taken(core, client, packet, message) if core.hooks.has_on_taken else None
         if message.retain:
-            core.router.retain_now(message)
+            core.router.retain_builtin(message)
     except MqttError as refusal:
         _take_back(core, client, packet, message, refusal)
         return None
@@ -142,8 +144,8 @@ def _accept(
 
 def _tell_taken(core: Core, client: Client, packet: Publish, message: Message) -> Hold | None:
     """Hooks hear of *message*, which nothing else stands in the way of. Raises MqttError, too."""
-    if message.retain and message.payload and not core.hooks.stores_retained:
-        core.retained.check(message)
+    if message.retain and message.payload and not core.hooks.has_store_retained:
+        core.retained.check_quota(message)
     return core.hooks.on_taken(client.info, message, packet.dup, "client")
 
 
@@ -173,7 +175,7 @@ async def _store_by_hook(core: Core, client: Client, packet: Publish, message: M
     held = None
     try:
         await core.router.retain(message)
-        if core.hooks.hears_taken:
+        if core.hooks.has_on_taken:
             held = _tell_taken(core, client, packet, message)
     except MqttError as refusal:
         return _take_back(core, client, packet, message, refusal)
@@ -194,9 +196,9 @@ def _hand_over(
     paused = slow_down(core, client) if core.flow.overflowed else None
     if packet.qos:
         journal = core.journal
-        after = journal.promise(before, message.topic_name) if journal.changes != before else 0
+        after = journal.require_commit(before, message.topic_name) if journal.change_count != before else 0
         if held is None and (matched or client.version is not Version.MQTT_5):  # as below, but sooner
-            client.acknowledge(PUBACK, packet.packet_id, after, message)
+            client.send_success_ack(PUBACK, packet.packet_id, after, message)
             return paused
         until = None if held is None else held.acknowledgement
         _acknowledge(client, packet.packet_id, matched, *_in_turn(after, until, message))
@@ -213,22 +215,24 @@ def slow_down(core: Core, client: Client) -> Awaitable[None] | None:
     return core.flow.delay_reading(client.session)
 
 
-def check_store(core: Core, message: Message, held: bool = False) -> None:
+def check_store_available(core: Core, message: Message, held: bool = False) -> None:
     """The store cannot be written: raises StoreUnavailable if it would have to keep *message*.
 
     *held* says that the publisher's own session must, until its PUBREL.
     """
     route = core.tree.match(message.topic_name)
     members = (subscription for group in route.groups for _, subscription in group)
-    durable = any(getattr(each.subscriber, "state", None) is not None for each in (*route.direct, *members))
-    if held or durable or (message.retain and not core.hooks.stores_retained):
-        core.journal.check()
+    durable = any(
+        getattr(each.subscriber, "state_recorder", None) is not None for each in (*route.direct, *members)
+    )
+    if held or durable or (message.retain and not core.hooks.has_store_retained):
+        core.journal.check_writable()
 
 
-async def inspected(core: Core, info: ClientInfo, message: Message) -> Message:
+async def run_will_hooks(core: Core, info: ClientInfo, message: Message) -> Message:
     """What the hooks make of *message*, a will, if they allow it; a MqttError refuses it."""
-    if core.hooks.verdicts is not None:
-        core.hooks.verdicts.ask(info, message.topic_name)
+    if core.hooks.permissions is not None:
+        core.hooks.permissions.check_uncached(info, message.topic_name)
     found = core.hooks.inspect_publish(info, message)
     return found if isinstance(found, Message) else await found
 
@@ -236,12 +240,12 @@ async def inspected(core: Core, info: ClientInfo, message: Message) -> Message:
 def _resolve_topic(core: Core, client: Client, packet: Publish, block: PropertyBlock) -> str:
     if not block.topic_alias:
         return packet.topic_name
-    most, extra = core.config.limits.topic_alias_maximum, client.own()
+    most, optional = core.config.limits.topic_alias_maximum, client.ensure_optional()
     if not most:
         raise TopicAliasInvalid("Topic Alias Maximum is 0")
-    if extra.aliases is None:
-        extra.aliases = InboundAliases(most, core.budget)
-    return str(extra.aliases.resolve(packet))
+    if optional.inbound_aliases is None:
+        optional.inbound_aliases = InboundAliases(most, core.budget)
+    return str(optional.inbound_aliases.resolve(packet))
 
 
 def _check_capability(core: Core, client: Client, packet: Publish) -> None:
@@ -264,21 +268,21 @@ def _repeated(core: Core, client: Client, packet: Publish) -> None:
     """An identifier that a QoS 2 message holds until its PUBREL [MQTT-4.3.3-10]."""
     if packet.qos == QoS.EXACTLY_ONCE:
         _receive(client, packet.packet_id)
-        after, held = core.journal.latest, core.hooks.still_held()  # it may not be stored yet
-        client.acknowledge(PUBREC, packet.packet_id, *_in_turn(after, held, None))
+        after, held = core.journal.pending_batch, core.hooks.still_held()  # it may not be stored yet
+        client.send_success_ack(PUBREC, packet.packet_id, *_in_turn(after, held, None))
     elif client.version is Version.MQTT_5:
         in_use = PacketIdentifierInUse(f"identifier {packet.packet_id} is held by a QoS 2 message")
-        client.answer(Puback(packet.packet_id, in_use.reason, client.explain(in_use)), 0)
+        client.send_ack(Puback(packet.packet_id, in_use.reason, client.error_properties(in_use)), 0)
     else:
         raise ProtocolError(f"identifier {packet.packet_id} is held by a QoS 2 message")
 
 
 def _receive(client: Client, packet_id: int) -> None:
     """It counts against the Receive Maximum of this connection, from now to its PUBCOMP."""
-    extra = client.own()
-    if extra.receiving is None:
-        extra.receiving = set()
-    extra.receiving.add(packet_id)
+    optional = client.ensure_optional()
+    if optional.inbound_qos2_ids is None:
+        optional.inbound_qos2_ids = set()
+    optional.inbound_qos2_ids.add(packet_id)
 
 
 def _count_received(core: Core, client: Client, receiving: set[int]) -> None:
@@ -352,9 +356,9 @@ def _hold(
     core: Core, client: Client, session: Session, packet: Publish, message: Message
 ) -> Awaitable[None] | None:
     """QoS 2: ours from now on, routed on PUBREL (acks.py) [MQTT5 4.3.3]."""
-    if message.retain and message.payload and not core.hooks.stores_retained:
-        core.retained.check(message)  # PUBCOMP could not refuse it any more
-    before = core.journal.changes
+    if message.retain and message.payload and not core.hooks.has_store_retained:
+        core.retained.check_quota(message)  # PUBCOMP could not refuse it any more
+    before = core.journal.change_count
     if not session.hold(packet.packet_id, message):
         raise QuotaExceeded(
             "no room to hold a QoS 2 message (limits.maximum_queued_bytes, capacity.maximum_bytes)"
@@ -362,32 +366,34 @@ def _hold(
     held: Hold | None = None
     if message.expires_at == NEVER_ROUTED:
         held = Hold(core.hooks.still_held())
-    elif core.hooks.hears_taken:
+    elif core.hooks.has_on_taken:
         try:
             held = core.hooks.on_taken(client.info, message, packet.dup, "client")
         except MqttError:
-            session.let_go(packet.packet_id)
+            session.release_held(packet.packet_id)
             raise
     until = None if held is None else held.acknowledgement
-    after, about = _in_turn(core.journal.promise(before, message.topic_name), until, None)
+    after, about = _in_turn(core.journal.require_commit(before, message.topic_name), until, None)
     _receive(client, packet.packet_id)
-    if client.version is not Version.MQTT_5 or core.router.matches(message.topic_name):
-        client.acknowledge(PUBREC, packet.packet_id, after, about)
+    if client.version is not Version.MQTT_5 or core.router.has_subscribers(message.topic_name):
+        client.send_success_ack(PUBREC, packet.packet_id, after, about)
     else:
-        client.answer(Pubrec(packet.packet_id, ReasonCode.NO_MATCHING_SUBSCRIBERS), after, about)
+        client.send_ack(Pubrec(packet.packet_id, ReasonCode.NO_MATCHING_SUBSCRIBERS), after, about)
     return None if held is None or held.reading is None else _wait_to_read(held.reading)
 
 
 def _in_turn(after: int, until: asyncio.Future[None] | None, message: Message | None) -> tuple[int, Any]:
-    """What an acknowledgement of *message* waits for: batch *after* and *until*; see Outbound.put_after."""
-    return (after, message) if until is None else (after or -1, Held(until, message))
+    """What an acknowledgement of *message* waits for: batch *after* and *until*; see
+    OutputQueue.put_after_commit.
+    """
+    return (after, message) if until is None else (after or -1, HeldAck(until, message))
 
 
 def _acknowledge(client: Client, packet_id: int, matched: bool, after: int, about: Any) -> None:
     if matched or client.version is not Version.MQTT_5:
-        client.acknowledge(PUBACK, packet_id, after, about)
+        client.send_success_ack(PUBACK, packet_id, after, about)
     else:
-        client.answer(Puback(packet_id, ReasonCode.NO_MATCHING_SUBSCRIBERS), after, about)
+        client.send_ack(Puback(packet_id, ReasonCode.NO_MATCHING_SUBSCRIBERS), after, about)
 
 
 def refuse_publish(core: Core, client: Client, packet: Publish, message: Message, refusal: MqttError) -> None:
@@ -404,9 +410,9 @@ def refuse_publish(core: Core, client: Client, packet: Publish, message: Message
         if disconnect or refusal.reason == ReasonCode.PAYLOAD_FORMAT_INVALID:
             raise refusal
     else:
-        reason = refusal.reason if refusal.reason in REFUSALS else ReasonCode.UNSPECIFIED_ERROR
+        reason = refusal.reason if refusal.reason in ACK_FAILURE_CODES else ReasonCode.UNSPECIFIED_ERROR
         answer = Puback if packet.qos == QoS.AT_LEAST_ONCE else Pubrec
-        client.answer(answer(packet.packet_id, reason, client.explain(refusal)), 0)  # in its turn
+        client.send_ack(answer(packet.packet_id, reason, client.error_properties(refusal)), 0)  # in its turn
 
 
 def _acknowledge_only(core: Core, client: Client, packet: Publish, message: Message) -> None:
@@ -416,8 +422,8 @@ def _acknowledge_only(core: Core, client: Client, packet: Publish, message: Mess
     """
     core.dropped(client.client_id, message, "not_routed")
     if packet.qos == QoS.AT_LEAST_ONCE:
-        after, held = core.journal.latest, core.hooks.still_held()
-        client.acknowledge(PUBACK, packet.packet_id, *_in_turn(after, held, None))
+        after, held = core.journal.pending_batch, core.hooks.still_held()
+        client.send_success_ack(PUBACK, packet.packet_id, *_in_turn(after, held, None))
     elif packet.qos == QoS.EXACTLY_ONCE and client.session is not None:
         empty = Message(
             message.topic_name, b"", packet.qos, client_id=message.client_id, expires_at=NEVER_ROUTED
@@ -428,7 +434,7 @@ def _acknowledge_only(core: Core, client: Client, packet: Publish, message: Mess
             refuse_publish(core, client, packet, empty, refusal)
 
 
-def not_stored(
+def reject_unstored_publish(
     core: Core, client: Client, acknowledgement: bytes, message: Message | None, failure: Exception
 ) -> bytes | None:
     """The PUBLISH that *acknowledgement* was for could not be stored: it never happened.
@@ -441,9 +447,9 @@ def not_stored(
     if message is not None:
         core.journal.revoke(message)
     elif client.session is not None:
-        message = client.session.let_go(packet_id)
-        if client.extra.receiving is not None:
-            client.extra.receiving.discard(packet_id)
+        message = client.session.release_held(packet_id)
+        if client.optional.inbound_qos2_ids is not None:
+            client.optional.inbound_qos2_ids.discard(packet_id)
     if message is not None:
         core.hooks.on_taken_back(client.info, message)
     core.dropped(client.client_id, message, "store_failed")
@@ -451,8 +457,8 @@ def not_stored(
         client.end(failure)
         return None
     answer = Puback if acknowledgement[0] == PUBACK else Pubrec
-    packet = answer(packet_id, failure.reason, client.explain(failure))
-    return fit(packet, client.version, client.asked.maximum_packet_size)
+    packet = answer(packet_id, failure.reason, client.error_properties(failure))
+    return fit(packet, client.version, client.options.maximum_packet_size)
 
 
 def _refuse_3(core: Core, client: Client, packet: Publish, refusal: MqttError) -> None:
@@ -462,4 +468,4 @@ def _refuse_3(core: Core, client: Client, packet: Publish, refusal: MqttError) -
     if refusal.reason == ReasonCode.NOT_AUTHORIZED and core.config.protocol.refused_publish_3x == "close":
         raise refusal
     if packet.qos:
-        client.acknowledge(PUBACK if packet.qos == QoS.AT_LEAST_ONCE else PUBREC, packet.packet_id)
+        client.send_success_ack(PUBACK if packet.qos == QoS.AT_LEAST_ONCE else PUBREC, packet.packet_id)

@@ -23,7 +23,7 @@ from broker.errors import (
 from broker.log_limiter import quote
 from broker.mqtt.client import Client, Phase
 from broker.mqtt.handlers.publish import check_user_properties
-from broker.mqtt.output import FEED, LEAST_FEED
+from broker.mqtt.output import FEED_COST_PER_ITERATION, MIN_FEED_COST_PER_CLIENT
 from broker.packet.enums import Version
 from broker.packet.message import Retained, as_message, retained_packets
 from broker.packet.packets import NO_PROPERTIES, Suback, Subscribe, SubscribeRequest, Unsuback, Unsubscribe
@@ -37,11 +37,11 @@ SUBACK_FAILURES = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA
 UNSUBACK_FAILURES = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91})
 SHARED_DISABLED = "shared subscriptions are disabled (limits.shared_subscription_available)"
 WILDCARDS_DISABLED = "wildcard subscriptions are disabled (limits.wildcard_subscription_available)"
-AT_ONCE = 256  # retained messages that a SUBSCRIBE sends before anything else may come between
-SEARCH = 16  # what a stretch of the search costs, in messages
-TOGETHER = 4  # so many messages that are sent in one piece cost as much as one alone
-READY = 8  # so many of those that are kept as the packet that is sent
-PIECE = 64 * 1024  # bytes of payload in such a piece, at most
+INITIAL_RETAINED_COST = 256  # retained messages that a SUBSCRIBE sends before anything else may come between
+SEARCH_STEP_COST = 16  # what a stretch of the search costs, in messages
+BATCHED_MESSAGES_PER_COST = 4  # so many messages that are sent in one piece cost as much as one alone
+ENCODED_MESSAGES_PER_COST = 8  # so many of those that are kept as the packet that is sent
+MAX_RETAINED_WRITE_BYTES = 64 * 1024  # bytes of payload in such a piece, at most
 
 
 async def handle_subscribe(core: Core, client: Client, packet: Subscribe) -> None:
@@ -54,7 +54,7 @@ async def handle_subscribe(core: Core, client: Client, packet: Subscribe) -> Non
     assert session is not None
     _check_subscribe(core, client, packet)
     decided = await _decide(core, client, session, packet)
-    before = core.journal.changes
+    before = core.journal.change_count
     codes: list[int] = []
     granted: list[tuple[Subscription, bool]] = []
     for request, subscription in zip(packet.requests, decided, strict=True):
@@ -65,10 +65,12 @@ async def handle_subscribe(core: Core, client: Client, packet: Subscribe) -> Non
             codes.append(subscription.qos)
     _tell_subscribed(core, client, packet, decided, codes)
     refused = next((error for error in decided if isinstance(error, MqttError)), None)
-    client.cork(core.journal.promise(before))
-    client.send(Suback(packet.packet_id, codes, client.explain(refused) if refused else NO_PROPERTIES))
+    client.cork(core.journal.require_commit(before))
+    client.send(
+        Suback(packet.packet_id, codes, client.error_properties(refused) if refused else NO_PROPERTIES)
+    )
     found = [await _retained_for(core, session, *grant) for grant in granted]
-    left = AT_ONCE
+    left = INITIAL_RETAINED_COST
     for (subscription, _), messages in zip(granted, found, strict=True):
         left = _send_retained(core, client, session, subscription, messages, left)
 
@@ -80,7 +82,7 @@ def _tell_subscribed(
     decided: Sequence[Subscription | MqttError],
     codes: Sequence[int],
 ) -> None:
-    if not core.hooks.hears_subscribed:
+    if not core.hooks.has_on_subscribed:
         return
     identifier = packet.properties.get("subscription_identifier", 0)
     for request, held, code in zip(packet.requests, decided, codes, strict=True):
@@ -93,7 +95,7 @@ def _tell_subscribed(
 
 def _subscribe(core: Core, client: Client, session: Session, subscription: Subscription) -> bool:
     """Whether *subscription* takes the place of one with the same filter."""
-    client.end_feed(subscription.topic_filter)
+    client.cancel_retained_feed(subscription.topic_filter)
     session.subscribe(subscription)
     return core.tree.subscribe(session, subscription)
 
@@ -109,8 +111,8 @@ async def _decide(
         try:
             if of_all is not None:
                 raise of_all
-            if session.state is not None:
-                core.journal.check()
+            if session.state_recorder is not None:
+                core.journal.check_writable()
             subscription = await _allow(core, client, filters, packet, request)
             if subscription.topic_filter not in filters:
                 cost = _check_budget(core, session, cost, subscription.topic_filter)
@@ -125,13 +127,13 @@ async def _decide(
 
 def _check_budget(core: Core, session: Session, cost: int, topic_filter: str) -> int:
     """What the new filters of a packet take: *cost*, and *topic_filter* too. Raises QuotaExceeded."""
-    cost += footprint(topic_filter, session.terms.overhead)
-    if not core.budget.has(cost):
+    cost += footprint(topic_filter, session.context.overhead)
+    if not core.budget.has_room(cost):
         raise QuotaExceeded("not enough memory for the subscription (capacity.maximum_bytes)")
     return cost
 
 
-async def check_subscriptions_again(core: Core, client: Client) -> None:
+async def reauthorize_subscriptions(core: Core, client: Client) -> None:
     """Ask the hooks once more about each subscription; those refused now are removed [B24]."""
     session = client.session
     assert session is not None
@@ -197,7 +199,7 @@ async def _allow(
     *filters* are those that the session has, counting the ones granted by this packet.
     """
     limits = core.config.limits
-    if core.hooks.look:
+    if core.hooks.has_hooks:
         request = await core.hooks.on_subscribe(client.info, request)
     share_name = _check_filter(core, client, request.topic_filter)
     if request.topic_filter not in filters and len(filters) >= limits.maximum_subscriptions:
@@ -208,8 +210,8 @@ async def _allow(
     return Subscription(
         request.topic_filter,
         min(request.qos, limits.maximum_qos),
-        request.no_local or (client.asked.bridge and not share_name),
-        request.retain_as_published or client.asked.bridge,
+        request.no_local or (client.options.is_bridge and not share_name),
+        request.retain_as_published or client.options.is_bridge,
         request.retain_handling,
         (identifier,) if identifier else (),
         share_name,
@@ -284,14 +286,14 @@ def _send_retained(
     *left* is what the whole SUBSCRIBE may still cost at once; gives what of it is left then.
     """
     steps = _steps(core, client, session, subscription, messages)
-    while left > 0 and not client.feeding and not client.blocked:
+    while left > 0 and not client.has_retained_feed and not client.blocked:
         cost = next(steps, None)
         if cost is None:
             return left
         if cost == 0:
             break
         left -= cost
-    client.feed(subscription.topic_filter, steps)
+    client.add_retained_feed(subscription.topic_filter, steps)
     return left
 
 
@@ -304,11 +306,13 @@ def _steps(
     if they are kept as packets (QoS 0, `#`; CPython 3.11, 2 cores).
     """
     for stretch in found:
-        cost, fresh = SEARCH, True
+        cost, fresh = SEARCH_STEP_COST, True
         while stretch:
             if not _is_wanted(client, session, subscription):
                 return
-            most = TOGETHER * max(LEAST_FEED, FEED // (core.stats.feeding or 1))
+            most = BATCHED_MESSAGES_PER_COST * max(
+                MIN_FEED_COST_PER_CLIENT, FEED_COST_PER_ITERATION // (core.stats.feeding or 1)
+            )
             part, stretch = stretch[:most], stretch[most:]
             if not fresh:
                 part = core.router.still_retained(part)
@@ -325,15 +329,15 @@ def _steps(
 
 def _is_wanted(client: Client, session: Session, subscription: Subscription) -> bool:
     """Whether *client* is still the one that subscribed, and subscribed still."""
-    return session.link is client and subscription.topic_filter in session.subscriptions
+    return session.client is client and subscription.topic_filter in session.subscriptions
 
 
 def _send_together(
     core: Core, client: Client, subscription: Subscription, part: list[Retained]
 ) -> tuple[list[Retained], int]:
     """Those of *part* with QoS 0 that nobody else has to look at, in one piece; the others, and the cost."""
-    own_bytes = client.extra.outbound_aliases is not None or client.asked.maximum_packet_size is not None
-    looked_at = core.hooks.inspects_delivery or core.hooks.hears_delivered
+    own_bytes = client.optional.outbound_aliases is not None or client.options.maximum_packet_size is not None
+    looked_at = core.hooks.inspects_delivery or core.hooks.has_on_delivered
     careful = own_bytes or subscription.identifiers or looked_at
     if careful or client.blocked or client.full or client.phase is not Phase.CONNECTED:
         return part, 0
@@ -342,15 +346,19 @@ def _send_together(
     if not together:
         return alone, 0
     core.stats.publish_sent += len(together)
-    client.count_sent(len(together))
+    client.count_publish_sent(len(together))
     client.put(retained_packets(together, client.version), len(together))
-    return alone, 1 + len(together) // (READY if ready and client.version is not Version.MQTT_5 else TOGETHER)
+    return alone, 1 + len(together) // (
+        ENCODED_MESSAGES_PER_COST
+        if ready and client.version is not Version.MQTT_5
+        else BATCHED_MESSAGES_PER_COST
+    )
 
 
 def _ready(subscription: Subscription, part: list[Retained]) -> bool:
     """Whether nothing is to be decided for any of *part*: 0.4 us a message less."""
     plain = [len(message[0]) for message in part if isinstance(message, tuple)]
-    return len(plain) == len(part) and sum(plain) <= PIECE and not subscription.no_local
+    return len(plain) == len(part) and sum(plain) <= MAX_RETAINED_WRITE_BYTES and not subscription.no_local
 
 
 def _fit_together(
@@ -359,7 +367,7 @@ def _fit_together(
     """*part*, divided: what can be sent in one piece, and the others."""
     together: list[Retained] = []
     alone: list[Retained] = []
-    left = PIECE
+    left = MAX_RETAINED_WRITE_BYTES
     for retained in part:
         message = as_message(retained)
         own = subscription.no_local and message.client_id == client.client_id
@@ -377,13 +385,13 @@ def _send_alone(
     """The steps of one message."""
     message = as_message(retained)
     qos = min(message.qos, subscription.qos)
-    while session.link is client and (client.full or session.must_wait(message, qos)):
+    while session.client is client and (client.full or session.should_defer(message, qos)):
         yield 0
     own = subscription.no_local and message.client_id == session.client_id
     if own or not _is_wanted(client, session, subscription) or not core.router.still_retained([retained]):
         return
     if message.expires_at is None or message.expires_at > core.clock():
-        allowed = core.router.inspected(session.client_id, message)
+        allowed = core.router.apply_delivery_hooks(session.client_id, message)
         if allowed is not None:
             session.deliver_retained(allowed, subscription.qos, subscription.identifiers)
     yield 1
@@ -402,13 +410,13 @@ async def handle_unsubscribe(core: Core, client: Client, packet: Unsubscribe) ->
     of_all = _identifier_in_use(client, session, packet.packet_id) or _too_many(core, packet.topic_filters)
     codes: list[int] = []
     refused = of_all
-    before = core.journal.changes
+    before = core.journal.change_count
     for topic_filter in packet.topic_filters:
         try:
             if of_all is not None:
                 raise of_all
-            if session.state is not None:
-                core.journal.check()
+            if session.state_recorder is not None:
+                core.journal.check_writable()
             codes.append(await _unsubscribe(core, client, session, topic_filter))
         except MqttError as refusal:
             _check_transient(client, refusal)
@@ -416,18 +424,18 @@ async def handle_unsubscribe(core: Core, client: Client, packet: Unsubscribe) ->
                 raise  # its UNSUBACK could not tell
             refused = refused or refusal
             codes.append(_code(refusal, UNSUBACK_FAILURES))
-    if core.hooks.look:
+    if core.hooks.has_hooks:
         for topic_filter, code in zip(packet.topic_filters, codes, strict=True):
             core.hooks.on_unsubscribed(client.info, topic_filter, code)
-    properties = client.explain(refused) if refused else NO_PROPERTIES
-    if session.state is not None:  # others may have changed something while hooks waited
-        client.cork(core.journal.promise(before))
+    properties = client.error_properties(refused) if refused else NO_PROPERTIES
+    if session.state_recorder is not None:  # others may have changed something while hooks waited
+        client.cork(core.journal.require_commit(before))
     client.send(Unsuback(packet.packet_id, codes, properties))
 
 
 async def _unsubscribe(core: Core, client: Client, session: Session, topic_filter: str) -> int:
     try:
-        if core.hooks.look:
+        if core.hooks.has_hooks:
             await core.hooks.on_unsubscribe(client.info, topic_filter)
     except MqttError as refusal:
         failed = isinstance(refusal, ImplementationSpecificError)
@@ -445,7 +453,7 @@ def _remove(core: Core, client: Client, session: Session, topic_filter: str) -> 
     if not session.unsubscribe(topic_filter):
         return False
     core.tree.unsubscribe(session, topic_filter)
-    client.end_feed(topic_filter)
+    client.cancel_retained_feed(topic_filter)
     if topic_filter.startswith("$share/"):
-        core.router.hand_on(session, session.take_shared(topic_filter))
+        core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
     return True

@@ -27,7 +27,7 @@ from broker.store.sqlite import (
     wrong,
 )
 
-MOST = 20  # lines about one kind of fault
+MAX_REPORTED_PROBLEMS = 20  # lines about one kind of fault
 
 
 class Rule(NamedTuple):
@@ -96,7 +96,7 @@ RULES = (
 
 
 @contextlib.contextmanager
-def looking(path: str) -> Iterator[sqlite3.Connection]:
+def open_read_only(path: str) -> Iterator[sqlite3.Connection]:
     """A connection that changes nothing and sees one moment. Raises StoreError."""
     path = os.path.realpath(path)
     if not os.path.isfile(path):
@@ -113,17 +113,17 @@ def looking(path: str) -> Iterator[sqlite3.Connection]:
 
 
 @dataclass
-class Verdict:
+class VerifyResult:
     """What a store is, and what is wrong with it; lines of text."""
 
     facts: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
 
 
-def verify(path: str) -> Verdict:
+def verify(path: str) -> VerifyResult:
     """Is the file whole, and do its rows belong together? Raises StoreError if it is no store at all."""
-    verdict = Verdict()
-    with looking(path) as db:
+    verdict = VerifyResult()
+    with open_read_only(path) as db:
         check_format(db, path)
         for look in (about, counts):
             try:
@@ -133,7 +133,7 @@ def verify(path: str) -> Verdict:
         for check in (integrity, contents, references):
             try:
                 for number, problem in enumerate(check(db)):
-                    if number == MOST:
+                    if number == MAX_REPORTED_PROBLEMS:
                         verdict.problems.append("and more of these")
                         break
                     verdict.problems.append(problem)
@@ -170,7 +170,7 @@ def counts(db: sqlite3.Connection) -> Iterator[str]:
 
 def integrity(db: sqlite3.Connection) -> Iterator[str]:
     """What SQLite finds."""
-    yield from wrong(db, f"integrity_check({MOST})")
+    yield from wrong(db, f"integrity_check({MAX_REPORTED_PROBLEMS})")
 
 
 def contents(db: sqlite3.Connection) -> Iterator[str]:
@@ -201,7 +201,7 @@ def dump(path: str) -> Iterator[str]:
 
     A BLOB that is UTF-8 is a text, another one {"base64": text}.
     """
-    with looking(path) as db:
+    with open_read_only(path) as db:
         check_format(db, path)
         for key, value in meta(db).items():
             yield json.dumps({"table": "meta", "key": key, "value": value})
@@ -227,7 +227,7 @@ def shown(blob: bytes) -> str | dict[str, str]:
 def compact(path: str) -> tuple[int, int]:
     """Write the file anew without what is free in it: bytes before and after. Needs as much room again."""
     path = os.path.realpath(path)
-    with looking(path) as db:
+    with open_read_only(path) as db:
         check_format(db, path)
     lock = take_lock(path)
     try:

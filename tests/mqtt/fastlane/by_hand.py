@@ -32,7 +32,7 @@ async def joined(
     """A client whose connection the test holds in its hand. *keep*: with what it was sent."""
     stop_clocks(broker)
     wire = Wire()
-    broker._connections.accept(wire)
+    broker._mqtt_server.accept(wire)
     data = encode(Connect(client_id, version, **connect), version)
     if filters:
         data += encode(Subscribe(1, [SubscribeRequest(one, qos) for one in filters]), version)
@@ -66,4 +66,4 @@ def topics(wire: Wire) -> list[str]:
 def take(broker: Broker, client_id: str, data: bytes) -> bytes:
     """What the lane leaves of *data*."""
     stop_clocks(broker)
-    return broker._connections._terms.lane(broker.clients[client_id], data)
+    return broker._mqtt_server._context.fast_lane(broker.clients[client_id], data)

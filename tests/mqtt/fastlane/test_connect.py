@@ -66,14 +66,23 @@ def plain(client_id: str = "c", version: Version = V3, **fields: Any) -> bytes:
 
 def of_client(client: Client) -> dict[str, Any]:
     fields = (
-        "version", "phase", "asked", "careful", "client_id", "user_name", "counted_user", "serving",
-        "over", "normal", "partial",
-    )  # fmt: skip
+        "version",
+        "phase",
+        "options",
+        "needs_own_encoding",
+        "client_id",
+        "user_name",
+        "quota_user_name",
+        "read_state",
+        "read_finished",
+        "disconnected_normally",
+        "partial_bytes",
+    )
     seen = {name: getattr(client, name) for name in fields}
-    seen["handling"] = client.handling and not client.over  # nobody asks after the end
-    seen["last_packet_at"] = 0 if client.over else client.last_packet_at
-    seen["aliases"] = client.extra.aliases is not None
-    seen["ending"] = repr(client.ending)
+    seen["handling"] = client.handler_running and not client.read_finished  # nobody asks after the end
+    seen["last_packet_at"] = 0 if client.read_finished else client.last_packet_at
+    seen["aliases"] = client.optional.inbound_aliases is not None
+    seen["ending"] = repr(client.close_reason)
     info = dataclasses.asdict(client.info)
     seen["info"] = {key: value for key, value in info.items() if not key.startswith("publish")}  # for hooks
     return seen
@@ -81,8 +90,8 @@ def of_client(client: Client) -> dict[str, Any]:
 
 def of_session(session: Any) -> dict[str, Any]:
     fields = (
-        "expiry_interval", "ends_at", "will", "will_due", "user_name", "version",
-        "bytes", "fixed_bytes", "recorder", "state", "connected",
+        "expiry_interval", "expires_at", "will", "will_due", "user_name", "version",
+        "message_bytes", "fixed_bytes", "recorder", "state_recorder", "connected",
     )  # fmt: skip
     return {name: getattr(session, name) for name in fields} | {"window": session.inflight.window}
 
@@ -96,7 +105,7 @@ def seen(broker: Broker, wires: list[Wire], clients: list[Client | None]) -> dic
         "by id": {client_id: clients.index(client) for client_id, client in core.clients.items()},
         "sessions": {session.client_id: of_session(session) for session in core.sessions},
         "stats": {name: getattr(stats, name) for name in counters(stats)},
-        "rest": (core.budget.used, len(broker._connections), dict(core.users), core.turns._waiting),
+        "rest": (core.budget.used, len(broker._mqtt_server), dict(core.users), core.turns._waiting),
     }
 
 
@@ -107,7 +116,7 @@ async def talk(name: str, fast: bool, steps: list[tuple[int, bytes, float]]) -> 
         given = count(1)  # and not by chance
         broker._core.sessions.new_client_id = lambda: f"given-{next(given)}"  # type: ignore[method-assign]
         if name == "little memory":
-            broker._core.budget.take_anyway(15 * (1 << 16) - 2000)
+            broker._core.budget.reserve(15 * (1 << 16) - 2000)
         wires: list[Wire] = []
         clients: list[Client | None] = []
         for number, data, later in steps:
@@ -115,8 +124,8 @@ async def talk(name: str, fast: bool, steps: list[tuple[int, bytes, float]]) -> 
             if number >= len(wires):
                 number = len(wires)
                 wires.append(Wire())
-                broker._connections.accept(wires[-1])
-                mine = (client for client in broker._connections if client._connection is wires[-1])
+                broker._mqtt_server.accept(wires[-1])
+                mine = (client for client in broker._mqtt_server if client._connection is wires[-1])
                 clients.append(next(mine, None))
             if not wires[number].closed and not wires[number].aborted:
                 wires[number].incoming.put_nowait(data)
@@ -240,24 +249,24 @@ async def test_what_is_plain_needs_no_reader_and_what_hooks_may_see_no_express(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     taken: list[bool] = []
-    take = connect.Express.take
+    take = connect.ConnectPath.consume
 
-    def noted(self: connect.Express, client: Client, data: bytes) -> bool:
+    def noted(self: connect.ConnectPath, client: Client, data: bytes) -> bool:
         taken.append(take(self, client, data))
         return taken[-1]
 
-    monkeypatch.setattr(connect.Express, "take", noted)
+    monkeypatch.setattr(connect.ConnectPath, "consume", noted)
     for hooks, wanted in (((), [True, True]), ((HookBase(),), [])):
         taken.clear()
         async with memory_broker(WITH_IT, hooks=hooks) as broker:
             wire = Wire()
-            broker._connections.accept(wire)
+            broker._mqtt_server.accept(wire)
             wire.incoming.put_nowait(plain())
             await turns(2)
             assert wire.writes == [bytes.fromhex("20020000")] and "c" in broker.clients
             wire.incoming.put_nowait(GOODBYE)
             await turns(2)
-            assert wire.closed and not broker.clients and not len(broker._connections)
+            assert wire.closed and not broker.clients and not len(broker._mqtt_server)
         assert taken == wanted
 
 
@@ -268,18 +277,18 @@ async def test_an_error_inside_costs_one_connection(monkeypatch: pytest.MonkeyPa
 
     async with memory_broker(WITH_IT) as broker:
         for where in (
-            (connect.Express, "_start"),
-            (connect.Express, "_take_disconnect"),
-            (server, "say_goodbye"),
+            (connect.ConnectPath, "_start"),
+            (connect.ConnectPath, "_take_disconnect"),
+            (server, "handle_empty_disconnect"),
         ):
             wire = Wire()
-            broker._connections.accept(wire)
+            broker._mqtt_server.accept(wire)
             with monkeypatch.context() as patch:
                 if where[1] != "_start":
                     wire.incoming.put_nowait(plain(version=V5))
                 patch.setattr(*where, breaks)
                 wire.incoming.put_nowait(plain(version=V5) if where[1] == "_start" else GOODBYE)
                 await turns(8)
-            assert (wire.aborted or wire.closed) and not len(broker._connections)
+            assert (wire.aborted or wire.closed) and not len(broker._mqtt_server)
             assert wire.writes[0][3] == (0x83 if where[1] == "_start" else 0), "the Reason Code of CONNACK"
-            assert not broker.clients or where[1] == "say_goodbye"
+            assert not broker.clients or where[1] == "handle_empty_disconnect"

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from broker import Broker, Capacity, Config, Limits
 from broker.packet import packets as mqtt
 from broker.packet.enums import Version
-from broker.session.delivery import Delivery, State
+from broker.session.delivery import Delivery, DeliveryState
 from broker.session.runs import QueuedRun
 from broker.store.base import Table
 from broker.store.repair.maintenance import verify
@@ -71,16 +71,16 @@ class DurableSide(Side):
     @staticmethod
     def kept(session: Any) -> list[Any]:
         """All that it has to deliver, in order; but for identifiers, and for what runs cost in flight."""
-        runs = chain.from_iterable(run.deliveries() for run in session.inflight.runs or ())
-        sent = sorted((*session.inflight.entries.values(), *runs), key=attrgetter("number"))
+        runs = chain.from_iterable(run.deliveries() for run in session.inflight.qos1_runs or ())
+        sent = sorted((*session.inflight.entries.values(), *runs), key=attrgetter("sequence"))
         found = [of_delivery(each) for each in sent]
         for queued in session.queue:
             found += map(of_delivery, queued.deliveries() if isinstance(queued, QueuedRun) else (queued,))
-        return [*found, sum(of_queued(each, session.terms.overhead) for each in session.queue)]
+        return [*found, sum(of_queued(each, session.context.overhead) for each in session.queue)]
 
 
 def of_delivery(delivery: Delivery) -> tuple[Any, ...]:
-    message, sent = delivery.message, delivery.state is not State.QUEUED
+    message, sent = delivery.message, delivery.state is not DeliveryState.QUEUED
     return (message.topic_name, message.payload, dict(message.properties), message.client_id, sent)
 
 
@@ -132,7 +132,7 @@ def events() -> st.SearchStrategy[dict[str, Any]]:
     return st.one_of(floods(), floods(), floods(), back, back, acks, acks, leaves, ends)
 
 
-async def compare(happening: list[dict[str, Any]], limits: dict[str, Any], folder: Path, five: bool) -> None:
+async def compare(happening: list[dict[str, Any]], limits: dict[str, Any], folder: Path, is_v5: bool) -> None:
     folders = folder / "fast", folder / "readable"
     for each in folders:
         each.mkdir()
@@ -148,7 +148,7 @@ async def compare(happening: list[dict[str, Any]], limits: dict[str, Any], folde
             assert fast == readable, event
 
         publisher = {"do": "connect", "who": PUBLISHER, "clean": True, "window": 65535}
-        publisher["version"] = VERSIONS[not five]
+        publisher["version"] = VERSIONS[not is_v5]
         await step(publisher)
         for who, filters in (READER, ("a", "+/b", "#")), (OTHER, ("a", "only/#")):
             await step({"do": "connect", "who": who, "clean": False, "window": 65535, "version": VERSIONS[0]})
@@ -186,13 +186,13 @@ async def refuse(sides: tuple[DurableSide, ...], talk: Conversation, event: dict
         journal = journal_of(side.broker)
         one_turn = mock.patch("broker.mqtt.client.monotonic", lambda: 0.0)  # however busy the machine is
         with broken_disk(side.broker), one_turn:
-            before, alone = journal.changes, Conversation((side,))  # type: ignore[arg-type]
+            before, alone = journal.change_count, Conversation((side,))  # type: ignore[arg-type]
             alone.versions = talk.versions
             alone.burst(event["who"], event)
             for _ in range(TURNS):
                 await asyncio.sleep(0)
-            if journal.changes != before:  # else, or if all of it is gone again, nothing is written
-                await until(lambda journal=journal: journal.failure is not None or not journal.latest)
+            if journal.change_count != before:  # else, or if all of it is gone again, nothing is written
+                await until(lambda journal=journal: journal.failure is not None or not journal.pending_batch)
             for _ in range(TURNS):
                 await asyncio.sleep(0)
         await recovered(side.broker)
@@ -204,14 +204,14 @@ async def refuse(sides: tuple[DurableSide, ...], talk: Conversation, event: dict
     happening=st.lists(events(), min_size=3, max_size=15),
     most=st.sampled_from((10, 150, 1000)),
     policy=st.sampled_from(("drop_newest", "drop_oldest")),
-    five=st.booleans(),
+    is_v5=st.booleans(),
 )
 def test_what_is_stored_is_the_same(
-    happening: list[dict[str, Any]], most: int, policy: str, five: bool
+    happening: list[dict[str, Any]], most: int, policy: str, is_v5: bool
 ) -> None:
     limits = {"maximum_queued_messages": most, "queue_full": policy}
     with tempfile.TemporaryDirectory() as folder:
-        asyncio.run(compare(happening, limits, Path(folder), five))
+        asyncio.run(compare(happening, limits, Path(folder), is_v5))
 
 
 def burst(count: int, size: int = 3, do: str = "burst", **properties: str) -> dict[str, Any]:
@@ -271,7 +271,7 @@ async def test_what_was_sent_is_sent_again_with_the_same_identifiers(tmp_path: P
         came = [await reader.expect(mqtt.Publish) for _ in range(20)]
         sent = {packet.payload: packet.packet_id for packet in came}
         session = machine.broker._core.sessions.get("r")
-        assert session is not None and session.inflight.runs and not session.inflight.entries
+        assert session is not None and session.inflight.qos1_runs and not session.inflight.entries
         reader.send(*(mqtt.Puback(sent[b"%d" % n]) for n in range(7)))
         await reader.expect_nothing()
         for kill in (True, False):

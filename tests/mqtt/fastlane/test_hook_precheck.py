@@ -41,9 +41,9 @@ class Waits(Looks):
         return found
 
 
-def judged(broker: Broker) -> hook_precheck.Judged:
-    found = broker._connections.settle.__self__  # type: ignore[attr-defined]
-    assert isinstance(found, hook_precheck.Judged)
+def judged(broker: Broker) -> hook_precheck.HookPrecheck:
+    found = broker._mqtt_server.flush_pending.__self__  # type: ignore[attr-defined]
+    assert isinstance(found, hook_precheck.HookPrecheck)
     return found
 
 
@@ -99,7 +99,7 @@ async def test_other_packets_between_them_are_served_in_their_turn() -> None:
         wire = await joined(broker, "p", "#", qos=1)
         data = publishes("t") + b"\xc0\0" + publishes("u", "v", qos=1) + b"\xc0\0" + publishes("w")
         assert take(broker, "p", data + data[:5]) == b"" and looks.shown == ["t", "u", "v", "w"]
-        assert broker.clients["p"].partial == 5
+        assert broker.clients["p"].partial_bytes == 5
         await turns()
         kinds = [type(each).__name__ for each in packets(wire)]
         assert kinds.count("Pingresp") == 2 and kinds.count("Publish") == 4
@@ -116,8 +116,8 @@ async def test_a_coroutine_is_asked_in_a_task() -> None:
         looks.then["t"] = lambda message: tasks.append(asyncio.current_task()) or message
         data = publishes("t", "u", "t")
         assert take(broker, "p", data) == data and looks.shown == [], "this task is not the client's own"
-        assert not broker.clients["p"].extra.judged
-        broker._connections._terms.dispatch = boom  # type: ignore[assignment]
+        assert not broker.clients["p"].optional.prechecked
+        broker._mqtt_server._context.dispatch = boom  # type: ignore[assignment]
         sender.incoming.put_nowait(data)
         await turns(20)
         assert looks.shown == topics(wire) == ["t", "u", "t"] and None not in tasks and len(tasks) == 2
@@ -143,7 +143,7 @@ async def test_plain_hooks_are_asked_in_place() -> None:
         assert await left == b"" and looks.shown == ["t", "u"], "and v when u is done"
         await turns(20)
         assert topics(wire) == ["t", "later", "v"] and looks.shown == ["t", "u", "v"]
-        assert not broker._core.hooks.in_place
+        assert not broker._core.hooks.outside_task
 
 
 @run_async
@@ -155,11 +155,11 @@ async def test_others_have_a_turn_when_hooks_take_long() -> None:
         now = [0.0]
 
         def spend(message: Message) -> Message:
-            now[0] += hook_precheck.ASKING / 2
+            now[0] += hook_precheck.HOOK_SECONDS_PER_READ / 2
             return message
 
         looks.then["t"] = spend
-        judged(broker).now = lambda: now[0]
+        judged(broker).clock = lambda: now[0]
         data = publishes(*"ttttt")
         assert take(broker, "p", data) == data[3 * len(data) // 5 :] and looks.shown == [*"ttt"]
         sender.incoming.put_nowait(data)
@@ -204,7 +204,7 @@ async def test_what_was_said_of_a_message_counts_whoever_serves_it(what: str, qo
         looks.then["u"] = then
         data = publishes("t", "u", "v", qos=qos)
         assert take(broker, "p", data) == data[len(publishes("t", qos=qos)) :] and looks.shown == ["t", "u"]
-        broker.clients["p"].forget_judged()
+        broker.clients["p"].discard_prechecked()
         looks.shown.clear()
         await turns()
         wire.sent(), sender.sent()
@@ -216,7 +216,7 @@ async def test_what_was_said_of_a_message_counts_whoever_serves_it(what: str, qo
         assert what != "in place" or found[1].payload == b"new"
         answers = [packet.reason_code for packet in packets(sender) if isinstance(packet, Puback)]
         assert answers == ([0, 0 if len(expected) == 3 else answers[1], 0] if qos else [])
-        assert not broker.clients["p"].extra.judged
+        assert not broker.clients["p"].optional.prechecked
 
 
 @pytest.mark.filterwarnings("error::RuntimeWarning")
@@ -235,12 +235,12 @@ async def test_what_was_to_begin_for_a_client_that_goes_never_does() -> None:
         looks.then["u"] = later
         data, client = publishes("t", "u"), broker.clients["p"]
         assert take(broker, "p", data) == publishes("u")
-        assert client.extra.judged
+        assert client.optional.prechecked
         client.abort(MqttError("gone"))
         client.left()
         await turns(20)
         gc.collect()
-        assert not client.extra.judged and not begun
+        assert not client.optional.prechecked and not begun
 
 
 @pytest.mark.parametrize("qos", [0, 1])
@@ -268,7 +268,7 @@ async def test_who_has_the_last_word_is_asked_by_the_handler(last_word: str) -> 
     async with memory_broker(by_hand(), hooks=hooks) as broker:
         await joined(broker, "s", "#")
         await joined(broker, "p")
-        assert not judged(broker).open
+        assert not judged(broker).enabled
         assert take(broker, "p", publishes("t")) == publishes("t") and hooks[0].shown == []  # type: ignore[attr-defined]
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from broker import Config, HookBase, Limits, Protocol
 from broker.errors import MqttError
-from broker.mqtt.client import no_lane
+from broker.mqtt.client import no_fast_lane
 from broker.packet.codec import encode
 from broker.packet.message import Message
 from broker.packet.packets import Disconnect, Pingresp, Puback, Publish
@@ -49,7 +49,7 @@ def test_who_wants_to_see_every_message_closes_it(
     hooks: tuple[HookBase, ...], limits: dict[str, int], is_open: bool
 ) -> None:
     broker = memory_broker(by_hand(**limits), hooks=hooks)
-    assert (broker._connections._terms.lane is not no_lane) is is_open
+    assert (broker._mqtt_server._context.fast_lane is not no_fast_lane) is is_open
 
 
 @run_async
@@ -64,10 +64,10 @@ async def test_who_sees_what_is_published_leaves_it_all_else() -> None:
         assert session is not None
         for number in range(4):
             broker._core.router.route(Message("t", b"x", 1 + number // 3))
-        assert session.inflight.used == 4
+        assert session.inflight.used_slots == 4
         data = b"\x40\x02\0\2\x40\x02\0\1\x40\x02\0\3\x50\x02\0\4\x70\x02\0\4\xc0\0"
-        assert take(broker, "s", data) == b"" and session.inflight.used == 0
-        assert broker.stats.messages_received - sent == 6 and session.bytes == 0
+        assert take(broker, "s", data) == b"" and session.inflight.used_slots == 0
+        assert broker.stats.messages_received - sent == 6 and session.message_bytes == 0
         assert take(broker, "s", data[:4]) == data[:4], "nobody waits for it"
 
 
@@ -130,7 +130,7 @@ async def test_a_packet_in_two_pieces_is_taken_whole() -> None:
 async def test_much_at_once_arrives_as_it_came(cut: int, topics: str) -> None:
     """Most of a long read is handed on as it lies there, to clients of its own version."""
     async with memory_broker(by_hand()) as broker:
-        five, three = await joined(broker, "s", "t", "u"), await joined(broker, "s3", "t", "u", version=V3)
+        is_v5, three = await joined(broker, "s", "t", "u"), await joined(broker, "s3", "t", "u", version=V3)
         await joined(broker, "p")
         data = b"before" + publishes(*topics, payload=b"x" * 5_000)
         assert take(broker, "p", data[6 : len(data) - cut]) == b""
@@ -138,7 +138,7 @@ async def test_much_at_once_arrives_as_it_came(cut: int, topics: str) -> None:
         if cut:
             assert take(broker, "p", data[len(data) - cut :]) == b""
             await turns()
-        assert five.sent() == data[6:]
+        assert is_v5.sent() == data[6:]
         assert three.sent() == publishes(*topics, payload=b"x" * 5_000, version=V3)
 
 
@@ -154,7 +154,7 @@ async def test_within_a_long_read_nobody_collects_answers_without_end() -> None:
         before = broker.stats.messages_received
         wire.incoming.put_nowait(b"\xc0\0" * pings)
         await turns(20)
-        assert client.swamped and 30_000 < broker.stats.messages_received - before < 40_000
+        assert client.should_pause_reading and 30_000 < broker.stats.messages_received - before < 40_000
         while broker.stats.messages_received - before < pings:
             wire.let_go()
             await turns()
@@ -182,7 +182,7 @@ async def test_what_the_read_loop_is_busy_with_comes_first() -> None:
         await joined(broker, "s", "t")
         await joined(broker, "p")
         client = broker.clients["p"]
-        client.serving = True
+        client.read_state = True
         data = publishes("t")
         assert client.take(data) == data
 
@@ -194,7 +194,7 @@ async def test_a_long_beginning_is_the_reader_s() -> None:
         data = publishes("t", payload=b"x" * 60_000)
         wire.incoming.put_nowait(data[:20_000])
         await turns()
-        assert broker.clients["p"].partial == 20_000
+        assert broker.clients["p"].partial_bytes == 20_000
         assert take(broker, "p", data[20_000:]) == data[20_000:]
 
 
@@ -206,10 +206,10 @@ async def test_a_member_that_takes_nothing_is_the_readable_lane_s(why: str, qos:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t", qos=1)
         await joined(broker, "p")
-        waiting = broker.clients["s"]._wait()
-        waiting.blocked, waiting.corked = why == "blocked", 10**9 * (why == "corked")
+        waiting = broker.clients["s"]._ensure_backpressure()
+        waiting.blocked, waiting.cork_batch = why == "blocked", 10**9 * (why == "corked")
         assert take(broker, "p", publishes("t", qos=qos)) == publishes("t", qos=qos)
-        waiting.blocked, waiting.corked = False, 0
+        waiting.blocked, waiting.cork_batch = False, 0
         assert take(broker, "p", publishes("t", qos=qos)) == b""
 
 
@@ -221,12 +221,12 @@ async def test_it_steps_aside(why: str) -> None:
         await joined(broker, "p")
         client, budget = broker.clients["p"], broker._core.budget
         taken = budget.maximum if why == "memory is short" else 0
-        budget.take_anyway(taken)
-        client._wait().blocked = why == "it does not read its answers"
-        client.ending = MqttError("over") if why == "it is ending" else None
+        budget.reserve(taken)
+        client._ensure_backpressure().blocked = why == "it does not read its answers"
+        client.close_reason = MqttError("over") if why == "it is ending" else None
         assert take(broker, "p", publishes("t")) == publishes("t")
-        client._wait().blocked, client.ending = False, None
-        budget.give(taken)
+        client._ensure_backpressure().blocked, client.close_reason = False, None
+        budget.release(taken)
         assert take(broker, "p", publishes("t")) == b""
 
 
@@ -383,7 +383,7 @@ async def test_a_bug_in_it_costs_its_client_the_connection_and_nobody_else(
         await bystander.connect("good")
         await bystander.subscribe("t")
         with monkeypatch.context() as patch:
-            patch.setattr(broker._connections._terms, "lane", lambda client, data: 1 // 0)
+            patch.setattr(broker._mqtt_server._context, "fast_lane", lambda client, data: 1 // 0)
             bad.send(Publish("t", b"lost"))
             with pytest.raises(ConnectionResetError):
                 await bad.recv()

@@ -10,7 +10,7 @@ import pytest
 from broker import Capacity, Config, Protocol
 from broker.mqtt.fastlane import lane as fast
 from broker.mqtt.fastlane import route_cache
-from broker.mqtt.fastlane.recipients import TOGETHER
+from broker.mqtt.fastlane.recipients import MAX_FANOUT_PACKETS
 from broker.packet.codec import encode
 from broker.packet.message import Message
 from broker.packet.packets import Puback, Publish
@@ -34,10 +34,10 @@ async def test_one_read_for_many_is_left_after_a_while(mixed: bool) -> None:
         await joined(broker, "p")
         data = (publishes("t") + publishes("u", qos=1)) * 1000 if mixed else publishes(*("t", "u") * 2000)
         sent = broker.stats.publish_sent
-        broker._connections._terms.lane.__self__.known.now = lambda: 1.0  # type: ignore[attr-defined]
+        broker._mqtt_server._context.fast_lane.__self__.route_cache.clock = lambda: 1.0  # type: ignore[attr-defined]
         rest = take(broker, "p", data)
         assert len(data) > len(rest) > 0
-        assert 0.9 * fast.MOST <= broker.stats.publish_sent - sent <= fast.MOST + 50
+        assert 0.9 * fast.MAX_WORK_PER_READ <= broker.stats.publish_sent - sent <= fast.MAX_WORK_PER_READ + 50
 
 
 @pytest.mark.parametrize("qos", [0, 1])
@@ -47,8 +47,8 @@ async def test_names_that_take_long_to_be_matched_are_left_to_others(qos: int) -
         await joined(broker, "s", "#", qos=1)
         await joined(broker, "p")
         packets = [publishes(f"t/{number}", qos=qos) for number in range(6)]
-        times = count(1.0, route_cache.SEARCH * 0.6)  # what each search takes
-        broker._connections._terms.lane.__self__.known.now = lambda: next(times)  # type: ignore[attr-defined]
+        times = count(1.0, route_cache.MATCH_SECONDS_PER_READ * 0.6)  # what each search takes
+        broker._mqtt_server._context.fast_lane.__self__.route_cache.clock = lambda: next(times)  # type: ignore[attr-defined]
         for left in (2, 2, 4, 5, 6) if qos else (2, 4, 6):  # of QoS 1 what comes once is not remembered
             assert take(broker, "p", b"".join(packets)) == b"".join(packets[left:]), "what is known is free"
 
@@ -58,13 +58,13 @@ async def test_a_topic_that_comes_once_is_not_remembered() -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "#", qos=1)
         await joined(broker, "p")
-        topics = broker._connections._terms.lane.__self__.known  # type: ignore[attr-defined]
-        topics.now = lambda: 1.0
+        topics = broker._mqtt_server._context.fast_lane.__self__.route_cache  # type: ignore[attr-defined]
+        topics.clock = lambda: 1.0
         packets = publishes(*(f"t/{number}" for number in range(50)), qos=1)
         for remembered in (range(5), range(50, 51)):  # first it may take some for others
             assert take(broker, "p", packets) == b""
             assert len(topics.qos_1[True]) in remembered
-            assert len(topics._audiences) <= 1 and len(topics._first) <= 1
+            assert len(topics._recipient_lists) <= 1 and len(topics._first) <= 1
 
 
 @run_async
@@ -108,7 +108,7 @@ async def test_no_more_in_two_topics_than_there_is_room_for(before: str, away: b
             await settle(broker, "s")
         rest = take(broker, "p", publishes(*"ab" * 9, qos=1))
         assert len(rest) == 8 * len(publishes("a", qos=1))
-        assert (session.waiting, session.inflight.used) == ((10, 0) if away else (0, 10))
+        assert (session.queued_count, session.inflight.used_slots) == ((10, 0) if away else (0, 10))
 
 
 @pytest.mark.parametrize("equal", [True, False])
@@ -124,13 +124,15 @@ async def test_no_more_than_the_receiver_allows(equal: bool) -> None:
         for number in range(25):
             assert (await publisher.expect(Puback)).packet_id == number + 1
         session = broker._core.sessions.get("s")
-        assert session is not None and session.inflight.used == 10 and session.waiting == 15
+        assert session is not None and session.inflight.used_slots == 10 and session.queued_count == 15
         for number in range(25):
             packet = await subscriber.expect(Publish)
             assert packet.packet_id == number + 1
             subscriber.send(Puback(packet.packet_id))
         await subscriber.expect_nothing()
-        assert session.inflight.used == 0 and not session.bytes and not session.inflight.runs
+        assert (
+            session.inflight.used_slots == 0 and not session.message_bytes and not session.inflight.qos1_runs
+        )
 
 
 @run_async
@@ -146,16 +148,16 @@ async def test_who_gets_a_message_now_and_then_keeps_no_table_of_them() -> None:
             publisher.send(Publish("t", b"x", 1, packet_id=1))
             await publisher.expect(Puback)
             packet = await subscriber.expect(Publish)
-            assert packet.packet_id == number and session.inflight.used == 1
+            assert packet.packet_id == number and session.inflight.used_slots == 1
             subscriber.send(Puback(number))
             await turns(10)
-            assert session.inflight.blank and not session.bytes
+            assert session.inflight.is_shared_empty and not session.message_bytes
         publisher.send(Publish("t", b"x", 1, packet_id=1))
         assert (await subscriber.expect(Publish)).packet_id == 4
         for wrong in (3, 5, 4 + 256):
             subscriber.send(Puback(wrong))
             await turns(10)
-            assert session.inflight.used == 1, "of another: nothing is acknowledged by it"
+            assert session.inflight.used_slots == 1, "of another: nothing is acknowledged by it"
 
 
 @run_async
@@ -170,7 +172,7 @@ async def test_two_subscriptions_of_one_session_take_its_room_twice() -> None:
         for _ in range(2):
             await publisher.expect(Puback)
         session = broker._core.sessions.get("s")
-        assert session is not None and (session.inflight.used, len(session.queue)) == (3, 1)
+        assert session is not None and (session.inflight.used_slots, len(session.queue)) == (3, 1)
 
 
 @run_async
@@ -184,7 +186,7 @@ async def test_no_more_than_the_byte_budget_has() -> None:
         for number in range(100):
             take(broker, "p", publishes(*["t"] * 100, qos=1))
             assert budget.used <= budget.maximum, number
-        assert budget.low
+        assert budget.is_low
 
 
 @pytest.mark.parametrize(
@@ -194,13 +196,13 @@ async def test_no_more_than_the_byte_budget_has() -> None:
 async def test_a_run_that_is_none_is_looked_for_once(last: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else one read of equal packets with another one at its end takes seconds."""
     looks: list[int] = []
-    look = fast.count_equal
+    look = fast.count_uniform
 
     def counting(*place: Any) -> int:
         looks.append(1)
         return look(*place)
 
-    monkeypatch.setattr(fast, "count_equal", counting)
+    monkeypatch.setattr(fast, "count_uniform", counting)
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t", qos=1)
         await joined(broker, "p")
@@ -215,36 +217,41 @@ async def test_many_members_get_their_own_numbers_little_by_little() -> None:
     async with memory_broker(by_hand()) as broker:
         for number in range(40):
             await joined(broker, f"s{number}", "t", qos=1)
-            broker._core.sessions.get(f"s{number}").table().last = 100 * number  # type: ignore[union-attr]
+            broker._core.sessions.get(f"s{number}").ensure_inflight().last_packet_id = 100 * number  # type: ignore[union-attr]
         await joined(broker, "p")
         data = publishes(*["t"] * 7000, qos=1)
         sent = broker.stats.publish_sent
         assert len(data) > len(take(broker, "p", data)) > 0
-        assert TOGETHER <= broker.stats.publish_sent - sent <= TOGETHER + 2 * 40
+        assert MAX_FANOUT_PACKETS <= broker.stats.publish_sent - sent <= MAX_FANOUT_PACKETS + 2 * 40
 
 
 # ---- identifiers
 
 
 def run_of(inflight: Inflight, count: int) -> None:
-    assert count <= inflight.count_unused()
-    inflight.add_run(SentRun(inflight.next_unused(), count, b"", 0, "p", True, 0.0))
+    assert count <= inflight.count_free_ids()
+    inflight.add_qos1_run(SentRun(inflight.next_packet_id(), count, b"", 0, "p", True, 0.0))
 
 
 def test_identifiers_begin_again_and_pass_by_those_in_use() -> None:
     inflight = Inflight()
     inflight.open(65535)
     run_of(inflight, 10)
-    assert inflight.runs is not None
+    assert inflight.qos1_runs is not None
     run_of(inflight, 65_000)
-    assert inflight.count_unused() == 525 and inflight.next_unused() == 65_011
+    assert inflight.count_free_ids() == 525 and inflight.next_packet_id() == 65_011
     run_of(inflight, 525)
-    assert inflight.count_unused() == 0, "1 is in use still"
-    assert inflight.acknowledge_run(4) == 0
-    assert (inflight.count_unused(), inflight.next_unused()) == (4, 1)
+    assert inflight.count_free_ids() == 0, "1 is in use still"
+    assert inflight.complete_qos1_run(4) == 0
+    assert (inflight.count_free_ids(), inflight.next_packet_id()) == (4, 1)
     run_of(inflight, 4)
-    assert inflight.count_unused() == 0
-    assert [(run.first, run.count) for run in inflight.runs] == [(5, 6), (11, 65_000), (65_011, 525), (1, 4)]
+    assert inflight.count_free_ids() == 0
+    assert [(run.first_packet_id, run.count) for run in inflight.qos1_runs] == [
+        (5, 6),
+        (11, 65_000),
+        (65_011, 525),
+        (1, 4),
+    ]
 
 
 def test_both_lanes_give_different_identifiers_and_keep_the_order() -> None:
@@ -257,21 +264,21 @@ def test_both_lanes_give_different_identifiers_and_keep_the_order() -> None:
         inflight.start(delivery)
 
     def run() -> None:
-        first = inflight.next_unused()
-        assert inflight.count_unused() >= 2
+        first = inflight.next_packet_id()
+        assert inflight.count_free_ids() >= 2
         data = b"".join(encode(Publish("t", b"", 1, packet_id=first + more), V5) for more in (0, 1))
-        inflight.add_run(SentRun(first, 2, data, 0, "p", True, 0.0))
+        inflight.add_qos1_run(SentRun(first, 2, data, 0, "p", True, 0.0))
 
     for step in (one, run, one, run, one):
         step()
     assert [*inflight.entries] == [1, 4, 7]
-    inflight.last, inflight._unused_to = 1, 0  # as after all numbers were used once
+    inflight.last_packet_id, inflight._unused_to = 1, 0  # as after all numbers were used once
     one()
     assert [*inflight.entries] == [1, 4, 7, 8], "2 and 3 are in a run"
     inflight.finish(inflight.entries[1])
-    inflight.last, inflight._unused_to = 0, 0
+    inflight.last_packet_id, inflight._unused_to = 0, 0
     one()
-    inflight.thaw()
+    inflight.expand_runs()
     assert [*inflight.entries] == [2, 3, 4, 5, 6, 7, 8, 1], "in the order of sending"
 
 
@@ -305,7 +312,7 @@ async def test_runs_become_deliveries_when_somebody_has_to_know(order: str) -> N
         publisher.send(*sent)
         got = [await subscriber.expect(Publish) for _ in sent]
         session = broker._core.sessions.get("s")
-        assert session is not None and session.inflight.runs and not session.inflight.entries
+        assert session is not None and session.inflight.qos1_runs and not session.inflight.entries
         subscriber.send(Puback(got[0].packet_id))
         await subscriber.expect_nothing()
         if order == "resumed":
@@ -320,4 +327,4 @@ async def test_runs_become_deliveries_when_somebody_has_to_know(order: str) -> N
         rest = got[1:][::-1] if order == "reversed" else got[1:]
         subscriber.send(*(Puback(packet.packet_id) for packet in (rest + rest if order == "again" else rest)))
         await subscriber.expect_nothing()
-        assert (session.inflight.used, session.bytes, session.inflight.entries) == (0, 0, {})
+        assert (session.inflight.used_slots, session.message_bytes, session.inflight.entries) == (0, 0, {})

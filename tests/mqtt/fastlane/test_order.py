@@ -50,8 +50,8 @@ async def test_what_waits_goes_first() -> None:
         assert session is not None
         await broker.publish("t", b"queued", qos=1)
         assert len(session.queue) == 1
-        session.table().window = 10
-        assert take(broker, "p", data) == b"" and session.waiting == 3, "not before what is queued"
+        session.ensure_inflight().window = 10
+        assert take(broker, "p", data) == b"" and session.queued_count == 3, "not before what is queued"
         session.queued_qos_0 = 1
         assert take(broker, "p", publishes("t")) == publishes("t"), "nor QoS 0 before QoS 0 that is"
         session.queued_qos_0 = 0
@@ -180,15 +180,15 @@ async def test_subscribers_that_need_a_decision(options: dict[str, Any], propert
 @pytest.mark.parametrize("qos", [0, 1])
 @run_async
 async def test_what_it_remembers_is_bounded(qos: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(route_cache, "KNOWN", 10)
+    monkeypatch.setattr(route_cache, "MAX_CACHED_TOPICS", 10)
     async with memory_broker(by_hand()) as broker:
         for number in range(30):
             await joined(broker, f"s{number}", f"t/{number}", qos=1)
         await joined(broker, "p")
-        lane = broker._connections._terms.lane.__self__  # type: ignore[attr-defined]
-        lane.known.now = lambda: 1.0
+        lane = broker._mqtt_server._context.fast_lane.__self__  # type: ignore[attr-defined]
+        lane.route_cache.clock = lambda: 1.0
         for number in range(30):
             topics = [f"t/{number}", "l" * 2000, "t/0"]
             assert take(broker, "p", publishes(*topics[:: 2 if qos else 1], qos=qos)) == b""
-            assert max(map(len, (*lane.known.qos_0, *lane.known.qos_1))) <= 10
-            assert len(lane.known._audiences) <= 12 and len(lane.known._first) <= 12
+            assert max(map(len, (*lane.route_cache.qos_0, *lane.route_cache.qos_1))) <= 10
+            assert len(lane.route_cache._recipient_lists) <= 12 and len(lane.route_cache._first) <= 12

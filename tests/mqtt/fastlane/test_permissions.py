@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from broker import ClientInfo, HookBase, MqttError, Version
-from broker.core.access import LONGEST, MOST
+from broker.core.access import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES
 from broker.gateway.local import LocalSubscription
-from broker.mqtt.fastlane.lane import ASKED
-from broker.mqtt.fastlane.lane import MOST as WORK
+from broker.mqtt.fastlane.lane import MAX_WORK_PER_READ as WORK
+from broker.mqtt.fastlane.lane import PERMISSION_CHECK_WORK
 from broker.packet.codec import encode
 from broker.packet.packets import Publish
 from broker.packet.reader import PacketReader
@@ -49,10 +49,10 @@ def kinds(*names: str) -> list[bytes]:
 def test_nobody_asks_where_no_hook_is() -> None:
     broker = memory_broker(by_hand(), hooks=[HookBase()])
     hooks = broker._core.hooks
-    assert hooks.verdicts is None and not hooks.judges_publish
+    assert hooks.permissions is None and not hooks.checks_publish
     broker = memory_broker(by_hand(), hooks=[Rules()])
     hooks = broker._core.hooks
-    assert hooks.verdicts is not None and hooks.judges_publish and not hooks.inspects_publish
+    assert hooks.permissions is not None and hooks.checks_publish and not hooks.inspects_publish
 
 
 @pytest.mark.parametrize("kind", range(4))
@@ -189,9 +189,9 @@ async def test_a_long_name_is_the_readable_lane_s() -> None:
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         await joined(broker, "s", "#")
         await joined(broker, "p")
-        long = publishes("l" * (LONGEST + 1))
+        long = publishes("l" * (MAX_CACHED_TOPIC_BYTES + 1))
         assert take(broker, "p", long + publishes("t")) == long + publishes("t")
-        assert take(broker, "p", publishes("l" * LONGEST)) == b""
+        assert take(broker, "p", publishes("l" * MAX_CACHED_TOPIC_BYTES)) == b""
 
 
 @run_async
@@ -202,13 +202,16 @@ async def test_when_too_much_is_remembered_all_are_asked_about_anew() -> None:
         await joined(broker, "p")
         await joined(broker, "q")
         assert take(broker, "q", publishes("t")) == b""
-        data, verdicts = [publishes(f"t/{number}") for number in range(MOST)], broker._core.hooks.verdicts
-        assert verdicts is not None
+        data, permissions = (
+            [publishes(f"t/{number}") for number in range(MAX_CACHED_PERMISSIONS)],
+            broker._core.hooks.permissions,
+        )
+        assert permissions is not None
         for number, packet in enumerate(data):
             assert take(broker, "p", packet) == b"", number
-        assert len(verdicts) == 1 and len(rules.asked) == MOST + 1
-        assert take(broker, "q", publishes("t")) == b"" and len(rules.asked) == MOST + 2
-        assert take(broker, "p", data[-1]) == b"" and len(rules.asked) == MOST + 2
+        assert len(permissions) == 1 and len(rules.asked) == MAX_CACHED_PERMISSIONS + 1
+        assert take(broker, "q", publishes("t")) == b"" and len(rules.asked) == MAX_CACHED_PERMISSIONS + 2
+        assert take(broker, "p", data[-1]) == b"" and len(rules.asked) == MAX_CACHED_PERMISSIONS + 2
 
 
 @run_async
@@ -217,10 +220,10 @@ async def test_a_read_of_new_topics_has_its_time() -> None:
     rules = Rules()
     async with memory_broker(by_hand(), hooks=[rules]) as broker:
         await joined(broker, "p")
-        names = [f"t/{number}" for number in range(2 * WORK // ASKED)]
+        names = [f"t/{number}" for number in range(2 * WORK // PERMISSION_CHECK_WORK)]
         left = take(broker, "p", publishes(*names))
         assert 0 < len(left) < len(publishes(*names))
-        assert WORK // ASKED // 2 < len(rules.asked) <= WORK // ASKED + 1
+        assert WORK // PERMISSION_CHECK_WORK // 2 < len(rules.asked) <= WORK // PERMISSION_CHECK_WORK + 1
         assert len(rules.asked) == len(set(rules.asked))
 
 
@@ -232,8 +235,8 @@ async def test_an_alias_is_its_name(qos: int) -> None:
         wire = await joined(broker, "s", "#", qos=1)
         await joined(broker, "p")
         client = broker.clients["p"]
-        client.own().aliases = InboundAliases(10, broker._core.budget)
-        client.extra.aliases.names[1], client.extra.aliases.names[2] = "yes", "no"
+        client.ensure_optional().inbound_aliases = InboundAliases(10, broker._core.budget)
+        client.optional.inbound_aliases.names[1], client.optional.inbound_aliases.names[2] = "yes", "no"
 
         def packet(alias: int) -> bytes:
             made = Publish("", b"x", qos, packet_id=7 * qos, properties={"topic_alias": alias})
@@ -260,7 +263,11 @@ async def test_a_hook_that_ends_the_publisher(qos: int) -> None:
         data = publishes("t", "u", "t", qos=qos)
         left = take(broker, "p", data + publishes("t")[:3])
         assert left == data[len(publishes("t", qos=qos)) :] + publishes("t")[:3]
-        assert client.partial == 0 and not client.extra.partial_counted and rules.asked == ["t", "u"]
+        assert (
+            client.partial_bytes == 0
+            and not client.optional.partial_reserved_bytes
+            and rules.asked == ["t", "u"]
+        )
         await turns()
         assert topics(wire) == ["t"] and "p" not in broker.clients
         assert broker._core.budget.used < used

@@ -8,7 +8,7 @@ import pytest
 
 from broker import Broker
 from broker.mqtt.fastlane import lane as fast
-from broker.mqtt.fastlane.qos2 import FEWER, LONGEST, STEP
+from broker.mqtt.fastlane.qos2 import MAX_HELD_RUN_MESSAGES, RUN_WORK_DIVISOR, WORK_PER_PACKET
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
@@ -64,15 +64,17 @@ async def test_the_whole_flow_is_taken_and_counted() -> None:
         stats, used = broker.stats, broker._core.budget.used
         before = stats.messages_received, stats.publish_received, stats.messages_sent, stats.publish_sent
         assert take(broker, "p", publish(1) + publish(2)) == b""
-        assert sorted(broker.clients["p"].extra.receiving or ()) == [1, 2]
-        assert take(broker, "p", acks(0x62, 1, 2)) == b"" and not broker.clients["p"].extra.receiving
+        assert sorted(broker.clients["p"].optional.inbound_qos2_ids or ()) == [1, 2]
+        assert (
+            take(broker, "p", acks(0x62, 1, 2)) == b"" and not broker.clients["p"].optional.inbound_qos2_ids
+        )
         assert take(broker, "s", acks(0x50, 1, 2)) == b""
         assert take(broker, "s", acks(0x70, 1) + acks(0x70, 2)) == b""
         after = stats.messages_received, stats.publish_received, stats.messages_sent, stats.publish_sent
         assert [new - old for old, new in zip(before, after, strict=True)] == [8, 2, 8, 2]
         assert broker._core.budget.used == used
         session = broker.clients["s"].session
-        assert session is not None and session.inflight.used == 0 and not session.inflight.entries
+        assert session is not None and session.inflight.used_slots == 0 and not session.inflight.entries
 
 
 @run_async
@@ -117,7 +119,7 @@ async def test_who_holds_too_much_hears_it_from_the_others() -> None:
 async def test_behind_an_answer_that_waits_for_the_store_nothing_is_taken() -> None:
     async with memory_broker(by_hand()) as broker:
         await start(broker)
-        broker.clients["p"].put_after(10, encode(Puback(9), V5))
+        broker.clients["p"].put_after_commit(10, encode(Puback(9), V5))
         assert take(broker, "p", publish(1)) == publish(1)
 
 
@@ -126,11 +128,14 @@ async def test_one_read_is_left_after_a_while() -> None:
     """Runs of messages that are not alike, and the PUBRELs of them; and each message by itself."""
     async with memory_broker(by_hand(receive_maximum=65_535)) as broker:
         await start(broker)
-        some = fast.MOST * FEWER // STEP
-        packets = [encode(Publish("t", b"x" * (n % 2), 2, packet_id=n), V5) for n in range(1, some + LONGEST)]
-        assert 0 < len(take(broker, "p", b"".join(packets))) < LONGEST * len(packets[0])
+        some = fast.MAX_WORK_PER_READ * RUN_WORK_DIVISOR // WORK_PER_PACKET
+        packets = [
+            encode(Publish("t", b"x" * (n % 2), 2, packet_id=n), V5)
+            for n in range(1, some + MAX_HELD_RUN_MESSAGES)
+        ]
+        assert 0 < len(take(broker, "p", b"".join(packets))) < MAX_HELD_RUN_MESSAGES * len(packets[0])
         rels = b"".join(b"\x62\x02" + n.to_bytes(2, "big") for n in range(1, some))
         assert 0 < len(take(broker, "p", rels)) < len(rels)
         session = broker.clients["p"].session
-        assert session is not None and session.inflight.held and session.inflight.singles
+        assert session is not None and session.inflight.held and session.inflight.held_outside_runs
         assert 0 < len(take(broker, "p", b"".join(packets[-some // 4 :]))) < len(rels)

@@ -8,7 +8,7 @@ import pytest
 
 from broker import Broker
 from broker.mqtt.client import Client
-from broker.mqtt.fastlane.qos2 import LONGEST
+from broker.mqtt.fastlane.qos2 import MAX_HELD_RUN_MESSAGES
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.message import Message
@@ -71,10 +71,10 @@ async def test_each_gets_its_qos_and_its_version(publisher: Version, alike: bool
         used = broker._core.budget.used
         for _ in range(2):
             assert take(broker, "p", burst(*numbers, alike=alike, version=publisher)) == b""
-            assert table(broker, "p").holds and not table(broker, "p").singles
-            assert client(broker, "p").extra.receiving == {*numbers}
+            assert table(broker, "p").has_held and not table(broker, "p").held_outside_runs
+            assert client(broker, "p").optional.inbound_qos2_ids == {*numbers}
             assert take(broker, "p", acks(0x62, *numbers)) == b""
-            assert not client(broker, "p").extra.receiving and not table(broker, "p").holds
+            assert not client(broker, "p").optional.inbound_qos2_ids and not table(broker, "p").has_held
             await turns()
             assert sender.sent() == acks(0x50, *numbers) + acks(0x70, *numbers)
             for (version, qos), wire in wires.items():
@@ -91,7 +91,7 @@ async def test_each_gets_its_qos_and_its_version(publisher: Version, alike: bool
                 elif qos == 1:
                     assert take(broker, f"s{version}1", acks(0x40, *identifiers)) == b""
         assert broker._core.budget.used == used
-        assert all(table(broker, name).used == 0 for name in broker.clients)
+        assert all(table(broker, name).used_slots == 0 for name in broker.clients)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ async def test_answers_that_come_in_pieces(recs: tuple[int, ...], comps: tuple[i
                 at += piece
             await turns()
             assert wire.sent() == (acks(0x62, *range(1, 11)) if first_byte == 0x50 else b"")
-        assert not table(broker, "s").exact and not table(broker, "s").entries
+        assert not table(broker, "s").qos2_runs and not table(broker, "s").entries
 
 
 @run_async
@@ -166,7 +166,7 @@ async def test_an_identifier_of_an_earlier_read_is_held_as_well() -> None:
         await joined(broker, "p")
         assert take(broker, "p", burst(*range(1, 16))) == b""
         assert take(broker, "p", burst(*range(12, 30))) == burst(*range(12, 30))
-        assert table(broker, "p").held_run is not None and not table(broker, "p").singles
+        assert table(broker, "p").held_run is not None and not table(broker, "p").held_outside_runs
 
 
 @run_async
@@ -179,17 +179,17 @@ async def test_runs_stay_runs_while_others_come_and_go_and_beside_single_message
         mine.incoming.put_nowait(retained)
         await turns(10)
         held = table(broker, "p")
-        assert [*held.singles] == [900] and held.held_run is None
+        assert [*held.held_outside_runs] == [900] and held.held_run is None
         assert take(broker, "p", burst(*range(1, 16))) == b"" and held.held_run is not None
         wires.append(await joined(broker, "t", "t", qos=1))
         assert take(broker, "p", acks(0x62, *range(1, 4))) == b""
-        assert held.held_run is not None and held.held_run.count == 12 and [*held.singles] == [900]
+        assert held.held_run is not None and held.held_run.count == 12 and [*held.held_outside_runs] == [900]
         assert take(broker, "p", burst(*range(20, 26), alike=False)) == b""
         wires.append(await joined(broker, "u", "#", qos=0))
         mine.incoming.put_nowait(acks(0x62, *range(4, 16), 900))
         await turns(10)
-        assert held.held_run is not None and held.held_run.count == 6 and not held.singles
-        assert take(broker, "p", acks(0x62, *range(20, 26))) == b"" and not held.holds
+        assert held.held_run is not None and held.held_run.count == 6 and not held.held_outside_runs
+        assert take(broker, "p", acks(0x62, *range(20, 26))) == b"" and not held.has_held
         wanted = [b"%03d" % n for n in range(1, 16)] + [b"kept"] + [b"x" * (n % 5) for n in range(20, 26)]
         for wire, before in zip(wires, (0, 0, 3), strict=True):
             got = [p.payload for p in await received(wire, V5)]
@@ -223,7 +223,7 @@ async def test_receive_maximum_holds_in_runs() -> None:
         assert take(broker, "p", burst(*range(1, 16))) == b""
         assert take(broker, "p", burst(*range(16, 31))) == burst(*range(21, 31))
         assert take(broker, "q", burst(*range(1, 31), version=V3)) == b"", "3.1.1 knows none"
-        assert table(broker, "q").held_run is not None and not table(broker, "q").singles
+        assert table(broker, "q").held_run is not None and not table(broker, "q").held_outside_runs
 
 
 @pytest.mark.parametrize("why", ["gone", "came", "blocked", "window", "no topic"])
@@ -239,13 +239,13 @@ async def test_what_is_not_so_any_more_at_pubrel_is_looked_at_one_by_one(why: st
         elif why == "came":
             wires.append(await joined(broker, "t", "t", qos=1))
         elif why == "blocked":
-            client(broker, "s")._wait().blocked = True
+            client(broker, "s")._ensure_backpressure().blocked = True
         elif why == "window":
             session = client(broker, "s").session
             assert session is not None
-            session.table().window = 4
+            session.ensure_inflight().window = 4
         elif why == "no topic":
-            broker._connections._terms.lane.__self__.known.forget()  # type: ignore[attr-defined]
+            broker._mqtt_server._context.fast_lane.__self__.route_cache.clear()  # type: ignore[attr-defined]
         await turns(10)
         assert take(broker, "p", acks(0x62, *range(1, 16))) == b""
         if why == "blocked":
@@ -254,7 +254,7 @@ async def test_what_is_not_so_any_more_at_pubrel_is_looked_at_one_by_one(why: st
             got = await received(wire, V5)
             wanted = [b"%03d" % n for n in range(1, 5 if why == "window" else 16)]
             assert [p.payload for p in got] == wanted
-        assert not table(broker, "p").holds and not client(broker, "p").extra.receiving
+        assert not table(broker, "p").has_held and not client(broker, "p").optional.inbound_qos2_ids
 
 
 @pytest.mark.parametrize("order", ["reversed", "skipped", "twice", "unknown first"])
@@ -276,7 +276,7 @@ async def test_pubrels_in_another_order(order: str) -> None:
         mine.incoming.put_nowait(acks(0x62, *orders[order]))
         got = await received(wire, V5)
         assert [p.payload for p in got] == [b"%03d" % n for n in dict.fromkeys(orders[order]) if n < 900]
-        assert not table(broker, "p").holds
+        assert not table(broker, "p").has_held
         reader = PacketReader(from_client=False)
         reader.version = V5
         assert [p.packet_id for p in reader.feed(mine.sent()) if isinstance(p, Pubcomp)] == orders[order]
@@ -323,7 +323,7 @@ async def test_pubcomp_of_a_run_lets_retained_messages_go_on() -> None:
         assert take(broker, "p", burst(1, 2, 3)) == b"" and take(broker, "p", acks(0x62, 1, 2, 3)) == b""
         wire.incoming.put_nowait(encode(Subscribe(9, [SubscribeRequest("r/#", 2)]), V5))
         assert [p.payload for p in await received(wire, V5)] == [b"001", b"002", b"003"]
-        assert take(broker, "s", acks(0x50, 1, 2, 3)) == b"" and client(broker, "s").feeding
+        assert take(broker, "s", acks(0x50, 1, 2, 3)) == b"" and client(broker, "s").has_retained_feed
         assert not await received(wire, V5)
         assert take(broker, "s", acks(0x70, 1, 2, 3)) == b""
         assert [p.payload for p in await received(wire, V5)] == [b"kept"] * 3
@@ -348,14 +348,14 @@ async def test_a_run_has_so_many_messages_at_most() -> None:
         await joined(broker, "s", "t", qos=2)
         await joined(broker, "p")
         for alike, first in ((True, 1), (False, 1000)):
-            numbers = range(first, first + LONGEST + 44)
+            numbers = range(first, first + MAX_HELD_RUN_MESSAGES + 44)
             assert take(broker, "p", burst(*numbers, alike=alike)) == b""
             counts, run = [], table(broker, "p").held_run
             while run is not None:
                 counts.append(run.count)
                 run = run.next
-            assert counts == [LONGEST, 44]
-            assert take(broker, "p", acks(0x62, *numbers)) == b"" and not table(broker, "p").holds
+            assert counts == [MAX_HELD_RUN_MESSAGES, 44]
+            assert take(broker, "p", acks(0x62, *numbers)) == b"" and not table(broker, "p").has_held
 
 
 @run_async
@@ -366,9 +366,9 @@ async def test_who_gets_a_message_now_and_then_keeps_no_table() -> None:
         for number in (1, 2):
             take(broker, "p", burst(number) + acks(0x62, number))
             take(broker, "s", acks(0x50, number))
-            assert not table(broker, "s").blank
+            assert not table(broker, "s").is_shared_empty
             take(broker, "s", acks(0x70, number))
-            assert table(broker, "s").blank
+            assert table(broker, "s").is_shared_empty
 
 
 @pytest.mark.parametrize("why", ["room", "window", "blocked", "queue"])
@@ -382,19 +382,19 @@ async def test_one_of_several_audiences_has_no_room(why: str) -> None:
         session = client(broker, "su").session
         assert session is not None
         if why == "window":
-            session.table().window = 4
+            session.ensure_inflight().window = 4
         elif why == "queue":
             session.enqueue(Delivery(Message("u", b"before", 2), 2, False))
         elif why == "blocked":
-            client(broker, "su")._wait().blocked = True
+            client(broker, "su")._ensure_backpressure().blocked = True
         for _ in range(2):  # the second time after what the first left behind
             assert take(broker, "p", data) == b""
             assert take(broker, "p", acks(0x62, *numbers)) == b""
         if why == "blocked":
             client(broker, "su")._unblock()
-        session.pump()
+        session.send_pending()
         even, odd = ([b"%03d" % n for n in numbers if n % 2 == side] * 2 for side in (0, 1))
         assert [p.payload for p in await received(wires[0], V5)] == even
         got = [p.payload for p in await received(wires[1], V5)]
         assert got == {"window": odd[:4], "queue": [b"before", *odd]}.get(why, odd)
-        assert session.inflight.used == len(got)
+        assert session.inflight.used_slots == len(got)

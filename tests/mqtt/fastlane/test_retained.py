@@ -8,8 +8,8 @@ import pytest
 
 from broker import Broker
 from broker.mqtt.fastlane import lane as fast
-from broker.mqtt.fastlane.retained import STORED
-from broker.mqtt.handlers.subscribe import PIECE
+from broker.mqtt.fastlane.retained import WORK_PER_RETAINED_MESSAGE
+from broker.mqtt.handlers.subscribe import MAX_RETAINED_WRITE_BYTES
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.message import Message, as_message, plain_size, retained_packets, retained_size
@@ -28,7 +28,7 @@ def publish(topic_name: str, payload: bytes, version: Version = Version.MQTT_3_1
 
 
 def retained(broker: Broker) -> dict[str, bytes]:
-    found = map(as_message, chain.from_iterable(broker._core.retained.stretches("#", 0.0)))
+    found = map(as_message, chain.from_iterable(broker._core.retained.find_in_chunks("#", 0.0)))
     return {message.topic_name: message.payload for message in found}
 
 
@@ -46,14 +46,14 @@ def test_it_is_its_message(size: int) -> None:
 def test_room() -> None:
     budget = ByteBudget(10_000)
     kept = MemoryRetainedStore(5, 2_000, budget, None, 1_000)
-    assert kept.room(100) == 5
-    assert kept.room(2_001) == 0, "more bytes than it may have"
-    budget.take(7_000)
-    assert kept.room(100) == 2, "of the budget"
+    assert kept.free_slots(100) == 5
+    assert kept.free_slots(2_001) == 0, "more bytes than it may have"
+    budget.try_reserve(7_000)
+    assert kept.free_slots(100) == 2, "of the budget"
     kept.put(Message("t", b"x"))
-    assert kept.room(100) == 1
-    budget.take(1_500)
-    assert kept.room(100) == 0
+    assert kept.free_slots(100) == 1
+    budget.try_reserve(1_500)
+    assert kept.free_slots(100) == 0
 
 
 @run_async
@@ -68,7 +68,10 @@ async def test_a_name_that_is_too_long_here_is_left() -> None:
 async def test_one_read_stores_so_many_and_no_more() -> None:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "p")
-        packets = [publish(f"t/{number}", b"x", Version.MQTT_5) for number in range(fast.MOST // STORED + 7)]
+        packets = [
+            publish(f"t/{number}", b"x", Version.MQTT_5)
+            for number in range(fast.MAX_WORK_PER_READ // WORK_PER_RETAINED_MESSAGE + 7)
+        ]
         assert take(broker, "p", b"".join(packets)) == b"".join(packets[-7:])
         assert len(retained(broker)) == len(packets) - 7
 
@@ -78,9 +81,9 @@ async def test_where_somebody_hears_some_of_it_names_are_matched_in_time() -> No
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "else/#")
         await joined(broker, "p")
-        known = broker._connections._terms.lane.__self__.known  # type: ignore[attr-defined]
+        known = broker._mqtt_server._context.fast_lane.__self__.route_cache  # type: ignore[attr-defined]
         times = iter([1.0, 1.001, 1.003, 2.0])
-        known.now = lambda: next(times)
+        known.clock = lambda: next(times)
         packets = [publish(f"t/{number}", b"x", Version.MQTT_5) for number in range(4)]
         assert take(broker, "p", b"".join(packets)) == b"".join(packets[2:])
 
@@ -94,7 +97,7 @@ async def test_what_is_replaced_while_it_is_sent_comes_once() -> None:
         store = broker._core.retained
         publisher.send(*(Publish(f"t/{number}", b"old", 0, True) for number in range(3)))
         await publisher.expect_nothing()
-        walk = store.stretches("#", 0.0)
+        walk = store.find_in_chunks("#", 0.0)
         found = list(chain.from_iterable(walk))
         assert not any(isinstance(each, Message) for each in found) and all(map(store.is_current, found))
         publisher.send(Publish("t/1", b"new", 0, True), Publish("t/2", b"", 0, True))
@@ -112,12 +115,12 @@ async def test_who_subscribes_gets_all_of_it(version: Version, no_local: bool, s
         publisher, subscriber = Peer(broker, version), Peer(broker, version)
         await publisher.connect("p")
         await subscriber.connect("s")
-        for number in range(PIECE // 4000):
+        for number in range(MAX_RETAINED_WRITE_BYTES // 4000):
             publisher.send(Publish(f"p/{number}", b"p" * size, 0, True))
         subscriber.send(Publish("own", b"mine", 0, True))
         await publisher.expect_nothing()
         await subscriber.expect_nothing()
-        found = chain.from_iterable(broker._core.retained.stretches("#", 0.0))
+        found = chain.from_iterable(broker._core.retained.find_in_chunks("#", 0.0))
         assert not any(isinstance(each, Message) for each in found)
         wanted = retained(broker)
         own = no_local and version is Version.MQTT_5

@@ -65,11 +65,11 @@ async def test_with_the_lane_and_without(
     hear: list[int],
     window: int,
     clean: bool,
-    five: bool,
+    is_v5: bool,
     refused: tuple[str, ...] | None,
 ) -> None:
     """The third client, which hears all, has little room perhaps, and goes perhaps."""
-    third = {"do": "connect", "who": 2, "version": V5 if five else V3, "clean": clean, "window": window}
+    third = {"do": "connect", "who": 2, "version": V5 if is_v5 else V3, "clean": clean, "window": window}
     hears = {"do": "subscribe", "who": 2, "filter": "#", "qos": hear[2], "no_local": False, "identifier": 0}
     conversation = iter([third, hears, *events])
     await compare(lambda _: next(conversation, None), hear[:2], {}, "merge", {}, refused)
@@ -89,10 +89,10 @@ async def test_a_read_that_is_one_run_needs_nothing_else(
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t", qos=1)
         await joined(broker, "p")
-        lane = broker._connections._terms.lane.__self__  # type: ignore[attr-defined]
+        lane = broker._mqtt_server._context.fast_lane.__self__  # type: ignore[attr-defined]
         for _ in range(2):  # it is remembered from the second time on
             assert take(broker, "p", packets(qos, 1, V5)) == b""
-        monkeypatch.setattr(type(lane), "_take", lambda *_: pytest.fail("the long way"))
+        monkeypatch.setattr(type(lane), "_consume_packets", lambda *_: pytest.fail("the long way"))
         assert take(broker, "p", packets(qos, count, V5)) == b""
         assert broker.stats.publish_received == broker.stats.publish_sent == count + 2
         assert broker.stats.messages_received >= count + 2

@@ -24,7 +24,7 @@ from broker import (
     QuotaExceeded,
 )
 from broker.errors import AcknowledgeOnly
-from broker.mqtt.client import no_lane
+from broker.mqtt.client import no_fast_lane
 from broker.packet import packets as mqtt
 from broker.packet.codec import encode
 from broker.packet.enums import Version
@@ -223,7 +223,7 @@ class Side:
         hooks: list[HookBase] = [] if refused is None else [self.rules]
         hooks += [] if judge is None else [judge]
         self.broker = memory_broker(config, clock=self.clock, hooks=hooks)
-        assert (self.broker._connections._terms.lane is not no_lane) is fast_lane
+        assert (self.broker._mqtt_server._context.fast_lane is not no_fast_lane) is fast_lane
         self.clients: dict[int, One] = {}
         self.cut_off = False  # somebody was
 
@@ -260,7 +260,9 @@ class Side:
         }
 
     def retained(self) -> Iterator[Message]:
-        return map(as_message, chain.from_iterable(self.broker._core.retained.stretches("#", self.clock.now)))
+        return map(
+            as_message, chain.from_iterable(self.broker._core.retained.find_in_chunks("#", self.clock.now))
+        )
 
     @staticmethod
     def of_retained(message: Message) -> tuple[Any, ...]:
@@ -280,8 +282,8 @@ class Side:
     def of_session(session: Any) -> tuple[Any, ...]:
         inflight = session.inflight
         in_flight = len(inflight.entries) + sum(run.count for run in inflight.all_runs())
-        queued = sum(of_queued(each, session.terms.overhead) for each in session.queue)
-        flow = (session.waiting, queued, session.queued_qos_0, in_flight, inflight.used)
+        queued = sum(of_queued(each, session.context.overhead) for each in session.queue)
+        flow = (session.queued_count, queued, session.queued_qos_0, in_flight, inflight.used_slots)
         return (session.connected, *flow, sorted(held_identifiers(inflight)))
 
 
@@ -364,16 +366,16 @@ class Conversation:
 
     def subscribe(self, number: int, event: dict[str, Any]) -> None:
         version = self.versions[number]
-        five = version is Version.MQTT_5
+        is_v5 = version is Version.MQTT_5
         request = mqtt.SubscribeRequest(
-            event["filter"], event["qos"], five and event["no_local"] and event["filter"][0] != "$"
+            event["filter"], event["qos"], is_v5 and event["no_local"] and event["filter"][0] != "$"
         )
-        if five:
+        if is_v5:
             request.retain_as_published, request.retain_handling = (
                 event.get("as_published", False),
                 event.get("handling", 0),
             )
-        properties = {"subscription_identifier": event["identifier"]} if five and event["identifier"] else {}
+        properties = {"subscription_identifier": event["identifier"]} if is_v5 and event["identifier"] else {}
         self.both(number, encode(mqtt.Subscribe(5, [request], properties), version))
 
     def unsubscribe(self, number: int, event: dict[str, Any]) -> None:

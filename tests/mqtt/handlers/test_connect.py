@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from broker import AuthStep, Capacity, Config, Limits, Protocol
-from broker.mqtt.server import OVERFLOW
+from broker.mqtt.server import MAX_OVERFLOW_CONNECTIONS
 from broker.packet.enums import Version
 from broker.packet.packets import Connect, Will
 from tests.hook.made import hook
@@ -59,6 +59,6 @@ async def test_refusal_names_the_setting(section, name, value, caplog):
 @run_async
 async def test_connections_closed_unread_are_logged_once(caplog):
     async with memory_broker(Config(capacity=Capacity(maximum_connections=1))) as broker:
-        peers = [Peer(broker) for _ in range(OVERFLOW + 30)]
+        peers = [Peer(broker) for _ in range(MAX_OVERFLOW_CONNECTIONS + 30)]
         await peers[-1].gone()
         assert caplog.text.count("too many connections (capacity.maximum_connections = 1)") == 1

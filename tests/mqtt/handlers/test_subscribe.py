@@ -9,8 +9,12 @@ import pytest
 
 from broker import Config, HookBase, Message
 from broker.config import Limits
-from broker.mqtt.handlers.subscribe import AT_ONCE, PIECE, TOGETHER
-from broker.mqtt.output import BURST, FEED
+from broker.mqtt.handlers.subscribe import (
+    BATCHED_MESSAGES_PER_COST,
+    INITIAL_RETAINED_COST,
+    MAX_RETAINED_WRITE_BYTES,
+)
+from broker.mqtt.output import FEED_COST_PER_ITERATION, FLUSH_THRESHOLD_BYTES
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import (
@@ -31,7 +35,7 @@ from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.wire import Most, turns, until
 
 V4, V5 = Version.MQTT_3_1_1, Version.MQTT_5
-FIRST = AT_ONCE * TOGETHER  # more messages than come before anything else may
+FIRST = INITIAL_RETAINED_COST * BATCHED_MESSAGES_PER_COST  # more messages than come before anything else may
 
 
 async def fill(broker: Any, count: int, payload: bytes = b"old", **fields: Any) -> None:
@@ -42,7 +46,7 @@ async def fill(broker: Any, count: int, payload: bytes = b"old", **fields: Any) 
 def fill_with_packets(broker: Any, count: int, payload: bytes = b"old") -> None:
     """The same without a Message for each, as the fast lane keeps them."""
     names = [f"r/{number}" for number in range(count)]
-    broker._core.retained.put_plain([(encode(Publish(n, payload, 0, True), V4), n, "p") for n in names])
+    broker._core.retained.put_encoded([(encode(Publish(n, payload, 0, True), V4), n, "p") for n in names])
 
 
 async def subscribed(
@@ -162,7 +166,7 @@ async def test_nothing_old_comes_after_something_newer(change: bytes, feeders: i
         peers = await asyncio.gather(
             *(subscribed(broker, client_id=f"s{number}") for number in range(feeders))
         )
-        while feeders > 1 and broker._core.stats.publish_sent < feeders * (FIRST + FEED):
+        while feeders > 1 and broker._core.stats.publish_sent < feeders * (FIRST + FEED_COST_PER_ITERATION):
             await asyncio.sleep(0)
         await fill(broker, count, change)
         for peer in peers:
@@ -217,7 +221,9 @@ async def test_others_have_their_turn(packets: bool, version: Version, most: int
         await broker._core.router.publish(Message("live", b"x"))
         async with Most(lambda: stats.publish_sent) as turn:
             found = await received(peer, 4 * FIRST + 1)
-        assert [packet.topic_name for packet in found].index("live") <= AT_ONCE // FEED * most + 2 * most
+        assert [packet.topic_name for packet in found].index(
+            "live"
+        ) <= INITIAL_RETAINED_COST // FEED_COST_PER_ITERATION * most + 2 * most
         assert turn.most <= most
 
 
@@ -234,7 +240,7 @@ async def test_large_ones_do_not_pile_up(packets: bool) -> None:
         await until(lambda: broker._core.stats.publish_sent == 256)
         await turns()
         assert sum(map(len, wire.writes)) > 256 * 16_000
-        assert max(map(len, wire.writes)) <= BURST + PIECE
+        assert max(map(len, wire.writes)) <= FLUSH_THRESHOLD_BYTES + MAX_RETAINED_WRITE_BYTES
 
 
 @run_async
