@@ -95,11 +95,11 @@ def wall(work: Callable[[], object]) -> float:
 def write(folder: Path, found: list[Record], fsync: str, gz: bool) -> None:
     """The whole way of *found*, from the queue to closed segments."""
     prepare(folder, "n")
-    context = RecorderTerms(
+    terms = RecorderTerms(
         root=folder, kind="messages", node="n", epoch=1, format=format_message, fsync=fsync, gz=gz,
         maximum_records=len(found) + 1,
     )  # fmt: skip
-    recorder = Recorder(context)
+    recorder = Recorder(terms)
     recorder.start()
     for n, record in enumerate(found, 1):
         recorder.put(record)

@@ -145,8 +145,8 @@ class MessageLog(HookBase):
             where = error.filename or self._root
             raise ConfigError(f"message_log.path: {where}: {error.strerror or error}") from error
         loop = asyncio.get_running_loop()
-        self._messages = Recorder(self._context(loop, "messages", format_message))
-        self._events = Recorder(self._context(loop, "events", format_event))
+        self._messages = Recorder(self._terms(loop, "messages", format_message))
+        self._events = Recorder(self._terms(loop, "events", format_event))
         for recorder in (self._messages, self._events):
             recorder.start()
         for each in recovered:
@@ -168,7 +168,7 @@ class MessageLog(HookBase):
             raise
         return recovered, epoch
 
-    def _context(
+    def _terms(
         self, loop: asyncio.AbstractEventLoop, kind: str, form: Callable[[int, tuple[Any, ...]], bytes]
     ) -> RecorderTerms:
         settings = self.settings
@@ -375,10 +375,10 @@ class MessageLog(HookBase):
 
     def _sweep(self) -> None:
         settings = self.settings
-        context = Retention(settings.retention_seconds, settings.retention_bytes, settings.retention_hard)
+        terms = Retention(settings.retention_seconds, settings.retention_bytes, settings.retention_hard)
         self._swept_at = self._wall()
         try:
-            removed = sweep(self._root, settings.node, context, self._swept_at)
+            removed = sweep(self._root, settings.node, terms, self._swept_at)
         except OSError as error:
             log.error("message log %s: old segments cannot be removed: %s", self._root, error)
         else:

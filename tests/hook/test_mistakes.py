@@ -65,8 +65,8 @@ async def test_returned_refusal_refuses(event, result, code):
 @pytest.mark.parametrize("fast_lane", [True, False])
 @run_async
 async def test_both_lanes_give_the_same_verdicts(style, fast_lane):
-    permissions = [True, False, None, QuotaExceeded(), "ignored"]
-    judge = hook(on_publish=in_style(style, lambda client, message: permissions[message.payload[0]]))
+    verdicts = [True, False, None, QuotaExceeded(), "ignored"]
+    judge = hook(on_publish=in_style(style, lambda client, message: verdicts[message.payload[0]]))
     async with memory_broker(Config(capacity=Capacity(fast_lane=fast_lane)), hooks=[judge]) as broker:
         subscriber, publisher = Peer(broker), Peer(broker)
         await subscriber.connect("s")

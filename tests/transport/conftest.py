@@ -29,7 +29,7 @@ ENGINES = ["asyncio", *(["epoll"] if hasattr(select, "epoll") else [])]
     ]
 )
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The name of the engine that `read_state` uses, in a loop that `run` makes."""
+    """The name of the engine that `serving` uses, in a loop that `run` makes."""
     name, _, loop = str(request.param).partition("-")
     monkeypatch.setattr(sockets, "engine", name)
     monkeypatch.setattr(sockets, "new_loop", LOOPS[loop])

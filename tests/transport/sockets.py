@@ -84,7 +84,7 @@ class Server:
 
 
 @contextlib.asynccontextmanager
-async def read_state(
+async def serving(
     url: str = "tcp://127.0.0.1:0",
     routes: Mapping[str, Handler] | None = None,
     accept: Callable[[Connection], None] | None = None,

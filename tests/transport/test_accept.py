@@ -15,7 +15,7 @@ import pytest
 from broker.transport.accept import accept_from
 from broker.transport.base import CHUNK, Peer
 from broker.transport.tcp import TcpConnection
-from tests.transport.sockets import PATIENCE, read_state, run, send
+from tests.transport.sockets import PATIENCE, run, send, serving
 
 CONNECT = bytes.fromhex("100c00044d515454040200000000")
 CONNACK = b"\x20\x02\x00\x00"
@@ -32,7 +32,7 @@ async def test_listener_works_without_add_reader(monkeypatch):
         raise NotImplementedError
 
     monkeypatch.setattr(asyncio.get_running_loop(), "add_reader", missing)
-    async with read_state(engine="asyncio") as server:
+    async with serving(engine="asyncio") as server:
         for _ in range(3):
             connection, sock = await server.pair()
             with sock:
@@ -49,7 +49,7 @@ async def test_connection_that_fails_in_the_backlog_does_not_pause_the_listener(
         raise OSError(code, "the peer is gone")
 
     monkeypatch.setattr("broker.transport.accept.accept_from", fail_once)
-    async with read_state() as server:
+    async with serving() as server:
         _, sock = await server.pair()
         sock.close()
     assert caplog.messages == []

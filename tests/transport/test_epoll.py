@@ -23,7 +23,7 @@ from broker.transport.epoll import EVENTS, LONG, READ, TURN, EpollConnection, Po
 from broker.transport.listen import SocketListener, listen
 from broker.transport.tcp import TcpConnection
 from tests.support.peer import run_async
-from tests.transport.sockets import FOREVER, read_size, read_state, receive, run, send, turns
+from tests.transport.sockets import FOREVER, read_size, receive, run, send, serving, turns
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="epoll is Linux's")
 
@@ -67,7 +67,7 @@ def reset(sock: socket.socket) -> None:
 @run
 async def test_the_engine_is_chosen(engine: str, kind: type) -> None:
     for name in (engine, "auto") if kind is EpollConnection else (engine,):
-        async with read_state(engine=name) as server:
+        async with serving(engine=name) as server:
             connection, sock = await server.pair()
             sock.close()
             assert type(connection) is kind
@@ -82,7 +82,7 @@ def test_a_system_without_epoll(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @run
 async def test_what_the_peer_said_before_it_went_is_read_though_a_write_failed() -> None:
-    async with read_state(engine="epoll") as server:
+    async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         await send(sock, b"last words")
         reset(sock)
@@ -99,7 +99,7 @@ async def test_what_the_peer_said_before_it_went_is_read_though_a_write_failed()
 
 @run
 async def test_a_write_that_fails_when_nothing_more_can_come_is_the_end() -> None:
-    async with read_state(engine="epoll") as server:
+    async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         sock.shutdown(socket.SHUT_WR)
         assert await connection.read() == b""
@@ -111,7 +111,7 @@ async def test_a_write_that_fails_when_nothing_more_can_come_is_the_end() -> Non
 
 @run
 async def test_a_write_that_fails_drains_though_nobody_reads() -> None:
-    async with read_state(engine="epoll") as server:
+    async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         sending = asyncio.create_task(send(sock, BIG))
         connection.write(BIG)
@@ -129,7 +129,7 @@ async def test_a_write_that_fails_drains_though_nobody_reads() -> None:
 async def test_no_connection_takes_more_of_a_turn_than_one_full_read() -> None:
     order: list[int] = []
 
-    async with read_state(engine="epoll") as server:
+    async with serving(engine="epoll") as server:
         pairs = [await server.pair() for _ in range(3)]
         for number, (connection, _) in enumerate(pairs):
             connection.attach(Eager(connection, lambda _, data, n=number: order.append(n)))
@@ -157,7 +157,7 @@ async def test_who_is_ready_by_then_is_read_in_the_same_turn(
     monkeypatch.setattr(epoll, name, most)
     turn, happened = LoopIteration(), list[str]()
 
-    async with read_state(engine="epoll", turn=turn) as server:
+    async with serving(engine="epoll", turn=turn) as server:
         (first, first_sock), (second, second_sock) = [await server.pair() for _ in range(2)]
 
         def note(connection: Connection, data: bytes) -> None:
@@ -192,7 +192,7 @@ class Wakeful(Awake):
 @run
 async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_another_turn() -> None:
     happened = list[str]()
-    async with read_state(engine="epoll", turn=(turn := LoopIteration())) as server:
+    async with serving(engine="epoll", turn=(turn := LoopIteration())) as server:
         connection, sock = await server.pair()
 
         def note(connection: Connection, data: bytes) -> None:
@@ -213,7 +213,7 @@ async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_a
 @run
 async def test_it_falls_asleep_at_once_where_a_task_has_something_to_do(how: str) -> None:
     """Who is served by a task, or reads by itself, waits for the loop."""
-    async with read_state(engine="epoll", turn=(turn := LoopIteration())) as server:
+    async with serving(engine="epoll", turn=(turn := LoopIteration())) as server:
         connection, sock = await server.pair()
         reader = Picky()
         if how != "nobody":
@@ -255,7 +255,7 @@ async def test_outside_of_a_turn_its_end_is_that_of_the_loop_s() -> None:
 async def test_a_turn_ends_though_a_poll_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     turn = LoopIteration()
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
-    async with read_state(engine="epoll", turn=turn) as server:
+    async with serving(engine="epoll", turn=turn) as server:
         connection, sock = await server.pair()
         monkeypatch.setattr(epoll, "log", None)  # so that not even that is told
 
@@ -352,7 +352,7 @@ async def test_memory_is_kept_from_the_first_full_read_on(
     kept: list[bool] = []
     for module in (epoll, tcp):
         monkeypatch.setattr(module, "keep_memory", lambda: kept.append(True))
-    async with read_state(engine=engine) as server:
+    async with serving(engine=engine) as server:
         connection, sock = await server.pair()
         await send(sock, b"x")
         assert await connection.read() == b"x" and not kept
@@ -451,7 +451,7 @@ async def test_what_has_frames_around_it_gets_no_long_reads(monkeypatch: pytest.
     assert reader.sizes == [CHUNK, CHUNK]
     flood.close()
     for url, long in (("ws://127.0.0.1:0", False), ("tcp://127.0.0.1:0", True)):
-        async with read_state(url=url, engine="epoll") as server:
+        async with serving(url=url, engine="epoll") as server:
             assert isinstance(server.listener, SocketListener) and server.listener._poll is not None
             assert bool(server.listener._poll._most_fast) is long
 
@@ -466,7 +466,7 @@ async def test_one_may_end_others_within_a_turn(caplog: pytest.LogCaptureFixture
         for other in connections:
             other.abort()
 
-    async with read_state(engine="epoll") as server:
+    async with serving(engine="epoll") as server:
         pairs = [await server.pair() for _ in range(5)]
         connections += [connection for connection, _ in pairs]
         for connection in connections:
@@ -486,7 +486,7 @@ async def test_a_reader_that_raises_harms_no_other(caplog: pytest.LogCaptureFixt
     def fail(connection: Connection, data: bytes) -> None:
         raise RuntimeError("no")
 
-    async with read_state(engine="epoll") as server:
+    async with serving(engine="epoll") as server:
         first, one = await server.pair()
         second, two = await server.pair()
         with one, two:
@@ -503,7 +503,7 @@ async def test_a_reader_that_raises_harms_no_other(caplog: pytest.LogCaptureFixt
 
 @run
 async def test_more_connections_than_one_turn_looks_at() -> None:
-    async with read_state(engine="epoll", backlog=2 * TURN) as server:
+    async with serving(engine="epoll", backlog=2 * TURN) as server:
         pairs = [await server.pair() for _ in range(TURN + 50)]
         for connection, _ in pairs:
             connection.attach(Eager(connection, lambda connection, data: connection.write(data)))
@@ -517,7 +517,7 @@ async def test_more_connections_than_one_turn_looks_at() -> None:
 @run
 async def test_nothing_is_watched_without_need() -> None:
     """Reading stops at 64 KiB, at the end of the stream, and writing is watched only while it is blocked."""
-    async with read_state(engine="epoll", linger=FOREVER) as server:
+    async with serving(engine="epoll", linger=FOREVER) as server:
         connection, sock = await server.pair()
         made: Any = connection
         with sock:
@@ -542,7 +542,7 @@ async def test_nothing_is_watched_without_need() -> None:
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
 @run
 async def test_its_address_is_known_after_its_end_whoever_has_its_descriptor_then(host: str) -> None:
-    async with read_state(f"tcp://{host}:0", engine="epoll") as server:
+    async with serving(f"tcp://{host}:0", engine="epoll") as server:
         addresses = []
         for _ in range(2):  # the second gets the descriptor of the first
             connection, sock = await server.pair()
@@ -555,7 +555,7 @@ async def test_its_address_is_known_after_its_end_whoever_has_its_descriptor_the
 
 @run
 async def test_the_end_of_the_peer_that_is_here_already_needs_no_linger_time() -> None:
-    async with read_state(engine="epoll", linger=FOREVER) as server:
+    async with serving(engine="epoll", linger=FOREVER) as server:
         connection, sock = await server.pair()
         await send(sock, b"DISCONNECT")
         assert await connection.read() == b"DISCONNECT"
@@ -569,7 +569,7 @@ async def test_the_end_of_the_peer_that_is_here_already_needs_no_linger_time() -
 async def test_the_poll_ends_with_its_last_connection() -> None:
     before = descriptors()
     for kept in (0, 1, 3):
-        async with read_state(engine="epoll") as server:
+        async with serving(engine="epoll") as server:
             pairs = [await server.pair() for _ in range(kept)]
             await server.listener.stop()
             for connection, sock in pairs:
@@ -610,7 +610,7 @@ async def test_a_descriptor_that_cannot_be_watched_is_closed(caplog: pytest.LogC
 
 @run
 async def test_a_socket_that_another_process_has_too_is_not_watched_after_its_end() -> None:
-    async with read_state(engine="epoll") as server:
+    async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         made: Any = connection
         poll, inherited = made._poll, os.dup(made.descriptor)  # as a child of fork() has it

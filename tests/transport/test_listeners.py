@@ -14,7 +14,7 @@ import trustme
 
 from broker import Broker
 from broker.config import load
-from tests.transport.sockets import Server, read_size, read_state, receive_all, run, send, turns
+from tests.transport.sockets import Server, read_size, receive_all, run, send, serving, turns
 from tests.transport.web import BINARY, Client, head, masked, upgrade
 
 CONNECT = bytes.fromhex("100c00044d515454040200000000")
@@ -241,7 +241,7 @@ async def test_packet_of_16_mib_passes_with_default_limits(scheme, engine_name, 
 async def test_tls_and_websocket_pass_a_large_frame_on_without_collecting_it(pem):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem / "server")
-    async with read_state("wss://127.0.0.1:0", ssl_context=context) as server:
+    async with serving("wss://127.0.0.1:0", ssl_context=context) as server:
         _, writer = await server.streams(ssl.create_default_context(cafile=pem / "ca"))
         writer.write(upgrade() + frame_header(16 << 20))
         connection = await server.accepted.get()

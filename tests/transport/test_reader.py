@@ -20,7 +20,7 @@ import trustme
 from broker.transport.base import Connection
 from broker.transport.memory import MemoryListener
 from broker.transport.tls import server_context
-from tests.transport.sockets import Tls, handshaken, read_size, read_state, receive, run, send, turns
+from tests.transport.sockets import Tls, handshaken, read_size, receive, run, send, serving, turns
 from tests.transport.test_websocket import BINARY, CLOSE, TEXT, masked, upgrade
 
 pytestmark = pytest.mark.usefixtures("engine")
@@ -104,7 +104,7 @@ class Lines:
     @asynccontextmanager
     async def open(self, kind: str, **options: Any) -> AsyncIterator[tuple[Connection, Line]]:
         """The server's Connection, through its handshakes, and the client's end."""
-        async with read_state(self.url(kind), ssl_context=self.server, **options) as server:
+        async with serving(self.url(kind), ssl_context=self.server, **options) as server:
             if isinstance(server.listener, MemoryListener):
                 client = server.listener.connect()
                 yield await server.accepted.get(), Line(memory=client)

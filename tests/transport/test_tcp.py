@@ -23,11 +23,11 @@ from tests.transport.sockets import (
     FOREVER,
     Server,
     read_size,
-    read_state,
     receive,
     receive_all,
     run,
     send,
+    serving,
     turns,
 )
 
@@ -59,7 +59,7 @@ async def fill(sock: socket.socket, sent: int, limit: int) -> int:
 
 @run
 async def test_bytes_both_ways(url: str) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
             await send(sock, b"ping")
@@ -73,7 +73,7 @@ async def test_bytes_both_ways(url: str) -> None:
 
 @run
 async def test_a_view_is_written_as_what_it_shows(url: str) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
             view = memoryview(BIG)[1:-1]
@@ -85,7 +85,7 @@ async def test_a_view_is_written_as_what_it_shows(url: str) -> None:
 
 @run
 async def test_who_the_peer_is(url: str) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
             peer, name = connection.peer, sock.getsockname()
@@ -100,7 +100,7 @@ async def test_who_the_peer_is(url: str) -> None:
 
 @run
 async def test_read_gives_what_waits_without_suspending() -> None:
-    async with read_state() as server:
+    async with serving() as server:
         connection, sock = await server.pair()
         with sock:
             await send(sock, b"first")
@@ -114,7 +114,7 @@ async def test_read_gives_what_waits_without_suspending() -> None:
 
 @run
 async def test_small_packets_leave_at_once_and_unsent_bytes_are_bounded() -> None:
-    async with read_state() as server:
+    async with serving() as server:
         connection, sock = await server.pair()
         made: Any = connection
         with sock:
@@ -129,7 +129,7 @@ async def test_small_packets_leave_at_once_and_unsent_bytes_are_bounded() -> Non
 
 @run
 async def test_a_server_that_does_not_read_stops_the_peer(url: str) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
             sent = sock.send(BIG[:1000])
@@ -150,7 +150,7 @@ async def test_a_server_that_does_not_read_stops_the_peer(url: str) -> None:
 
 @run
 async def test_a_peer_that_does_not_read_is_seen_in_pending(url: str) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
             connection.write(BIG)
@@ -166,7 +166,7 @@ async def test_a_peer_that_does_not_read_is_seen_in_pending(url: str) -> None:
 
 @run
 async def test_a_cancelled_read_loses_nothing() -> None:
-    async with read_state() as server:
+    async with serving() as server:
         connection, sock = await server.pair()
         with sock:
             waiting = asyncio.create_task(connection.read())
@@ -182,7 +182,7 @@ async def test_a_cancelled_read_loses_nothing() -> None:
 
 @run
 async def test_half_close_by_the_peer_leaves_our_side_open(url: str) -> None:
-    async with read_state(url, linger=FOREVER) as server:
+    async with serving(url, linger=FOREVER) as server:
         connection, sock = await server.pair()
         with sock:
             await send(sock, b"last words")
@@ -201,7 +201,7 @@ async def test_half_close_by_the_peer_leaves_our_side_open(url: str) -> None:
 @run
 async def test_close_lets_the_last_bytes_arrive_though_input_is_unread(url: str) -> None:
     """A plain close() would answer the unread input with a reset, and that can overtake the data."""
-    async with read_state(url, linger=FOREVER) as server:
+    async with serving(url, linger=FOREVER) as server:
         connection, sock = await server.pair()
         with sock:
             await send(sock, b"x" * 3 * CHUNK)
@@ -219,7 +219,7 @@ async def test_close_lets_the_last_bytes_arrive_though_input_is_unread(url: str)
 
 @run
 async def test_close_sends_what_is_pending_first(url: str) -> None:
-    async with read_state(url, linger=FOREVER) as server:
+    async with serving(url, linger=FOREVER) as server:
         connection, sock = await server.pair()
         with sock:
             connection.write(BIG)
@@ -230,7 +230,7 @@ async def test_close_sends_what_is_pending_first(url: str) -> None:
 
 @run
 async def test_a_peer_that_never_reads_is_left_after_the_linger_time(url: str) -> None:
-    async with read_state(url, linger=0.1) as server:
+    async with serving(url, linger=0.1) as server:
         connection, sock = await server.pair()
         with sock:
             connection.write(BIG)
@@ -244,7 +244,7 @@ async def test_a_peer_that_never_reads_is_left_after_the_linger_time(url: str) -
 
 @run
 async def test_a_peer_that_never_closes_is_left_after_the_linger_time(url: str) -> None:
-    async with read_state(url, linger=0.1) as server:
+    async with serving(url, linger=0.1) as server:
         connection, sock = await server.pair()
         with sock:
             connection.close()
@@ -254,7 +254,7 @@ async def test_a_peer_that_never_closes_is_left_after_the_linger_time(url: str) 
 
 @run
 async def test_a_peer_that_talks_on_is_left_after_the_linger_time() -> None:
-    async with read_state(linger=0.1) as server:
+    async with serving(linger=0.1) as server:
         connection, sock = await server.pair()
         with sock:
             connection.close()
@@ -266,7 +266,7 @@ async def test_a_peer_that_talks_on_is_left_after_the_linger_time() -> None:
 
 @run
 async def test_a_reset_is_a_connection_error() -> None:
-    async with read_state() as server:
+    async with serving() as server:
         connection, sock = await server.pair()
         connection.write(BIG)
         waiting = asyncio.create_task(connection.read()), asyncio.create_task(connection.drain())
@@ -288,7 +288,7 @@ async def test_a_reset_is_a_connection_error() -> None:
 
 @run
 async def test_bytes_before_a_reset_are_read_first() -> None:
-    async with read_state() as server:
+    async with serving() as server:
         connection, sock = await server.pair()
         await send(sock, b"in time")
         await turns()
@@ -302,7 +302,7 @@ async def test_bytes_before_a_reset_are_read_first() -> None:
 
 @run
 async def test_close_and_abort_wake_a_waiting_read(url: str) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         for end in ("close", "abort"):
             connection, sock = await server.pair()
             with sock:
@@ -314,7 +314,7 @@ async def test_close_and_abort_wake_a_waiting_read(url: str) -> None:
 
 @run
 async def test_abort_drops_everything(url: str) -> None:
-    async with read_state(url, linger=FOREVER) as server:
+    async with serving(url, linger=FOREVER) as server:
         connection, sock = await server.pair()
         with sock:
             connection.write(BIG)
@@ -328,7 +328,7 @@ async def test_abort_drops_everything(url: str) -> None:
 
 @run
 async def test_abort_after_close_does_not_linger() -> None:
-    async with read_state(linger=FOREVER) as server:
+    async with serving(linger=FOREVER) as server:
         connection, sock = await server.pair()
         with sock:
             connection.close()
@@ -338,7 +338,7 @@ async def test_abort_after_close_does_not_linger() -> None:
 
 @run
 async def test_what_is_diverted_is_left_after_the_linger_time(url: str) -> None:
-    async with read_state(url, linger=0.1) as server:
+    async with serving(url, linger=0.1) as server:
         connection, sock = await server.pair()
         raw: Any = connection
         with sock:
@@ -355,7 +355,7 @@ async def test_what_is_diverted_is_left_after_the_linger_time(url: str) -> None:
 @pytest.mark.parametrize("when", ["before", "after"])
 @run
 async def test_what_is_diverted_ends_with_the_peer(url: str, when: str) -> None:
-    async with read_state(url, linger=FOREVER) as server:
+    async with serving(url, linger=FOREVER) as server:
         connection, sock = await server.pair()
         raw: Any = connection
         with sock:
@@ -375,7 +375,7 @@ async def test_what_is_diverted_ends_with_the_peer(url: str, when: str) -> None:
 
 @run
 async def test_port_0_and_all_interfaces_give_one_port_for_both_families() -> None:
-    async with read_state("tcp://*:0") as server:
+    async with serving("tcp://*:0") as server:
         assert server.listener.url == f"tcp://*:{server.port}"
         assert server.port > 0
         assert not server.listener.local
@@ -398,7 +398,7 @@ async def test_port_0_and_all_interfaces_give_one_port_for_both_families() -> No
 )
 @run
 async def test_the_bound_address_can_be_read(url: str, shown: str, local: bool) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         assert server.listener.url == shown.format(server.port)
         assert server.port > 0
         assert server.listener.local is local
@@ -413,7 +413,7 @@ async def test_an_address_that_is_not_here(host: str) -> None:
 
 @run
 async def test_a_port_in_use_is_an_error_and_leaves_nothing_open() -> None:
-    async with read_state() as server:
+    async with serving() as server:
         second = listen(server.listener.url, TransportOptions(), Connection.abort)
         with pytest.raises(OSError, match=f"cannot listen on {server.listener.url}: ") as caught:
             await second.start()
@@ -423,7 +423,7 @@ async def test_a_port_in_use_is_an_error_and_leaves_nothing_open() -> None:
 
 @run
 async def test_stop_accepts_nothing_more_and_leaves_connections(url: str) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         connection, sock = await server.pair()
         with sock:
             await server.listener.stop()
@@ -436,7 +436,7 @@ async def test_stop_accepts_nothing_more_and_leaves_connections(url: str) -> Non
 @run
 async def test_nothing_is_handed_over_after_stop() -> None:
     for count in range(8):  # turns of the loop between a connection and stop()
-        async with read_state() as server:
+        async with serving() as server:
             with socket.create_connection(server.where()[1]) as sock:
                 await turns(count)
                 await server.listener.stop()
@@ -450,7 +450,7 @@ async def test_nothing_is_handed_over_after_stop() -> None:
 
 @run
 async def test_a_listener_starts_again_after_stop(url: str) -> None:
-    async with read_state(url) as server:
+    async with serving(url) as server:
         await server.listener.stop()
         await server.listener.start()
         connection, sock = await server.pair()
@@ -470,7 +470,7 @@ async def test_an_accept_that_raises_harms_no_other(caplog: pytest.LogCaptureFix
         connection.write(b"hello")
         connection.close()
 
-    async with read_state(accept=accept) as server:
+    async with serving(accept=accept) as server:
         with await server.dial() as sock:
             assert await receive_all(sock) == b""
         with await server.dial() as sock:
@@ -492,7 +492,7 @@ async def test_no_descriptors_left_is_a_pause(
 
     monkeypatch.setattr("broker.transport.accept.accept_from", failing)
     monkeypatch.setattr("broker.transport.accept.RETRY_SECONDS", 0.05)
-    async with read_state() as server:
+    async with serving() as server:
         connection, sock = await server.pair()
         with sock:
             connection.write(b"late")
@@ -515,7 +515,7 @@ async def test_many_connections() -> None:
         await connection.wait_closed()
 
     tasks: list[asyncio.Task[None]] = []
-    async with read_state(accept=lambda c: tasks.append(asyncio.create_task(serve(c)))) as server:
+    async with serving(accept=lambda c: tasks.append(asyncio.create_task(serve(c)))) as server:
         texts = [b"%d " % number * 1000 for number in range(300)]
         assert await asyncio.gather(*(echo(server, text) for text in texts)) == texts
         await asyncio.gather(*tasks)
@@ -530,7 +530,7 @@ async def test_a_stale_socket_file_is_replaced(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))
     assert path.exists()
-    async with read_state(f"unix:{path}") as server:
+    async with serving(f"unix:{path}") as server:
         connection, sock = await server.pair()
         with sock:
             connection.write(b"alive")
@@ -540,7 +540,7 @@ async def test_a_stale_socket_file_is_replaced(tmp_path: Path) -> None:
 
 @run
 async def test_a_socket_file_that_answers_is_left_alone(tmp_path: Path) -> None:
-    async with read_state(f"unix:{tmp_path}/s") as server:
+    async with serving(f"unix:{tmp_path}/s") as server:
         with pytest.raises(OSError, match="another process answers") as caught:
             await listen(server.listener.url, TransportOptions(), Connection.abort).start()
         assert caught.value.errno == errno.EADDRINUSE
@@ -561,7 +561,7 @@ async def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path) -> None:
 @run
 async def test_stop_unlinks_no_file_but_its_own(tmp_path: Path) -> None:
     path = tmp_path / "s"
-    async with read_state(f"unix:{path}"):
+    async with serving(f"unix:{path}"):
         os.rename(path, tmp_path / "moved")
         path.write_text("another's")
     assert path.read_text() == "another's"
@@ -576,7 +576,7 @@ async def test_a_folder_that_does_not_exist(tmp_path: Path) -> None:
 @run
 async def test_nothing_of_all_this_is_an_error_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
-        async with read_state(linger=0.05) as server:
+        async with serving(linger=0.05) as server:
             connection, sock = await server.pair()
             await send(sock, b"x" * 1000)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -24,7 +24,7 @@ from broker.errors import ConfigError
 from broker.transport.base import TransportOptions
 from broker.transport.listen import listen
 from broker.transport.tls import server_context
-from tests.transport.sockets import FOREVER, handshaken, read_size, read_state, receive_all, run, send, turns
+from tests.transport.sockets import FOREVER, handshaken, read_size, receive_all, run, send, serving, turns
 
 pytestmark = pytest.mark.usefixtures("engine")
 
@@ -148,7 +148,7 @@ def test_an_encrypted_address_needs_a_context(url: str) -> None:
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @run
 async def test_bytes_both_ways(files: Files, version: ssl.TLSVersion) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         assert server.listener.encrypted
         client = client_context(files)
         client.minimum_version = client.maximum_version = version
@@ -171,7 +171,7 @@ async def test_bytes_both_ways(files: Files, version: ssl.TLSVersion) -> None:
 )
 @run
 async def test_alpn(files: Files, offered: list[str], chosen: str | None) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         client = client_context(files)
         if offered:
             client.set_alpn_protocols(offered)
@@ -182,7 +182,7 @@ async def test_alpn(files: Files, offered: list[str], chosen: str | None) -> Non
 
 @run
 async def test_a_peer_that_does_not_read_is_seen_in_pending(files: Files) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         reader, writer = await server.streams(client_context(files))
         connection = await server.accepted.get()
         for _ in range(16):
@@ -199,7 +199,7 @@ async def test_a_peer_that_does_not_read_is_seen_in_pending(files: Files) -> Non
 
 @run
 async def test_close_lets_the_last_bytes_arrive_though_input_is_unread(files: Files) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files), linger=FOREVER) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files), linger=FOREVER) as server:
         sock, client = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
         sending = asyncio.create_task(send(sock, client.records(BIG)))
@@ -217,7 +217,7 @@ async def test_close_lets_the_last_bytes_arrive_though_input_is_unread(files: Fi
 
 @run
 async def test_a_read_is_at_most_64_kib(files: Files) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         sock, client = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
         first = client.records(bytes(16384))
@@ -235,7 +235,7 @@ async def test_a_read_is_at_most_64_kib(files: Files) -> None:
 
 @run
 async def test_a_peer_that_never_reads_is_left_after_the_linger_time(files: Files) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files), linger=0.1) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files), linger=0.1) as server:
         sock, _ = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
         for _ in range(16):
@@ -247,7 +247,7 @@ async def test_a_peer_that_never_reads_is_left_after_the_linger_time(files: File
 
 @run
 async def test_close_sends_close_notify_and_then_ends_tcp(files: Files) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         sock, client = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
         connection.write(b"bye")
@@ -260,7 +260,7 @@ async def test_close_sends_close_notify_and_then_ends_tcp(files: Files) -> None:
 
 @run
 async def test_records_in_pieces(files: Files) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         sock, client = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
         records = client.records(b"whole")
@@ -274,7 +274,7 @@ async def test_records_in_pieces(files: Files) -> None:
 @pytest.mark.parametrize("how", ["close_notify", "end of TCP"])
 @run
 async def test_the_peer_ends(files: Files, how: str) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         sock, client = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
         await send(sock, client.records(b"last"))
@@ -298,7 +298,7 @@ async def test_the_peer_ends(files: Files, how: str) -> None:
 @pytest.mark.parametrize("junk", [b"\x17\x03\x03\x00\x20" + bytes(32), CONNECT])
 @run
 async def test_a_bad_record_is_a_connection_error(files: Files, junk: bytes) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
         sock, client = await handshaken(server, client_context(files))
         connection = await server.accepted.get()
         await send(sock, client.records(b"good"))
@@ -328,7 +328,7 @@ async def test_a_bad_record_is_a_connection_error(files: Files, junk: bytes) -> 
 @run
 async def test_junk_is_refused_quietly(files: Files, junk: bytes, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
-        async with read_state("tls://127.0.0.1:0", ssl_context=context(files)) as server:
+        async with serving("tls://127.0.0.1:0", ssl_context=context(files)) as server:
             with await server.dial() as sock:
                 await send(sock, junk)
                 await receive_all(sock)
@@ -341,7 +341,7 @@ async def test_junk_is_refused_quietly(files: Files, junk: bytes, caplog: pytest
 
 @run
 async def test_a_silent_peer_is_closed_and_holds_nobody_up(files: Files) -> None:
-    async with read_state("tls://127.0.0.1:0", ssl_context=context(files), handshake_timeout=0.3) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files), handshake_timeout=0.3) as server:
         with await server.dial() as silent:
             _, writer = await server.streams(client_context(files))
             await server.accepted.get()
@@ -353,7 +353,7 @@ async def test_a_silent_peer_is_closed_and_holds_nobody_up(files: Files) -> None
 @run
 async def test_a_peer_that_leaves_in_the_handshake(files: Files, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
-        async with read_state("tls://127.0.0.1:0", ssl_context=context(files), linger=FOREVER) as server:
+        async with serving("tls://127.0.0.1:0", ssl_context=context(files), linger=FOREVER) as server:
             with await server.dial() as sock:
                 sock.shutdown(socket.SHUT_WR)
                 assert await receive_all(sock) == b""
@@ -362,7 +362,7 @@ async def test_a_peer_that_leaves_in_the_handshake(files: Files, caplog: pytest.
 
 @run
 async def test_too_many_handshakes_at_once(files: Files) -> None:
-    async with read_state(
+    async with serving(
         "tls://127.0.0.1:0", ssl_context=context(files), maximum_handshakes=1, handshake_timeout=FOREVER
     ) as server:
         with await server.dial() as first, await server.dial() as second:
@@ -376,9 +376,7 @@ async def test_too_many_handshakes_at_once(files: Files) -> None:
 
 @run
 async def test_stop_ends_handshakes_under_way(files: Files) -> None:
-    async with read_state(
-        "tls://127.0.0.1:0", ssl_context=context(files), handshake_timeout=FOREVER
-    ) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=context(files), handshake_timeout=FOREVER) as server:
         with await server.dial() as sock:
             await turns()
             await server.listener.stop()
@@ -420,7 +418,7 @@ async def test_client_certificates(
 ) -> None:
     client_ca = {} if mode == "none" else {"client_ca": "ca.pem"}
     made = context(files, client_certificates=mode, **client_ca)
-    async with read_state("tls://127.0.0.1:0", ssl_context=made) as server:
+    async with serving("tls://127.0.0.1:0", ssl_context=made) as server:
         client = client_context(files, certificate(files))
         client.minimum_version = client.maximum_version = version
         if not accepted:

@@ -12,7 +12,7 @@ import pytest
 from broker.transport.base import Connection
 from broker.transport.http11 import HttpError, Request, response
 from broker.transport.websocket import RawConnection, WebSocketConnection
-from tests.transport.sockets import FOREVER, read_state, receive, receive_all, run, send
+from tests.transport.sockets import FOREVER, receive, receive_all, run, send, serving
 from tests.transport.web import BINARY, KEY, URL, ask, head, masked, upgrade
 
 pytestmark = pytest.mark.usefixtures("engine")
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("engine")
 
 @run
 async def test_the_answer_to_an_upgrade() -> None:
-    async with read_state(URL) as server:
+    async with serving(URL) as server:
         with await server.dial() as sock:
             await send(sock, upgrade())
             answer = await head(sock)
@@ -54,7 +54,7 @@ async def test_the_answer_to_an_upgrade() -> None:
 )
 @run
 async def test_upgrades_that_are_accepted(request_head: bytes) -> None:
-    async with read_state(URL) as server:
+    async with serving(URL) as server:
         answer = await ask(server, request_head)
         assert answer.status == 101
         assert answer.values("sec-websocket-extensions") == []
@@ -97,7 +97,7 @@ async def test_upgrades_that_are_refused(
     request_head: bytes, status: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
-        async with read_state(URL, linger=FOREVER) as server:
+        async with serving(URL, linger=FOREVER) as server:
             answer = await ask(server, request_head)
             assert answer.status == status
             assert answer.values("content-type") == ["text/plain; charset=utf-8"]
@@ -129,7 +129,7 @@ async def test_subprotocols(offers: list[str], chosen: str | None) -> None:
     """MQTT-6.0.0-3, MQTT-6.0.0-4."""
     lines = [f"Sec-WebSocket-Protocol: {offer}" for offer in offers]
     request_head = upgrade(*lines, drop="Sec-WebSocket-Protocol")
-    async with read_state(URL) as server:
+    async with serving(URL) as server:
         answer = await ask(server, request_head)
         if chosen is None:
             assert answer.status == 400
@@ -140,7 +140,7 @@ async def test_subprotocols(offers: list[str], chosen: str | None) -> None:
             connection = await server.accepted.get()
             assert isinstance(connection, WebSocketConnection)
             assert connection.subprotocol == chosen
-    async with read_state(URL, websocket_require_subprotocol=False) as server:
+    async with serving(URL, websocket_require_subprotocol=False) as server:
         answer = await ask(server, request_head)
         assert answer.status == 101
         assert answer.values("sec-websocket-protocol") == ([chosen] if chosen else [])
@@ -162,7 +162,7 @@ async def test_subprotocols(offers: list[str], chosen: str | None) -> None:
 @run
 async def test_origins(origin: str | None, status: int) -> None:
     allowed = ("https://good.example", "https://also.example:8443")
-    async with read_state(URL, websocket_origins=allowed) as server:
+    async with serving(URL, websocket_origins=allowed) as server:
         request_head = upgrade() if origin is None else upgrade(f"Origin: {origin}")
         assert (await ask(server, request_head)).status == status
 
@@ -183,7 +183,7 @@ async def test_origins(origin: str | None, status: int) -> None:
 )
 @run
 async def test_paths(url: str, setting: str, path: str, status: int) -> None:
-    async with read_state(url, websocket_path=setting) as server:
+    async with serving(url, websocket_path=setting) as server:
         answer = await ask(server, upgrade(first=f"GET {path} HTTP/1.1"))
         assert answer.status == status
         if status == 404:
@@ -192,7 +192,7 @@ async def test_paths(url: str, setting: str, path: str, status: int) -> None:
 
 @run
 async def test_a_browser_gets_a_helpful_answer() -> None:
-    async with read_state(URL + "/mqtt") as server:
+    async with serving(URL + "/mqtt") as server:
         answer = await ask(server, b"GET /mqtt HTTP/1.1\r\nHost: localhost\r\n\r\n")
         assert answer.status == 426
         assert answer.values("upgrade") == ["websocket"]
@@ -209,7 +209,7 @@ async def test_a_browser_gets_a_helpful_answer() -> None:
 
 @run
 async def test_a_head_in_pieces_and_frames_right_behind_it() -> None:
-    async with read_state(URL) as server:
+    async with serving(URL) as server:
         with await server.dial() as sock:
             for byte in upgrade():
                 await send(sock, bytes([byte]))
@@ -224,7 +224,7 @@ async def test_a_head_in_pieces_and_frames_right_behind_it() -> None:
 @pytest.mark.parametrize("sent", [b"", b"GET / HT", upgrade()[:-2]])
 @run
 async def test_a_slow_head_is_closed(sent: bytes) -> None:
-    async with read_state(URL, handshake_timeout=0.1) as server:
+    async with serving(URL, handshake_timeout=0.1) as server:
         with await server.dial() as sock:
             await send(sock, sent)
             assert await receive_all(sock) == b""
@@ -233,7 +233,7 @@ async def test_a_slow_head_is_closed(sent: bytes) -> None:
 
 @run
 async def test_a_peer_that_leaves_before_the_upgrade() -> None:
-    async with read_state(URL, linger=FOREVER) as server:
+    async with serving(URL, linger=FOREVER) as server:
         with await server.dial() as sock:
             await send(sock, b"GET / ")
             sock.shutdown(socket.SHUT_WR)
@@ -263,7 +263,7 @@ async def test_a_path_may_lead_elsewhere() -> None:
         raise RuntimeError("no")
 
     routes = {"/health": health, "/secret": secret, "/raw": raw_door, "/broken": broken}
-    async with read_state(URL + "/mqtt", routes) as server:
+    async with serving(URL + "/mqtt", routes) as server:
         answer = await ask(server, b"POST /health?full HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi")
         assert (answer.status, answer.rest, seen) == (200, b"fine", [("full", b"hi")])
         answer = await ask(server, b"GET /secret HTTP/1.1\r\nHost: x\r\n\r\n")

@@ -18,10 +18,10 @@ from tests.transport.sockets import (
     Server,
     handshaken,
     read_size,
-    read_state,
     receive_all,
     run,
     send,
+    serving,
     turns,
 )
 from tests.transport.web import BINARY, CLOSE, PING, PONG, TEXT, connected, masked, upgrade
@@ -302,7 +302,7 @@ async def open_wss(
 
 @run
 async def test_wss(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
-    async with read_state("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=FOREVER) as server:
+    async with serving("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=FOREVER) as server:
         assert server.listener.encrypted
         connection, reader, writer = await open_wss(server, contexts[1])
         assert connection.peer.transport == "wss"
@@ -325,7 +325,7 @@ async def test_wss(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
 
 @run
 async def test_wss_peers_that_end(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
-    async with read_state("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=0.2) as server:
+    async with serving("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=0.2) as server:
         connection, _, writer = await open_wss(server, contexts[1])
         connection.close()
         writer.close()
@@ -346,7 +346,7 @@ async def test_wss_peers_that_end(contexts: tuple[ssl.SSLContext, ssl.SSLContext
 @pytest.mark.parametrize("end", ["a Close read too far ahead", "close_notify"])
 @run
 async def test_wss_and_the_end_of_the_peer(contexts: tuple[ssl.SSLContext, ssl.SSLContext], end: str) -> None:
-    async with read_state("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=FOREVER) as server:
+    async with serving("wss://127.0.0.1:0/mqtt", ssl_context=contexts[0], linger=FOREVER) as server:
         sock, client = await handshaken(server, contexts[1])
         await send(sock, client.records(upgrade()))
         connection = await server.accepted.get()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from broker.transport.base import Connection
-from tests.transport.sockets import Server, read_state, receive, receive_all, send
+from tests.transport.sockets import Server, receive, receive_all, send, serving
 
 URL = "ws://127.0.0.1:0"
 KEY = "dGhlIHNhbXBsZSBub25jZQ=="
@@ -105,7 +105,7 @@ def masked(opcode: int, payload: bytes = b"", final: bool = True) -> bytes:
 
 @asynccontextmanager
 async def connected(**options: Any) -> AsyncIterator[tuple[Connection, Client]]:
-    async with read_state(URL, **options) as server:
+    async with serving(URL, **options) as server:
         with await server.dial() as sock:
             await send(sock, upgrade())
             assert (await head(sock)).status == 101

@@ -69,8 +69,8 @@ class Recorder:
     waits, and `full` says when too much does.
     """
 
-    def __init__(self, context: RecorderTerms) -> None:
-        self.context = context
+    def __init__(self, terms: RecorderTerms) -> None:
+        self.terms = terms
         # the event loop's
         self.next = 0  # offset of the next record
         self.lost = 0  # records dropped since the last one that got in
@@ -90,7 +90,7 @@ class Recorder:
         self.failure: OSError | None = None
         self._taken_bytes = 0
         self._segment: Segment | None = None
-        self._opened_at = self._synced_at = context.clock()
+        self._opened_at = self._synced_at = terms.clock()
         self._groups: deque[Group] = deque()  # formatted, not written
         self._kept: list[Group] = []  # written, not synced
         self._kept_bytes = 0
@@ -100,7 +100,7 @@ class Recorder:
         self._lingering = False
         self._stopping = False
         self._woken = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=f"log-{context.kind}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"log-{terms.kind}", daemon=True)
 
     # ---- the event loop's
 
@@ -121,9 +121,9 @@ class Recorder:
         """Whether there is no room for one more."""
         if self._records_left > 0 and self._bytes_left > 0:
             return False
-        context = self.context
-        self._records_left = context.maximum_records - (self.next - self.taken)
-        self._bytes_left = context.maximum_bytes - self.waiting_bytes
+        terms = self.terms
+        self._records_left = terms.maximum_records - (self.next - self.taken)
+        self._bytes_left = terms.maximum_bytes - self.waiting_bytes
         return self._records_left <= 0 or self._bytes_left <= 0
 
     def put(self, record: Record, count: int = 1) -> int:
@@ -200,11 +200,11 @@ class Recorder:
         except Exception:
             log.exception("%s: the thread that writes it has failed", self._name)
             self.failure = OSError("the thread that writes the log has failed")
-            self.context.state(self.failure)
+            self.terms.state(self.failure)
 
     @property
     def _name(self) -> str:
-        return f"message log {self.context.root}, {self.context.kind}"
+        return f"message log {self.terms.root}, {self.terms.kind}"
 
     def _turn(self) -> None:
         if self._queue:
@@ -232,7 +232,7 @@ class Recorder:
 
     def _take(self) -> None:
         """Format up to a batch: groups of one hour each."""
-        context, queue, offset = self.context, self._queue, self.taken
+        terms, queue, offset = self.terms, self._queue, self.taken
         lines: list[bytes] = []
         most, turn, size, low, first_at = offset + BATCH, offset + TURN, 0, 0, 0
         while offset < most and queue and size < BATCH_BYTES:
@@ -242,14 +242,14 @@ class Recorder:
             if not low <= at < low + HOUR or not lines:
                 self._group(lines, first_at)
                 lines, low, first_at = [], at - at % HOUR, at
-            if what.__class__ is int and context.format_run is not None:
-                lines += context.format_run(offset, record)
+            if what.__class__ is int and terms.format_run is not None:
+                lines += terms.format_run(offset, record)
                 offset += what
             elif what is None:
                 lines.append(format_gap(offset, at, record[2]))
                 offset += 1
             else:
-                lines.append(context.format(offset, record))
+                lines.append(terms.format(offset, record))
                 offset += 1
             if offset >= turn:
                 turn = offset + TURN
@@ -259,12 +259,12 @@ class Recorder:
         self._taken_bytes += size
         if self.crowded and self._has_room():
             self.crowded = False
-            context.room()
+            terms.room()
 
     def _has_room(self) -> bool:
-        context = self.context
-        few = 2 * (self.next - self.taken) <= context.maximum_records
-        return few and 2 * self.waiting_bytes <= context.maximum_bytes
+        terms = self.terms
+        few = 2 * (self.next - self.taken) <= terms.maximum_records
+        return few and 2 * self.waiting_bytes <= terms.maximum_bytes
 
     def _group(self, lines: list[bytes], at: int) -> None:
         if lines:
@@ -288,48 +288,48 @@ class Recorder:
             self._groups.popleft()
             self.written += group.records
             self.bytes += len(group.data)
-            if self.context.fsync != "none":
+            if self.terms.fsync != "none":
                 self._kept.append(group)
                 self._kept_bytes += len(group.data)
             else:
                 self._works()
 
     def _open(self, at: int) -> Segment:
-        context = self.context
-        name = OpenSegment(context.node, context.epoch, self.written)
-        self._segment = Segment(context.root, context.kind, name, at, context.gz, context.disk)
-        self._opened_at = context.clock()
+        terms = self.terms
+        name = OpenSegment(terms.node, terms.epoch, self.written)
+        self._segment = Segment(terms.root, terms.kind, name, at, terms.gz, terms.disk)
+        self._opened_at = terms.clock()
         return self._segment
 
     def _until_deadline(self) -> float | None:
         """Seconds until something is due; None: nothing will be."""
-        segment, now = self._segment, self.context.clock()
+        segment, now = self._segment, self.terms.clock()
         if segment is None:
             return None
-        due = self._opened_at + self.context.segment_seconds
-        if self.context.fsync != "none" and segment.synced < segment.size:
-            due = min(due, self._synced_at + self.context.fsync_interval)
+        due = self._opened_at + self.terms.segment_seconds
+        if self.terms.fsync != "none" and segment.synced < segment.size:
+            due = min(due, self._synced_at + self.terms.fsync_interval)
         return max(0.0, due - now)
 
     def _keep_deadlines(self) -> None:
-        segment, now = self._segment, self.context.clock()
+        segment, now = self._segment, self.terms.clock()
         if segment is None:
             return
-        context = self.context
-        unsynced = context.fsync != "none" and segment.synced < segment.size
-        overdue = now - self._synced_at >= context.fsync_interval or self._kept_bytes >= UNSYNCED
+        terms = self.terms
+        unsynced = terms.fsync != "none" and segment.synced < segment.size
+        overdue = now - self._synced_at >= terms.fsync_interval or self._kept_bytes >= UNSYNCED
         if unsynced and (overdue or self.wanted > self.synced):
             self._sync()
         if self._segment is segment:
             segment.compress()
-            if segment.size >= context.segment_bytes or now - self._opened_at >= context.segment_seconds:
+            if segment.size >= terms.segment_bytes or now - self._opened_at >= terms.segment_seconds:
                 self._close()
 
     def _sync(self) -> None:
         """What is written is on the disk. If that fails it is written anew, into another file."""
         failures = 0
         while self._segment is not None:
-            before = self.context.clock()
+            before = self.terms.clock()
             try:
                 self._segment.sync()
             except OSError as error:
@@ -339,7 +339,7 @@ class Recorder:
                     self._failed(error)
                 self._write()
                 continue
-            now = self.context.clock()
+            now = self.terms.clock()
             self.sync_seconds, self._synced_at = now - before, now
             self._note_synced()
             return
@@ -348,7 +348,7 @@ class Recorder:
         self._kept, self._kept_bytes = [], 0
         self.synced = self.written
         self._works()
-        self.context.synced(self.synced)
+        self.terms.synced(self.synced)
 
     def _abandon(self, error: OSError) -> None:
         """The segment could not be synced: its unsynced groups are to be written again."""
@@ -356,7 +356,7 @@ class Recorder:
         assert segment is not None
         self.sync_failures += 1
         log.error("%s: %s cannot be synced: %s; a new one is begun", self._name, segment.path, error)
-        again = self.context.fsync != "none" and not self._stopping  # else it is better than nothing
+        again = self.terms.fsync != "none" and not self._stopping  # else it is better than nothing
         try:
             place = segment.abandon(cut=again)
         except OSError as second:
@@ -372,7 +372,7 @@ class Recorder:
     def _close(self) -> None:
         """Publish the segment, however long that takes."""
         while (segment := self._segment) is not None:
-            if self.context.fsync != "none":
+            if self.terms.fsync != "none":
                 self._sync()
                 if self._segment is not segment:
                     continue
@@ -393,7 +393,7 @@ class Recorder:
     def _published(self, place: Path | None) -> None:
         if place is not None:
             self.segments += 1
-            self.context.closed(place)
+            self.terms.closed(place)
 
     def _end(self) -> None:
         self._close()
@@ -405,7 +405,7 @@ class Recorder:
         if self.failure is None:
             log.error("%s: cannot be written: %s; tried again each second", self._name, error)
             self.failure = error
-            self.context.state(error)
+            self.terms.state(error)
         if self._stopping:
             raise _Stopped
         self._woken.clear()
@@ -415,7 +415,7 @@ class Recorder:
         if self.failure is not None:
             log.warning("%s: is written again", self._name)
             self.failure = None
-            self.context.state(None)
+            self.terms.state(None)
 
 
 class _Stopped(Exception):

@@ -37,9 +37,9 @@ class Kept(NamedTuple):
 Positions = dict[str, dict[str, tuple[int, int]]]  # consumer -> node -> (epoch, next offset)
 
 
-def sweep(root: Path, node: str, context: Retention, now: float) -> list[Path]:
-    """Remove what is older than *context* say or too much, oldest first; gives what was removed."""
-    if not (context.seconds or context.most_bytes or context.hard_seconds):
+def sweep(root: Path, node: str, terms: Retention, now: float) -> list[Path]:
+    """Remove what is older than *terms* say or too much, oldest first; gives what was removed."""
+    if not (terms.seconds or terms.most_bytes or terms.hard_seconds):
         return []
     segments = sorted(_kept(root, node))
     total = sum(each.size for each in segments)
@@ -47,9 +47,9 @@ def sweep(root: Path, node: str, context: Retention, now: float) -> list[Path]:
     removed = []
     for each in segments:
         age = now - each.ends_at
-        too_old = bool(context.seconds) and age >= context.seconds
-        too_much = bool(context.most_bytes) and total > context.most_bytes
-        far_too_old = bool(context.hard_seconds) and age >= context.hard_seconds
+        too_old = bool(terms.seconds) and age >= terms.seconds
+        too_much = bool(terms.most_bytes) and total > terms.most_bytes
+        far_too_old = bool(terms.hard_seconds) and age >= terms.hard_seconds
         if not far_too_old and (not (too_old or too_much) or needed(each.segment, needs[each.kind])):
             continue
         each.path.unlink(missing_ok=True)

@@ -30,10 +30,10 @@ def record(n: int, at: int = AT, weight: int = 10) -> MessageRecord:
 
 
 @contextmanager
-def recording(root: Path, **context: Any) -> Iterator[Recorder]:
+def recording(root: Path, **terms: Any) -> Iterator[Recorder]:
     """A recorder that is stopped and joined at the end; it tries again at once."""
     prepare(root, "n")
-    given = {"fsync_interval": 0.001} | context
+    given = {"fsync_interval": 0.001} | terms
     made = Recorder(
         RecorderTerms(root=root, kind="messages", node="n", epoch=EPOCH, format=format_message, **given)
     )

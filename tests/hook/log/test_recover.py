@@ -203,15 +203,15 @@ def test_power_loss_takes_nothing_that_was_synced(tmp_path: Path, seed: int) -> 
     rng, disk = random.Random(seed), trouble()
     root, copy = tmp_path / "log", tmp_path / "copy"
     prepare(root, "n")
-    context = RecorderTerms(
+    terms = RecorderTerms(
         root=root, kind="messages", node="n", epoch=7, format=format_message, disk=disk,
         fsync=rng.choice(["ack", "interval"]), fsync_interval=0.001, segment_bytes=5000, gz=bool(seed % 2),
     )  # fmt: skip
-    made = Recorder(context)
+    made = Recorder(terms)
     made.start()
     for n in range(rng.randrange(200, 2000)):
         offset = made.put(record(n))
-        if context.fsync == "ack" and rng.random() < 0.05:
+        if terms.fsync == "ack" and rng.random() < 0.05:
             made.want(offset + 1)
             until(lambda wanted=offset: made.synced > wanted)
     synced = made.synced

@@ -44,8 +44,8 @@ def consumer(root: Path, name: str = "bronze", **said: Any) -> Path:
     return path
 
 
-def left(root: Path, **context: float) -> list[int]:
-    sweep(root, "n", Retention(**context), NOW)  # type: ignore[arg-type]
+def left(root: Path, **terms: float) -> list[int]:
+    sweep(root, "n", Retention(**terms), NOW)  # type: ignore[arg-type]
     return hours(root)
 
 
