@@ -40,11 +40,20 @@ def check_hooks(hooks: Iterable[HookBase]) -> tuple[HookBase, ...]:
     """Return the hooks after logging likely mistakes. Raise TypeError if one of them can never work."""
     checked = tuple(hooks)
     for hook in checked:
+        _check_instance(hook)
         for event in ("init", "stop", *(event for event in EVENTS if event in hook.provides)):
             _check_method(hook, event)
         for warning in (*_find_hidden_handlers(hook), *_find_misnamed_handlers(hook)):
             log.warning("%s", warning)
     return checked
+
+
+def _check_instance(hook: object) -> None:
+    expected = "hooks must be instances of HookBase subclasses"
+    if isinstance(hook, type):
+        raise TypeError(f"{expected}, as in hooks=[{hook.__name__}()], got the class {hook.__name__}")
+    if not hasattr(hook, "provides"):  # a proxy for a hook need not inherit from HookBase
+        raise TypeError(f"{expected}, got {hook!r}")
 
 
 def _check_method(hook: HookBase, event: str) -> None:
