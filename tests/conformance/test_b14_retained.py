@@ -295,6 +295,7 @@ def test_b14__many_arrive_once_and_in_time(server: Server, version: int) -> None
 
 
 @pytest.mark.tcp_only("both packets must come in one segment")
+@pytest.mark.usefixtures("no_time_slice")
 def test_b14__many_are_sent_in_slices(server: Server) -> None:
     """The next packet is answered before all of them have been sent."""
     fill(server, 1000)

@@ -32,7 +32,7 @@ def test_b19__inbound_limit(serve: Serve, version: int, qos: int) -> None:
 def test_b19__decided_from_the_fixed_header(server: Server, version: int) -> None:
     """Whatever the packet would have been, its bytes need not come."""
     for first in (0x30, 0x82, 0xA2, 0x40, 0xE0):
-        for length in (1 << 20, 268_435_455):
+        for length in (16 << 20, 268_435_455):
             server.expect_breach(bytes([first]) + wire.varint(length), codes=TOO_LARGE, version=version)
 
 

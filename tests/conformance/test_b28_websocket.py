@@ -233,7 +233,9 @@ def test_b28__origin_check(serve: Serve) -> None:
         (origins, "null", 403),
     ):  # fmt: skip
         client, _, got = upgraded(
-            serve(origins=allowed), "mqtt", **{} if origin is None else {"Origin": origin}
+            serve(origins=allowed, anonymous="everywhere"),
+            "mqtt",
+            **{} if origin is None else {"Origin": origin},
         )
         assert got == status, (allowed, origin)
         if status == 101:
@@ -244,7 +246,7 @@ def test_b28__origin_check(serve: Serve) -> None:
 @web_only
 def test_b28__headers_of_a_proxy_are_not_believed(serve: Serve) -> None:
     """Who says to come from elsewhere counts for the address that the socket has."""
-    server = serve(maximum_connections_per_address=1)
+    server = serve(maximum_connections_per_address=1, anonymous="everywhere")
     first, _, _ = upgraded(server, "mqtt", X_Forwarded_For="192.0.2.1", Authorization="Basic dTpw")
     first.connect("a")
     second, _, status = upgraded(server, "mqtt", X_Forwarded_For="192.0.2.2", Forwarded="for=192.0.2.2")

@@ -15,7 +15,7 @@ from tests.conformance.hooks import ConnackProperties, EnhancedAuth
 from tests.conformance.refusals import Refusal, refusals
 from tests.conformance.server import BARE, Server
 
-DEFAULT = {"receive_maximum": 1024, "maximum_packet_size": 1 << 20, "topic_alias_maximum": 64}
+DEFAULT = {"receive_maximum": 1024, "maximum_packet_size": 16 << 20, "topic_alias_maximum": 64}
 
 
 def test_b30__defaults_of_the_broker(server: Server) -> None:

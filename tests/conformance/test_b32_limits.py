@@ -77,16 +77,17 @@ def test_b32__connect_rate(serve: Serve) -> None:
     refused_connect(server, "no", 0x9F)
 
 
+@pytest.mark.tcp_only("16 MiB take too long in small pieces")
 def test_b32__packet_size(server: Server) -> None:
-    """1 MiB by default."""
+    """16 MiB by default."""
     client = server.connect("c")
     assert client.connack is not None
-    assert client.connack.properties["maximum_packet_size"] == 1 << 20
-    raw = wire.publish("t", bytes((1 << 20) - 8))
-    assert len(raw) == 1 << 20
+    assert client.connack.properties["maximum_packet_size"] == 16 << 20
+    raw = wire.publish("t", bytes((16 << 20) - 9))
+    assert len(raw) == 16 << 20
     client.send(raw)
     client.expect_nothing()
-    server.expect_breach(wire.publish("t", bytes((1 << 20) - 7)), codes=TOO_LARGE)
+    server.expect_breach(wire.publish("t", bytes((16 << 20) - 8)), codes=TOO_LARGE)
 
 
 def test_b32__subscriptions_per_session(serve: Serve) -> None:

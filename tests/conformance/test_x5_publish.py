@@ -126,7 +126,8 @@ def test_x5_34__shared_match(server: Server) -> None:
 def test_x5_35__unknown_identifier(server: Server) -> None:
     client = server.connect("c")
     for packet_id in (1, 65535):
-        for reason in (None, 0x00, 0x10, 0x87):
+        client.send(wire.pubrec(packet_id, 0x87))  # a failure ends the flow and gets no answer
+        for reason in (None, 0x00, 0x10):
             client.send(wire.pubrec(packet_id, reason))
             client.expect("PUBREL", packet_id=packet_id, reason_code=0x92)
         for reason in (None, 0x92):

@@ -321,9 +321,9 @@ def test_one_line_for_each_connect_and_each_disconnect(name: str, caplog: pytest
 @pytest.mark.parametrize(
     ("packet", "why"),
     [
-        (encode(Connect("", V3, clean_start=False), V3), "refused memory '': a zero-length ClientID"),
+        (encode(Connect("", V3, clean_start=False), V3), "refused memory '': an empty ClientID"),
         (b"\xc0\x00", "refused memory '': first packet is not CONNECT"),
-        (b"", "refused memory '': closed by the client"),
+        (b"GET / HTTP/1.1", "refused memory '': the client speaks HTTP"),
         (b"\x10\x0c\x00\x04MQTT\x06\x02\x00\x00\x00\x00", "refused memory '': "),
     ],
 )
