@@ -145,7 +145,7 @@ async def open_store(core: Core, wall: Callable[[], float]) -> list[Session]:
     )
     journal.still_held = hooks.still_held
     journal.start(noted, wall)
-    restore = Restore(journal.store, journal, core.sessions, core.tree, core.retained, core.notes)
+    restore = Restore(journal.store, journal, core.sessions, core.tree.subscribe, core.retained, core.notes)
     for _ in restore.steps():
         await asyncio.sleep(0)
     restore.finish()

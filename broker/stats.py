@@ -1,4 +1,4 @@
-"""Counters, and what `$SYS_PREFIX` says."""
+"""The broker's counters and the `$SYS` topics that report them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ SYS_PREFIX: Final = "$SYS/broker/"
 
 
 class Stats:
-    """What one broker has counted since it started. Plain integers: written in the loop's thread only."""
+    """Counters since the broker started. Only the event loop's thread writes them, so they need no lock."""
 
     __slots__ = (
         "busy",
@@ -29,8 +29,8 @@ class Stats:
 
     def __init__(self, started_at: float) -> None:
         self.started_at = started_at
-        self.connections = 0  # accepted by a listener, ever
-        self.connections_refused = 0  # refused with a reason, ever
+        self.connections = 0  # accepted by a listener
+        self.connections_refused = 0  # refused with a reason
         self.bytes_received = 0
         self.bytes_sent = 0
         self.messages_received = 0  # packets of every type
@@ -38,18 +38,18 @@ class Stats:
         self.publish_received = 0
         self.publish_sent = 0
         self.dropped: Counter[str] = Counter()  # by reason
-        self.drops = 0  # all of them
-        self.busy = 0  # clients whose packets wait for the next turn of the loop
-        self.feeding = 0  # clients that are being sent many retained messages now
+        self.drops = 0  # the sum of `dropped`
+        self.busy = 0  # clients whose packets wait for the next iteration of the event loop
+        self.feeding = 0  # clients that are currently receiving a retained feed
 
     def drop(self, reason: str) -> None:
-        """A message was dropped for *reason*."""
+        """Count one dropped message."""
         self.dropped[reason] += 1
         self.drops += 1
 
 
 def sys_values(stats: Stats, gauges: dict[str, int | str], now: float) -> dict[str, str]:
-    """Topic Name -> value of all of `$SYS_PREFIX/broker/...`; *gauges* are the sizes of this moment."""
+    """Return the value of each `$SYS/broker/` topic. *gauges* adds current values, such as table sizes."""
     values: dict[str, int | str] = {
         "uptime": int(now - stats.started_at),
         "connections/total": stats.connections,

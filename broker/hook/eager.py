@@ -1,4 +1,8 @@
-"""Runs hook coroutines eagerly, so that one that never suspends needs no task and no timeout."""
+"""Runs coroutines eagerly, so that one that never suspends needs no task and no timeout.
+
+The caller runs the first step itself with `send(None)`. If the coroutine suspends, it has already yielded
+a future that an asyncio task needs to see. The wrappers here yield that future again and then continue.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ class StartedCoroutine:
     __slots__ = ("_context", "_coroutine", "_waits_for")
 
     def __init__(
-        self, coroutine: Coroutine[Any, Any, Any], waits_for: Any, context: HookContext | None = None
+        self, coroutine: Coroutine[Any, Any, Any], waits_for: object, context: HookContext | None = None
     ) -> None:
         self._context = copy_context() if context is None else context
         self._coroutine = coroutine
@@ -26,7 +30,8 @@ class StartedCoroutine:
         self._context.run(self._coroutine.close)
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        coroutine, waits_for = self._coroutine, self._waits_for
+        coroutine = self._coroutine
+        waits_for = self._waits_for
         while True:
             try:
                 sent = yield waits_for
@@ -46,25 +51,23 @@ class StartedCoroutine:
 class PendingResult:
     """A pending result of the publish hooks. The owner must await it or call `close`."""
 
-    __slots__ = ("_begun", "_rest")
+    __slots__ = ("_rest", "_started")
 
-    def __init__(self, begun: StartedCoroutine, rest: Coroutine[Any, Any, Any]) -> None:
-        """*rest* awaits *begun* and then calls the remaining hooks."""
-        self._begun = begun
+    def __init__(self, started: StartedCoroutine, rest: Coroutine[Any, Any, Any]) -> None:
+        """*rest* awaits *started* and then calls the remaining hooks."""
+        self._started = started
         self._rest = rest
 
     def close(self) -> None:
         self._rest.close()
-        self._begun.close()
+        self._started.close()
 
     def __await__(self) -> Generator[Any, Any, Any]:
         return self._rest.__await__()
 
 
 def start_eagerly(coroutine: Coroutine[Any, Any, Any], context: HookContext) -> Any:
-    """Return the coroutine's result, or a StartedCoroutine if it suspends. The caller has entered
-    *context*.
-    """
+    """Return the coroutine's result, or a StartedCoroutine if it suspends. Call this inside *context*."""
     try:
         return StartedCoroutine(coroutine, coroutine.send(None), context)
     except StopIteration as done:
@@ -76,23 +79,28 @@ async def as_coroutine(result: Awaitable[Any]) -> Any:
 
 
 class ResumedCoroutine(Coroutine[Any, Any, bool]):
-    """What is left of *work*, which waits for the first time: a task goes on with it, or cancels it there."""
+    """Lets a new task continue a coroutine that has already suspended once.
 
-    def __init__(self, work: Coroutine[Any, Any, bool], waits_for: Any) -> None:
-        self._work = work
-        self._first = iter((waits_for,))
+    Unlike an `async def` wrapper, it passes on a cancellation that arrives before the task's first step.
+    """
+
+    def __init__(self, coroutine: Coroutine[Any, Any, bool], waits_for: object) -> None:
+        self._coroutine = coroutine
+        self._waits_for = waits_for
+        self._is_first_step = True
 
     def send(self, value: Any) -> Any:
-        for waits_for in self._first:
-            return waits_for
-        return self._work.send(value)
+        if self._is_first_step:
+            self._is_first_step = False
+            return self._waits_for
+        return self._coroutine.send(value)
 
     def throw(self, *error: Any) -> Any:
-        self._first = iter(())
-        return self._work.throw(*error)
+        self._is_first_step = False
+        return self._coroutine.throw(*error)
 
     def close(self) -> None:
-        self._work.close()
+        self._coroutine.close()
 
     def __await__(self) -> Any:
-        return self._work.__await__()
+        return self._coroutine.__await__()

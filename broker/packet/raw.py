@@ -1,13 +1,18 @@
-"""Measure, renumber and convert encoded PUBLISH packets without decoding them."""
+"""Measure, renumber and convert encoded PUBLISH packets without decoding them.
+
+A PUBLISH is laid out as follows. The packet ID is absent at QoS 0, and the properties in MQTT 3.
+
+    first byte | remaining length | topic length (2) | topic name | packet ID (2) | properties | payload
+
+Except for `packet_bounds`, these functions expect complete, valid packets with bodies below 16 KiB.
+"""
 
 from __future__ import annotations
 
 from functools import cache
 from typing import Final
 
-from broker.packet.properties import (
-    text_size,
-)
+from broker.packet.properties import text_size
 from broker.packet.wire import varint_bytes
 
 MAX_PACKET_ID: Final = 65535
@@ -15,67 +20,83 @@ MAX_PACKET_ID: Final = 65535
 
 @cache
 def packet_id_bytes() -> tuple[bytes, bytes]:
-    """The high and the low bytes of all Packet Identifiers, by identifier."""
-    numbers = range(MAX_PACKET_ID + 1)
-    return bytes(number >> 8 for number in numbers), bytes(number & 0xFF for number in numbers)
+    """Return tables of the high and the low byte of every packet ID."""
+    packet_ids = range(MAX_PACKET_ID + 1)
+    high = bytes(packet_id >> 8 for packet_id in packet_ids)
+    low = bytes(packet_id & 0xFF for packet_id in packet_ids)
+    return high, low
 
 
-def packet_bounds(data: bytes, at: int) -> tuple[int, int]:
-    """Where the body of the packet at *at* begins and ends; an end of 0: its length is not there or not ours.
+def packet_bounds(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the start and end of the body of the packet at *offset*. The end may lie beyond *data*.
 
-    It may end behind *data*. A length of more than two bytes, or one that is longer than needed, is not ours.
+    Return (0, 0) if the Remaining Length is incomplete, longer than two bytes or not minimally encoded.
     """
-    left = len(data) - at
-    if left < 2:
+    available = len(data) - offset
+    if available < 2:
         return 0, 0
-    length, start = data[at + 1], at + 2
+    length = data[offset + 1]
+    start = offset + 2
     if length > 0x7F:
-        if left < 3 or not 0 < data[at + 2] < 0x80:
+        if available < 3 or not 0 < data[start] < 0x80:
             return 0, 0
-        length, start = length & 0x7F | data[at + 2] << 7, at + 3
+        length = length & 0x7F | data[start] << 7
+        start += 1
     return start, start + length
 
 
-def convert_publishes(stretch: bytes, five: bool, qos: int, to_five: bool, to_qos: int) -> bytes:
-    """PUBLISH packets of one version and QoS as those of another; *to_qos* is *qos* or lower.
-
-    *stretch* has no flags but *qos*, and properties of less than 128 bytes, which 3.x does not get.
-    """
-    out, at, first_byte = bytearray(), 0, bytes((0x30 | to_qos << 1,))
-    while at < len(stretch):
-        start, at = packet_bounds(stretch, at)
-        topic_end = start + 2 + (stretch[start] << 8 | stretch[start + 1])
-        block_at = topic_end + (2 if qos else 0)
-        payload_at = block_at + 1 + stretch[block_at] if five else block_at
-        head = stretch[start : block_at if to_qos else topic_end]
-        block = (stretch[block_at:payload_at] or b"\0") if to_five else b""
-        out += first_byte + varint_bytes(len(head) + len(block) + at - payload_at)
-        out += head + block + stretch[payload_at:at]
-    return bytes(out)
-
-
 def topic_size(name: bytes) -> int:
-    """What `text_size` says of a Topic Name that stands there as *name*."""
+    """Return the `text_size` of a topic name that is encoded in UTF-8."""
     return len(name) if name.isascii() else text_size(name.decode())
 
 
-def renumber(packets: bytes, size: int, offset: int, first: int) -> bytes:
-    """*packets* of *size* bytes each, with the identifiers from *first* on, which stand at *offset*."""
+def measure_publish(packets: bytes, offset: int, is_v5: bool) -> tuple[int, int]:
+    """Return the end offset and the `Message.size` of a QoS 1 or 2 PUBLISH without properties."""
+    start, end = packet_bounds(packets, offset)
+    topic_end = start + 2 + (packets[start] << 8 | packets[start + 1])
+    payload_start = topic_end + (3 if is_v5 else 2)
+    return end, topic_size(packets[start + 2 : topic_end]) + end - payload_start
+
+
+def convert_publishes(packets: bytes, is_v5: bool, qos: int, to_v5: bool, to_qos: int) -> bytes:
+    """Convert packets to another protocol version or a lower QoS. MQTT 3 gets no properties.
+
+    The packets must have neither DUP nor RETAIN set, and less than 128 bytes of properties.
+    """
+    converted = bytearray()
+    first_byte = bytes((0x30 | to_qos << 1,))
+    end = 0
+    while end < len(packets):
+        start, end = packet_bounds(packets, end)
+        topic_end = start + 2 + (packets[start] << 8 | packets[start + 1])
+        properties_start = topic_end + (2 if qos else 0)
+        payload_start = properties_start + 1 + packets[properties_start] if is_v5 else properties_start
+        head = packets[start : properties_start if to_qos else topic_end]
+        properties = (packets[properties_start:payload_start] or b"\0") if to_v5 else b""
+        converted += first_byte + varint_bytes(len(head) + len(properties) + end - payload_start)
+        converted += head + properties + packets[payload_start:end]
+    return bytes(converted)
+
+
+def renumber(packets: bytes, packet_size: int, packet_id_offset: int, first_packet_id: int) -> bytes:
+    """Give consecutive packet IDs to packets that all have the same size and packet ID offset."""
     high, low = packet_id_bytes()
-    count = len(packets) // size
-    out = bytearray(packets)
-    out[offset::size] = high[first : first + count]
-    out[offset + 1 :: size] = low[first : first + count]
-    return bytes(out)
+    end_packet_id = first_packet_id + len(packets) // packet_size
+    renumbered = bytearray(packets)
+    renumbered[packet_id_offset::packet_size] = high[first_packet_id:end_packet_id]
+    renumbered[packet_id_offset + 1 :: packet_size] = low[first_packet_id:end_packet_id]
+    return bytes(renumbered)
 
 
-def renumber_each(packets: bytes, first: int) -> bytes:
-    """The same for packets of any size."""
-    out, at = bytearray(packets), 0
-    while at < len(packets):
-        start, at = packet_bounds(packets, at)
-        place = start + 2 + (packets[start] << 8 | packets[start + 1])
-        out[place] = first >> 8
-        out[place + 1] = first & 0xFF
-        first += 1
-    return bytes(out)
+def renumber_each(packets: bytes, first_packet_id: int) -> bytes:
+    """Give consecutive packet IDs to packets of varying sizes."""
+    renumbered = bytearray(packets)
+    packet_id = first_packet_id
+    end = 0
+    while end < len(packets):
+        start, end = packet_bounds(packets, end)
+        topic_end = start + 2 + (packets[start] << 8 | packets[start + 1])
+        renumbered[topic_end] = packet_id >> 8
+        renumbered[topic_end + 1] = packet_id & 0xFF
+        packet_id += 1
+    return bytes(renumbered)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from broker.errors import QuotaExceeded
 from broker.packet.message import Message
 from broker.session.context import SessionContext
 from broker.session.flow_control import queue_full_error
@@ -27,7 +26,7 @@ def is_selective(context: SessionContext) -> bool:
 def needs_check(context: SessionContext, message: Message) -> bool:
     """Return False if `check_room` can be skipped."""
     return is_selective(context) or (
-        len(message.payload) > SMALL_MESSAGE_BYTES and context.queue_full in CHECKED_POLICIES
+        message.size > SMALL_MESSAGE_BYTES and context.queue_full in CHECKED_POLICIES
     )
 
 
@@ -59,10 +58,9 @@ def check_room(
         if session.message_bytes or cost > SMALL_MESSAGE_BYTES or not session.connected
     )
     budget = context.budget
-    if needed and not (
-        budget.has_room(needed) if context.queue_full == "refuse" else budget.has_reserve(needed)
-    ):
-        raise QuotaExceeded(f"memory limit reached (capacity.maximum_bytes = {budget.maximum})")
+    fits = budget.has_room(needed) if context.queue_full == "refuse" else budget.has_reserve(needed)
+    if needed and not fits:
+        raise budget.limit_error()
 
 
 def _protected_sessions(

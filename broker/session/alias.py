@@ -1,4 +1,4 @@
-"""Topic Aliases, both ways [MQTT5 3.3.2.3.4]. They belong to one connection and are never stored."""
+"""Topic Aliases in both directions [MQTT5 3.3.2.3.4]. They belong to one connection and are never stored."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from broker.errors import ProtocolError, QuotaExceeded, TopicAliasInvalid
+from broker.errors import ProtocolError, TopicAliasInvalid
 from broker.packet.packets import Publish
 from broker.store.budget import ByteBudget
 
-MAX_ALIASED_TOPIC_CHARS: Final = 1024  # characters of a Topic Name that gets an alias from us: they are kept
+MAX_ALIASED_TOPIC_CHARS: Final = 1024  # limits the memory that outbound aliases keep alive
 
 
 class InboundAliases:
-    """What the client has defined: alias -> Topic Name, at most *maximum* of them, counted in *budget*."""
+    """The aliases that a client has defined. Their topic names count toward the memory budget."""
 
     __slots__ = ("_budget", "_maximum", "names")
 
@@ -24,10 +24,10 @@ class InboundAliases:
         self.names: dict[int, str] = {}
 
     def resolve(self, packet: Publish) -> str:
-        """The Topic Name of *packet*; a mapping it carries is set even if it is refused later.
+        """Return the packet's topic name. An alias it defines stays, even if the message is refused later.
 
-        Raises TopicAliasInvalid out of range, ProtocolError for an alias that was never set, and
-        QuotaExceeded when the byte budget of the process is spent.
+        Raise TopicAliasInvalid if the alias is out of range, ProtocolError if it is undefined, and
+        QuotaExceeded if there is no memory for it.
         """
         alias = packet.properties.get("topic_alias")
         if alias is None:
@@ -35,31 +35,31 @@ class InboundAliases:
         if not 1 <= alias <= self._maximum:
             raise TopicAliasInvalid(f"topic alias {alias} is not in 1..{self._maximum}")
         if packet.topic_name:
-            self._set(alias, packet.topic_name)
+            self._define(alias, packet.topic_name)
             return packet.topic_name
-        name = self.names.get(alias)
-        if name is None:
+        topic_name = self.names.get(alias)
+        if topic_name is None:
             raise ProtocolError(f"topic alias {alias} has no mapping on this connection")
-        return name
+        return topic_name
 
-    def _set(self, alias: int, topic_name: str) -> None:
+    def _define(self, alias: int, topic_name: str) -> None:
         growth = len(topic_name) - len(self.names.get(alias, ""))
         if growth > 0 and not self._budget.has_room(growth):
-            raise QuotaExceeded("the byte budget of the broker is spent")
+            raise self._budget.limit_error()
         self._budget.reserve(growth)
         self.names[alias] = topic_name
 
     def clear(self) -> None:
-        """The connection is gone."""
+        """Remove all aliases and release their memory."""
         self._budget.release(sum(map(len, self.names.values())))
         self.names.clear()
 
 
 class OutboundAliases:
-    """What we define toward a client that allows *maximum*; the least recently used one is re-mapped.
+    """The aliases that the broker defines for a client. At *maximum*, the least recently used is reused.
 
-    `find` proposes and `commit` defines, so that a packet that is not sent after all leaves no
-    definition behind that the client never saw.
+    `find` proposes an alias and `commit` defines it. A packet that is dropped in between therefore
+    leaves no definition that the client never saw.
     """
 
     __slots__ = ("_aliases", "_maximum")
@@ -69,7 +69,7 @@ class OutboundAliases:
         self._aliases: OrderedDict[str, int] = OrderedDict()
 
     def find(self, topic_name: str) -> tuple[int, bool]:
-        """The alias for *topic_name* (0: none), and whether the topic itself must be sent with it."""
+        """Return the alias to use, or 0, and whether the packet must also carry the topic name."""
         alias = self._aliases.get(topic_name)
         if alias is not None:
             return alias, False
@@ -80,7 +80,7 @@ class OutboundAliases:
         return next(iter(self._aliases.values())), True
 
     def commit(self, topic_name: str, alias: int) -> None:
-        """The packet with *alias* is written."""
+        """Record that a packet with this alias is being sent."""
         if topic_name not in self._aliases and len(self._aliases) >= self._maximum:
             self._aliases.popitem(last=False)
         self._aliases[topic_name] = alias
@@ -88,17 +88,19 @@ class OutboundAliases:
 
 
 def encode_aliased(
-    encode: Callable[..., bytes], topic_name: str, aliases: OutboundAliases | None, most: int | None
+    encode: Callable[..., bytes], topic_name: str, aliases: OutboundAliases | None, maximum_size: int | None
 ) -> bytes | None:
-    """The PUBLISH that *encode* makes, with an alias if there is one; None: it has more than *most* bytes.
+    """Encode a PUBLISH, with an alias if possible. Return None if it exceeds *maximum_size* bytes.
 
-    *encode* takes `topic_alias` and `with_topic`.
+    *encode* takes the optional keyword arguments `topic_alias` and `with_topic`.
     """
     alias, with_topic = (0, True) if aliases is None else aliases.find(topic_name)
     data = encode(topic_alias=alias, with_topic=with_topic)
-    if alias and with_topic and most is not None and len(data) > most:
-        alias, data = 0, encode()  # to define an alias is our choice, no reason to lose the message
-    if most is not None and len(data) > most:
+    if alias and with_topic and maximum_size is not None and len(data) > maximum_size:
+        # Defining an alias is optional, and the packet may fit without it.
+        alias = 0
+        data = encode()
+    if maximum_size is not None and len(data) > maximum_size:
         return None
     if alias and aliases is not None:
         aliases.commit(topic_name, alias)

@@ -10,14 +10,15 @@ from broker.packet.message import Message
 from broker.packet.packets import Pubrel
 from broker.session.delivery import Delivery
 from broker.session.flow_control import FlowControl
+from broker.session.runs import QueuedRun, RunRecorder
 from broker.store.budget import ByteBudget
 from broker.topic.subscription import Subscription
 
-NEVER: Final = float("inf")
+NEVER: Final = float("inf")  # a deadline that is not set
 
 
 class SessionClient(Protocol):
-    """What a session needs of the client that is connected to it."""
+    """The connected client, as its session uses it."""
 
     def publish(
         self,
@@ -25,27 +26,28 @@ class SessionClient(Protocol):
         qos: int,
         retain: bool,
         identifiers: tuple[int, ...],
+        /,
         packet_id: int = 0,
         dup: bool = False,
         after: int = 0,
     ) -> bool:
-        """Queue a PUBLISH; False: dropped and counted, for this client only.
+        """Send a PUBLISH once journal batch *after* is committed, or immediately if *after* is 0.
 
-        It leaves when batch *after* of the journal is committed; 0: at once.
+        Return False if the message was dropped for this client. The drop is already counted.
         """
 
     def publish_queued_run(self, session: Any) -> bool:
-        """Send what the queue of *session*, which is `ready`, begins with in one piece; False: one by one."""
+        """Send the front of the session's queue as a run, or return False. Requires `session.can_send`."""
 
     def send(self, packet: Pubrel, after: int = 0) -> None:
-        """Queue a control packet; never dropped. *after* is as in `publish`."""
+        """Send a control packet, which is never dropped. See `publish` for *after*."""
 
-    def fits_packet_size(self, message: Message, qos: int, identifiers: tuple[int, ...]) -> bool:
-        """Whether the client's Maximum Packet Size allows the PUBLISH of *message*."""
+    def fits_packet_size(self, message: Message, qos: int, identifiers: tuple[int, ...], /) -> bool:
+        """Return True if the PUBLISH would be within the client's Maximum Packet Size."""
 
     @property
     def supports_retain_as_published(self) -> bool:
-        """It knows Retain As Published: 3.x does not, whoever made the subscription."""
+        """False for MQTT 3, even if an earlier MQTT 5 connection made the subscription."""
 
     @property
     def handler_running(self) -> bool:
@@ -53,20 +55,21 @@ class SessionClient(Protocol):
 
     @property
     def full(self) -> bool:
-        """Its socket takes no more: QoS 1 and 2 had better wait in the session."""
+        """True if the output buffer is full, so QoS 1 and 2 messages should stay in the session."""
 
 
 class SessionRecorder(Protocol):
-    """What a session tells a durable store: every change of its state, before anybody else sees it."""
+    """Receives each change to a session before any client sees it. `SessionRecord` documents the methods."""
 
     is_persistent: bool
 
     @property
-    def is_committed(self) -> bool:
-        """Whether the session would be there after a crash in this moment."""
+    def is_committed(self) -> bool: ...
 
-    def save_session(self) -> None:
-        """Will, deadlines, owner or interval have changed."""
+    @property
+    def supports_runs(self) -> bool: ...
+
+    def save_session(self) -> None: ...
 
     def save_subscription(self, subscription: Subscription) -> None: ...
 
@@ -74,43 +77,32 @@ class SessionRecorder(Protocol):
 
     def add_delivery(self, delivery: Delivery) -> None: ...
 
-    def update_delivery(self, delivery: Delivery) -> int:
-        """It was sent or released; gives the batch that must be committed before that leaves, or 0."""
+    def delete_delivery(self, delivery: Delivery) -> int: ...
 
-    def uncommitted_batch(self, delivery: Delivery) -> int:
-        """The batch of its last change, if that is not committed yet, else 0."""
-
-    def delete_delivery(self, delivery: Delivery) -> int:
-        """It is not ours any more; as `update_delivery`."""
-
-    @property
-    def supports_runs(self) -> bool:
-        """Whether it can be told of many messages at once."""
-
-    def add_run(self, run: Any, stored: Any, packet_id: int = 0) -> Any:
-        """The session owns the messages of a QueuedRun: see record.Part."""
+    def add_run(self, run: QueuedRun, stored: Any, packet_id: int = 0) -> RunRecorder: ...
 
     def add_held(self, packet_id: int, message: Message) -> None: ...
 
     def delete_held(self, packet_id: int, message: Message) -> None: ...
 
 
-def _nobody(session: Any) -> None:
-    """Nobody looks at the deadlines of queues."""
+def _ignore_queue_expiry(session: object) -> None:
+    """Do nothing. SessionManager replaces this callback."""
 
 
 @dataclass(slots=True, kw_only=True)
 class SessionContext:
-    """What all sessions of one broker share."""
+    """The objects and limits shared by all sessions of one broker."""
 
     clock: Callable[[], float]
     budget: ByteBudget
     flow: FlowControl
-    dropped: Callable[[str, Message | None, str], None]  # client_id, message, reason
-    schedule_queue_expiry: Callable[[Any], None] = _nobody  # `queue_expires_at` of a session came nearer
-    overhead: int = 0  # bytes that the objects around a message or subscription take, in the budget
+    dropped: Callable[[str, Message | None, str], None]  # called with client_id, message and reason
+    # Called with a session whose `queue_expires_at` has changed.
+    schedule_queue_expiry: Callable[[Any], None] = _ignore_queue_expiry
+    overhead: int = 0  # bytes budgeted for the Python objects around each message or subscription
     maximum_queued_messages: int = 1000
-    maximum_queued_bytes: int = 1 << 26  # queued, in flight and held, of one session
+    maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages
     queue_full: str = "drop_newest"
     queue_qos_0: bool = False
-    connection_generation: int = 0  # grows when a connection takes or leaves a session
+    connection_generation: int = 0  # incremented on every attach and detach, to invalidate caches

@@ -1,17 +1,21 @@
-"""Delivery: one outgoing message of a session, and its acknowledgement states."""
+"""Delivery: one outgoing message of a session, and its acknowledgement states.
+
+QoS 1 [MQTT5 4.3.2]: QUEUED -> WAIT_PUBACK -> DONE
+QoS 2 [MQTT5 4.3.3]: QUEUED -> WAIT_PUBREC -> WAIT_PUBCOMP -> DONE
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Final
+from typing import Final, Protocol
 
 from broker.packet.enums import PacketType
 from broker.packet.message import Message
 
 
 class DeliveryState(IntEnum):
-    """What an outbound message waits for."""
+    """The progress of a delivery. The values are part of the store format."""
 
     QUEUED = 0
     WAIT_PUBACK = 1
@@ -20,44 +24,55 @@ class DeliveryState(IntEnum):
     DONE = 4
 
 
-WAIT_PUBACK: Final = DeliveryState.WAIT_PUBACK  # read for each message
+# Module constants are faster to look up than enum members.
+WAIT_PUBACK: Final = DeliveryState.WAIT_PUBACK
 WAIT_PUBREC: Final = DeliveryState.WAIT_PUBREC
+WAIT_PUBCOMP: Final = DeliveryState.WAIT_PUBCOMP
 DONE: Final = DeliveryState.DONE
-# Every legal step; all else is a ProtocolError. A PUBACK or PUBREC of 0x80 or more ends it at once.
+
+# Any other acknowledgement is a protocol error. A first PUBREC with a failure code leads to DONE instead.
 TRANSITIONS: Final = {
-    (DeliveryState.WAIT_PUBACK, PacketType.PUBACK): DeliveryState.DONE,  # QoS 1 [4.3.2]
-    # QoS 2 [4.3.3]: we answer PUBREL
-    (DeliveryState.WAIT_PUBREC, PacketType.PUBREC): DeliveryState.WAIT_PUBCOMP,
-    (DeliveryState.WAIT_PUBCOMP, PacketType.PUBREC): DeliveryState.WAIT_PUBCOMP,  # PUBREC again: PUBREL again
-    (DeliveryState.WAIT_PUBCOMP, PacketType.PUBCOMP): DeliveryState.DONE,
+    (WAIT_PUBACK, PacketType.PUBACK): DONE,
+    (WAIT_PUBREC, PacketType.PUBREC): WAIT_PUBCOMP,  # the broker sends PUBREL
+    (WAIT_PUBCOMP, PacketType.PUBREC): WAIT_PUBCOMP,  # the broker repeats PUBREL
+    (WAIT_PUBCOMP, PacketType.PUBCOMP): DONE,
 }
+
+
+class DeliveryRecorder(Protocol):
+    """Keeps the row of a stored delivery up to date. `SessionRecord` documents the methods."""
+
+    id: int
+
+    def update_delivery(self, delivery: Delivery) -> int: ...
+
+    def uncommitted_batch(self, delivery: Delivery) -> int: ...
+
+    def delete_delivery(self, delivery: Delivery) -> int: ...
+
+    def revoke_delivery(self, delivery: Delivery) -> None: ...
 
 
 @dataclass(slots=True, eq=False, init=False)
 class Delivery:
-    """One QoS 1 or 2 message on its way to one session.
-
-    *shared_filter* is the full filter of the shared subscription that chose this session, or empty.
-    *holds_slot* says that it holds a slot of the current connection's Receive Maximum, *from_subscribe* that
-    it is a retained message which a SUBSCRIBE asked for: then *retain* holds for every version.
-    *record*, *row_id* and *batch* are what a durable store knows it by; the batch is that of its last change.
-    """
+    """A message on its way to one session. QoS 0 messages need a Delivery only while they are queued."""
 
     message: Message
     qos: int
     retain: bool
     subscription_ids: tuple[int, ...]
-    shared_filter: str
+    shared_filter: str  # the full "$share/..." filter that chose this session, or ""
     packet_id: int
     state: DeliveryState
-    holds_slot: bool
-    from_subscribe: bool
-    record: Any
+    holds_slot: bool  # counts toward the current connection's Receive Maximum
+    from_subscribe: bool  # a retained message sent for a SUBSCRIBE, so `retain` applies to MQTT 3 too
+    record: DeliveryRecorder | None  # None if the delivery is not stored
     row_id: int
-    batch: int
-    sequence: int  # of all that its session was ever sent
+    batch: int  # the journal batch of the latest change
+    sequence: int  # position in the session's sending order
 
-    def __init__(  # by hand, as in Publish
+    # Written out because mypyc does not compile a generated __init__.
+    def __init__(
         self,
         message: Message,
         qos: int,
@@ -86,11 +101,12 @@ class Delivery:
 
     @property
     def can_join_run(self) -> bool:
-        """Whether a SentRun can say all there is to know of it."""
-        more = self.retain or self.subscription_ids or self.shared_filter or self.record
-        return self.qos == 1 and not more and self.message.expires_at is None
+        """True if a SentRun can represent this delivery without losing information."""
+        if self.retain or self.subscription_ids or self.shared_filter or self.record is not None:
+            return False
+        return self.qos == 1 and self.message.expires_at is None
 
     def revoke(self) -> None:
-        """The store has refused its message: it is not delivered, unless it was sent already."""
+        """Cancel this delivery, unless it was already sent, because its message could not be stored."""
         if self.record is not None:
-            self.record.session.revoke(self)
+            self.record.revoke_delivery(self)

@@ -5,11 +5,13 @@ each publisher that adds one has to wait until the subscriber has worked off the
 withholds the publisher's acknowledgements, and stops reading from it if the backlog keeps growing.
 
 A congested subscriber that acknowledges nothing for `limits.stall_timeout` is *stalled*. Publishers no
-longer wait for it, and it drops new messages until it acknowledges again.
+longer wait for it, and it drops new messages until it acknowledges again. Time in which the broker does not
+read from the subscriber does not count, and its first reconnect restarts the timeout.
 
 A *relay* is a publisher with a large backlog of its own. It may have to publish in order to acknowledge,
 so it is slowed later than other publishers and is always read. This keeps cycles of clients from
-deadlocking. A relay that ignores the withheld acknowledgements is refused.
+deadlocking. A relay that ignores the withheld acknowledgements is refused. So that withholding cannot make
+a congested relay stall, it gets its acknowledgements after half of the timeout.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ class Backlog(Protocol):
 
     @property
     def completed_count(self) -> int:
-        """A counter that changes whenever the subscriber finishes with a message."""
+        """A counter that changes whenever the subscriber acknowledges a message."""
 
     @property
     def waits_for_broker(self) -> bool:
@@ -62,7 +64,10 @@ class Congestion:
     def __init__(self, completed_count: int, now: float) -> None:
         self.completed_count = completed_count
         self.progressed_at = now
+        self.swept_at = now
         self.has_progressed = False
+        self.has_reconnected = False  # since the latest progress
+        self.needs_acknowledgements = False  # it stopped consuming while they were withheld from it
         self.drained_bytes = 0
         # A heap ordered by the value of `drained_bytes` at which each waiter may continue.
         self.waiters: list[tuple[int, int, asyncio.Future[None]]] = []
@@ -87,6 +92,10 @@ class FlowControl:
         self._stall_timeout = stall_timeout
         self._log = LogLimiter(log, clock)
         self.congested: dict[Backlog, Congestion] = {}
+        # Disconnected subscribers move here, because every entry in `congested` makes publishing slower.
+        self.offline: dict[Backlog, Congestion] = {}
+        # The futures that each publisher's withheld acknowledgements wait for.
+        self._withheld: dict[Backlog, list[asyncio.Future[None]]] = {}
         # The subscribers that the latest routed message left over their limit. The router resets this.
         self.overflowed: set[Backlog] = set()
 
@@ -119,6 +128,24 @@ class FlowControl:
             congestion.completed_count = subscriber.completed_count
             congestion.progressed_at = self._clock()
             congestion.has_progressed = True
+            congestion.has_reconnected = False
+
+    def reconnected(self, subscriber: Backlog) -> None:
+        """Restart the stall timeout, but only once: a client in a crash loop must still stall."""
+        congestion = self.offline.pop(subscriber, None) or self.congested.get(subscriber)
+        if congestion is None:
+            return
+        self.congested[subscriber] = congestion
+        self._record_progress(subscriber, congestion)
+        congestion.swept_at = self._clock()
+        if not congestion.has_reconnected:
+            congestion.has_reconnected = True
+            congestion.progressed_at = self._clock()
+        self.drained(subscriber, 0)
+
+    def forget(self, subscriber: Backlog) -> None:
+        """Stop tracking an offline subscriber that is being deleted."""
+        self.offline.pop(subscriber, None)
 
     def overflow(self, subscriber: Backlog) -> None:
         """Record that the message being routed took a consuming subscriber over `limit_bytes`."""
@@ -150,19 +177,35 @@ class FlowControl:
         """Release the publishers that wait for stalled or disconnected subscribers."""
         for subscriber, congestion in tuple(self.congested.items()):
             self.drained(subscriber, 0)
-            if not congestion.waiters:
+            if subscriber not in self.congested:
                 continue
-            if subscriber.waits_for_broker:
-                congestion.progressed_at = self._clock()
-            if self.is_consuming(subscriber):
-                continue
-            congestion.release(True)
             if subscriber.connected:
-                self._log.log(
-                    logging.WARNING, "stalled", subscriber.client_id,
-                    "client %s has acknowledged nothing for %g s: publishers no longer wait for it "
-                    "(limits.stall_timeout)", quote(subscriber.client_id), self._stall_timeout,
-                )  # fmt: skip
+                self._check_for_stall(subscriber, congestion)
+            else:
+                congestion.release(True)
+                self.offline[subscriber] = self.congested.pop(subscriber)
+                self.overflowed.discard(subscriber)
+
+    def _check_for_stall(self, subscriber: Backlog, congestion: Congestion) -> None:
+        self._record_progress(subscriber, congestion)
+        now = self._clock()
+        if subscriber.waits_for_broker:
+            unread_seconds = now - congestion.swept_at
+            congestion.progressed_at = min(now, congestion.progressed_at + unread_seconds)
+        congestion.swept_at = now
+        idle_seconds = now - congestion.progressed_at
+        if idle_seconds >= self._stall_timeout / 2 and subscriber in self._withheld:
+            congestion.needs_acknowledgements = True
+            for future in self._withheld[subscriber]:
+                if not future.done():
+                    future.set_result(None)
+        if idle_seconds >= self._stall_timeout and congestion.waiters:
+            congestion.release(True)
+            self._log.log(
+                logging.WARNING, "stalled", subscriber.client_id,
+                "client %s has acknowledged nothing for %g s: publishers no longer wait for it "
+                "(limits.stall_timeout)", quote(subscriber.client_id), self._stall_timeout,
+            )  # fmt: skip
 
     # ---- called for publishers
 
@@ -179,14 +222,31 @@ class FlowControl:
         if subscriber.backlog_bytes > self.relay_ceiling_bytes and self._is_relay(publisher):
             raise queue_full_error(subscriber.client_id, self._describe_limit())
 
-    def delay_acknowledgement(self, publisher: Backlog) -> asyncio.Future[Any] | None:
+    def delay_acknowledgement(self, publisher: Backlog | None) -> asyncio.Future[Any] | None:
         """Return the future that the acknowledgement of the message just routed must wait for, if any."""
+        if publisher is None:  # it has no session, so it cannot be a relay
+            return self._wait_for(self.overflowed, WITHHOLD_LEVEL)
+        congestion = self.congested.get(publisher)
+        if congestion is not None and congestion.needs_acknowledgements:
+            return None
         level = RELAY_WITHHOLD_LEVEL if self._is_relay(publisher) else WITHHOLD_LEVEL
-        return self._wait_for(self.overflowed, level)
+        futures = self._add_waiters(self.overflowed, level)
+        if not futures:
+            return None
+        self._withheld[publisher] = futures
+        delay = asyncio.gather(*futures)
+        delay.add_done_callback(lambda _: self._end_withholding(publisher, futures))
+        return delay
 
-    def delay_reading(self, publisher: Backlog) -> asyncio.Future[Any] | None:
+    def _end_withholding(self, publisher: Backlog, futures: list[asyncio.Future[None]]) -> None:
+        if self._withheld.get(publisher) is futures:  # a later connection may have its own
+            del self._withheld[publisher]
+
+    def delay_reading(self, publisher: Backlog | None) -> asyncio.Future[Any] | None:
         """Return the future to wait for before reading the publisher's next packet, if any."""
-        return None if self._is_relay(publisher) else self._wait_for(self.overflowed, PAUSE_LEVEL)
+        if publisher is not None and self._is_relay(publisher):
+            return None
+        return self._wait_for(self.overflowed, PAUSE_LEVEL)
 
     def delay_program(self) -> asyncio.Future[Any] | None:
         """Return the future that `Broker.publish` must wait for after routing, if any."""
@@ -195,6 +255,10 @@ class FlowControl:
         return self._wait_for(readable, WITHHOLD_LEVEL)
 
     def _wait_for(self, subscribers: set[Backlog], level: float) -> asyncio.Future[Any] | None:
+        futures = self._add_waiters(subscribers, level)
+        return asyncio.gather(*futures) if futures else None
+
+    def _add_waiters(self, subscribers: set[Backlog], level: float) -> list[asyncio.Future[None]]:
         """Wait for the present excess only, so that later publishers cannot starve this one."""
         futures: list[asyncio.Future[None]] = []
         for subscriber in subscribers:
@@ -204,7 +268,7 @@ class FlowControl:
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 heapq.heappush(congestion.waiters, (congestion.drained_bytes + excess, id(future), future))
                 futures.append(future)
-        return asyncio.gather(*futures) if futures else None
+        return futures
 
     def release_all(self) -> None:
         """Let every waiting publisher continue, because the broker is stopping."""

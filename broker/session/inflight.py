@@ -1,4 +1,14 @@
-"""Packet identifiers, Receive Maximum, and the QoS 1 and 2 tables of one session."""
+"""The unfinished QoS 1 and 2 exchanges of one session.
+
+An outgoing message is *in flight* from its first PUBLISH to its last acknowledgement. It has a packet ID,
+which it keeps across connections. It also takes a *slot* in the Receive Maximum window, but only once it
+has been sent on the current connection [MQTT5 4.9].
+
+An incoming QoS 2 message is *held* from PUBLISH to PUBREL.
+
+Both kinds are tracked either individually or in runs (see `runs.py`). This module only keeps the tables.
+`Session` sends the packets and accounts for the memory.
+"""
 
 from __future__ import annotations
 
@@ -12,83 +22,65 @@ from broker.errors import ProtocolError
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message, numbered_packets
 from broker.packet.raw import MAX_PACKET_ID
-from broker.session.delivery import TRANSITIONS, WAIT_PUBACK, WAIT_PUBREC, Delivery, DeliveryState
+from broker.session.delivery import DONE, TRANSITIONS, WAIT_PUBACK, WAIT_PUBCOMP, WAIT_PUBREC, Delivery
 from broker.session.runs import (
     MAX_RUN_BYTES,
     MAX_RUN_MESSAGES,
     MIN_RUN_MESSAGES,
     HeldRun,
+    QueuedRun,
     SentQos2Runs,
     SentRun,
 )
 
-# Of all that have none, since most sessions never do; nothing may be put into these.
+# Idle sessions share these empty containers to save memory. Never add to them.
 NO_DELIVERIES: Final[deque[Any]] = deque(maxlen=0)
 NO_HELD: Final[dict[int, Message]] = {}
 NO_ENTRIES: Final[dict[int, Delivery]] = {}
-# windows for which there is a SharedEmptyInflight; clients may ask for any
-MAX_SHARED_EMPTY_TABLES: Final = 64
+
+MAX_SHARED_EMPTY_TABLES: Final = 64  # there is one per window size, and clients choose the size
+SHARED_TABLE_ERROR: Final = "cannot modify the shared empty in-flight table; call ensure_inflight() first"
 
 
 class Inflight:
-    """Outbound messages that were sent and not completed, by Packet Identifier.
-
-    The table keeps the order of the first sending and outlives connections; `window` and `used_slots`
-    belong to the current connection [MQTT5 4.9]. Inbound QoS 2 messages are in `held` from
-    PUBLISH to PUBREL. What the fast lane sent is in `qos1_runs`, the oldest of them, or with QoS 2 in
-    `qos2_runs`, until something has to be known of one of its messages: `expand_runs` makes entries of them.
-    What it holds is in `held_run`, the oldest, until somebody looks at `held`.
-    """
+    """The in-flight and held messages of a session, by packet ID."""
 
     __slots__ = (
-        *("_held", "_newest", "_newest_held", "_started", "_unused_to", "entries", "qos2_runs", "held_run"),
-        *("completed", "last_packet_id", "resend", "qos1_runs", "used_slots", "window"),
-    )
+        "_held", "_held_tail", "_qos1_tail", "_sequence", "_unused_to", "ack_count", "entries", "held_run",
+        "last_packet_id", "qos1_runs", "qos2_runs", "resend", "used_slots", "window",
+    )  # fmt: skip
 
     is_shared_empty: ClassVar[bool] = False
 
     def __init__(self, window: int = 0, last_packet_id: int = 0) -> None:
-        """*last_packet_id* is the Packet Identifier behind which it begins: one is not used again at once."""
-        self.qos1_runs: SentRun | None = None
-        self._newest: SentRun | None = None  # of the runs
-        self.qos2_runs: SentQos2Runs | None = None
-        self.held_run: HeldRun | None = None
-        self._newest_held: HeldRun | None = None
-        self.completed = 0  # messages whose flow has finished
-        self._started = 0  # messages that were ever sent
-        self._unused_to = 0  # no identifier between `last_packet_id` and this one is in use
+        """Packet IDs continue after *last_packet_id*, so that none is reused immediately."""
+        # Outgoing messages, oldest first.
         self.entries = NO_ENTRIES
+        self.qos1_runs: SentRun | None = None
+        self._qos1_tail: SentRun | None = None
+        self.qos2_runs: SentQos2Runs | None = None
+        self._sequence = 0  # of the latest message; orders entries and runs relative to each other
+        self.ack_count = 0  # tells flow control that the client is making progress
+        self.last_packet_id = last_packet_id
+        self._unused_to = 0  # the IDs strictly between `last_packet_id` and this one are known to be free
+
+        # Incoming messages.
         self._held = NO_HELD
-        self.resend = NO_DELIVERIES  # of an earlier connection, not sent on this one yet
+        self.held_run: HeldRun | None = None
+        self._held_tail: HeldRun | None = None
+
+        # The current connection.
         self.window = window
         self.used_slots = 0
-        self.last_packet_id = last_packet_id
+        self.resend: deque[Delivery] = NO_DELIVERIES  # entries not yet sent on this connection
 
-    def restore(self, delivery: Delivery) -> None:
-        """A delivery that was sent before a restart, in the order of the first sending."""
-        self._enter(delivery)
-        self.last_packet_id = delivery.packet_id
-        delivery.sequence = self._started = self._started + 1
-
-    def restore_run(self, run: SentRun) -> None:
-        """The same for many at once."""
-        self.add_qos1_run(run)
-        self.used_slots = 0
-
-    def ids_are_free(self, packet_id: int, count: int = 1) -> bool:
-        """Whether nobody has one of *count* identifiers from *packet_id* on."""
-        wanted = range(packet_id, packet_id + count)
-        runs = any(
-            run.first_packet_id < wanted.stop and packet_id < run.first_packet_id + run.count
-            for run in self.all_runs()
-        )
-        return not runs and not any(each in self.entries for each in wanted)
+    # ---- connections
 
     def open(self, window: int) -> Inflight:
-        """A new connection: its quota starts afresh, and all that is unfinished is to be sent again."""
+        """Reset the window for a new connection and mark entries for resending. Return the table to use."""
         self.window = window
         self.used_slots = 0
-        if self.held_run is not None:  # the fast lane knows them by what came on one connection
+        if self.held_run is not None:  # a held run is valid only on the connection that sent it
             self.expand_held_runs()
         for delivery in self.entries.values():
             delivery.holds_slot = False
@@ -96,13 +88,13 @@ class Inflight:
         return self
 
     def close(self) -> Inflight:
-        """The connection is gone."""
+        """Close the window after a disconnect. Return the table to use."""
         self.window = 0
         self.resend = NO_DELIVERIES
         return self
 
     def shared_if_empty(self) -> Inflight:
-        """The one to go on with while nothing is sent: everybody's, if nothing is left of what was."""
+        """Return a shared empty table if one can replace this table, otherwise this table."""
         if (
             self.entries
             or self.qos1_runs
@@ -112,84 +104,259 @@ class Inflight:
             or self.used_slots
         ):
             return self
-        found = empty_inflight(self.window)
-        return found if found.is_shared_empty else self
+        empty = empty_inflight(self.window)
+        return empty if empty.is_shared_empty else self
+
+    def pop_pubrel_resends(self) -> list[Delivery]:
+        """Remove and return the deliveries in `resend` that need only a PUBREL, which takes no slot."""
+        released = [delivery for delivery in self.resend if delivery.state is WAIT_PUBCOMP]
+        if released:
+            self.resend = deque(delivery for delivery in self.resend if delivery.state is not WAIT_PUBCOMP)
+        return released
+
+    def take_slot(self, delivery: Delivery) -> None:
+        """Take a slot for a PUBLISH that is being resent."""
+        delivery.holds_slot = True
+        self.used_slots += 1
+
+    # ---- packet IDs
+
+    def count_free_ids(self) -> int:
+        """Return the number of consecutive free packet IDs that start at `next_packet_id`."""
+        if self.last_packet_id >= MAX_PACKET_ID:
+            self.last_packet_id = 0
+            self._unused_to = 0
+        if self.last_packet_id + 1 >= self._unused_to:
+            run_starts = (run.first_packet_id for run in self.all_runs())
+            ahead = (used for used in chain(self.entries, run_starts) if used > self.last_packet_id)
+            self._unused_to = min(ahead, default=MAX_PACKET_ID + 1)
+        return self._unused_to - self.last_packet_id - 1
+
+    def next_packet_id(self) -> int:
+        """Return the next packet ID. It is valid only if `count_free_ids` has just returned at least 1."""
+        return self.last_packet_id + 1
+
+    def ids_are_free(self, packet_id: int, count: int = 1) -> bool:
+        """Return True if the *count* packet IDs that start at *packet_id* are all free."""
+        end = packet_id + count
+        for run in self.all_runs():
+            if run.first_packet_id < end and packet_id < run.first_packet_id + run.count:
+                return False
+        return not any(wanted in self.entries for wanted in range(packet_id, end))
+
+    # ---- individual outgoing messages
 
     @property
     def has_free_slot(self) -> bool:
-        """Whether one more PUBLISH may be sent now: a slot and an identifier are free."""
+        """True if a slot and a packet ID are free for another PUBLISH."""
         return self.used_slots < self.window and len(self.entries) < MAX_PACKET_ID
 
     def start(self, delivery: Delivery) -> None:
-        """Give *delivery* an unused Packet Identifier and a slot. Needs `has_free_slot`."""
+        """Give the delivery a packet ID and a slot. Requires `has_free_slot`."""
         entries = self.entries
-        in_runs = self.qos1_runs is not None or self.qos2_runs is not None
-        if in_runs and self.count_free_ids():  # else there may be thousands of runs to look through
+        has_runs = self.qos1_runs is not None or self.qos2_runs is not None
+        if has_runs and self.count_free_ids():  # avoids searching what may be thousands of runs
             packet_id = self.next_packet_id()
         else:
             packet_id = self.last_packet_id % MAX_PACKET_ID + 1
-            while packet_id in entries or (in_runs and self._in_run(packet_id)):
+            while packet_id in entries or (has_runs and not self.ids_are_free(packet_id)):
                 packet_id = packet_id % MAX_PACKET_ID + 1
-        if packet_id <= self.last_packet_id:
+        if packet_id <= self.last_packet_id:  # wrapped around
             self._unused_to = 0
-        self.last_packet_id = delivery.packet_id = packet_id
-        delivery.sequence = self._started = self._started + 1
+        self.last_packet_id = packet_id
+        self._sequence += 1
+        delivery.packet_id = packet_id
+        delivery.sequence = self._sequence
         delivery.state = WAIT_PUBACK if delivery.qos == 1 else WAIT_PUBREC
         if entries is NO_ENTRIES:
-            self._enter(delivery)
+            self._add_entry(delivery)
         else:
             entries[packet_id] = delivery
         delivery.holds_slot = True
         self.used_slots += 1
 
-    def _enter(self, delivery: Delivery) -> None:
+    def _add_entry(self, delivery: Delivery) -> None:
         if self.entries is NO_ENTRIES:
             self.entries = {}
         self.entries[delivery.packet_id] = delivery
 
-    # ---- inbound QoS 2 messages
+    def acknowledge(self, packet_id: int, packet: PacketType, reason_code: int) -> Delivery | None:
+        """Apply an acknowledgement and return its delivery, or None if the packet ID is unknown.
+
+        The new state is DONE, or WAIT_PUBCOMP if the caller must send PUBREL. Raise ProtocolError if the
+        packet is not allowed in the delivery's state.
+        """
+        delivery = self.entries.get(packet_id)
+        if delivery is None:
+            return None
+        next_state = TRANSITIONS.get((delivery.state, packet))
+        if next_state is None:
+            raise ProtocolError(
+                f"unexpected {packet.name} for identifier {packet_id} in state {delivery.state.name}"
+            )
+        if next_state is DONE or (reason_code >= 0x80 and delivery.state is not WAIT_PUBCOMP):
+            self.finish(delivery)
+        elif next_state is not delivery.state:
+            delivery.state = next_state
+            self.ack_count += 1
+        return delivery
+
+    def finish(self, delivery: Delivery) -> None:
+        """Free the delivery's packet ID and slot."""
+        del self.entries[delivery.packet_id]
+        self.ack_count += 1
+        if not self.entries:
+            self.entries = NO_ENTRIES
+        delivery.state = DONE
+        if delivery.holds_slot:
+            delivery.holds_slot = False
+            self.used_slots -= 1
+
+    # ---- outgoing runs
+
+    def all_runs(self) -> Iterator[SentRun]:
+        """Iterate over the QoS 1 runs and then the QoS 2 runs."""
+        return chain(self.qos1_runs or (), self.qos2_runs or ())
+
+    def start_queued_run(
+        self, queue: deque[Delivery | QueuedRun], version: Version, overhead: int
+    ) -> SentRun | None:
+        """Move deliveries from the front of *queue* into a new run. Return None if too few qualify."""
+        limit = min(self.window - self.used_slots, self.count_free_ids(), MAX_RUN_MESSAGES)
+        if len(queue) < MIN_RUN_MESSAGES or limit < MIN_RUN_MESSAGES:
+            return None
+        is_v5 = version is Version.MQTT_5
+        cost = 0
+        messages: list[Message] = []
+        for entry in islice(queue, limit):
+            if not isinstance(entry, Delivery) or not entry.can_join_run or cost > MAX_RUN_BYTES:
+                break
+            message = entry.message
+            if messages and message.client_id != messages[0].client_id:
+                break
+            if message.properties and not is_v5:
+                break  # the properties are needed if the client reconnects with MQTT 5
+            cost += message.size + overhead
+            messages.append(message)
+        if len(messages) < MIN_RUN_MESSAGES:
+            return None
+        for _ in messages:
+            queue.popleft()
+        packet_id = self.next_packet_id()
+        packets = numbered_packets(messages, version, packet_id)
+        sent_at = 0.0  # unused, because none of the messages expires
+        run = SentRun(packet_id, len(messages), packets, cost, messages[0].client_id, is_v5, sent_at)
+        self.add_qos1_run(run)
+        return run
+
+    def add_qos1_run(self, run: SentRun) -> None:
+        """Track a QoS 1 run whose packet IDs start at `next_packet_id`."""
+        tail = self._qos1_tail
+        if tail is None:
+            self.qos1_runs = run
+        else:
+            tail.next = run
+        self._qos1_tail = run
+        self._take_ids_and_slots(run)
+
+    def add_qos2_run(self, run: SentRun) -> None:
+        """Track a QoS 2 run whose packet IDs start at `next_packet_id`."""
+        if self.qos2_runs is None:
+            self.qos2_runs = SentQos2Runs()
+        self.qos2_runs.add(run)
+        self._take_ids_and_slots(run)
+
+    def _take_ids_and_slots(self, run: SentRun) -> None:
+        run.sequence = self._sequence + 1
+        self._sequence += run.count
+        self.last_packet_id = run.first_packet_id + run.count - 1
+        self.used_slots += run.count
+
+    def complete_qos1_run(self, count: int) -> int:
+        """Apply PUBACK to the first *count* messages of the oldest QoS 1 run. Return their cost."""
+        run = self.qos1_runs
+        assert run is not None
+        self.used_slots -= count
+        self.ack_count += count
+        if run.stored_part is not None:
+            run.stored_part.mark_acknowledged(count)
+        if count < run.count:
+            return run.remove_first(count)
+        self.qos1_runs = run.next
+        if run.next is None:
+            self._qos1_tail = None
+        return run.cost
+
+    def complete_qos2_run(self, count: int) -> int:
+        """Apply PUBCOMP to the first *count* messages of the oldest QoS 2 run. Return their cost."""
+        runs = self.qos2_runs
+        assert runs is not None
+        self.used_slots -= count
+        self.ack_count += count
+        cost = runs.on_pubcomp(count)
+        if runs.awaiting_pubcomp is None and runs.awaiting_pubrec is None:
+            self.qos2_runs = None
+        return cost
+
+    def expand_runs(self) -> tuple[list[Delivery], int]:
+        """Turn all runs into entries, in sending order. Return the new entries and the cost of the runs."""
+        expanded: list[Delivery] = []
+        cost = sum(run.cost for run in self.all_runs())
+        for run in self.qos1_runs or ():
+            deliveries = list(run.deliveries())
+            if run.stored_part is not None:
+                run.stored_part.replace_with_deliveries(deliveries)
+            expanded += deliveries
+        if self.qos2_runs is not None:
+            expanded += self.qos2_runs.deliveries()
+        ordered = sorted(chain(self.entries.values(), expanded), key=attrgetter("sequence"))
+        self.entries = {delivery.packet_id: delivery for delivery in ordered}
+        self.qos1_runs = None
+        self._qos1_tail = None
+        self.qos2_runs = None
+        return expanded, cost
+
+    # ---- incoming QoS 2 messages
 
     @property
     def held(self) -> dict[int, Message]:
-        """By Packet Identifier, to be looked at only."""
+        """All held messages by packet ID. Reading this expands held runs. Do not modify the result."""
         if self.held_run is not None:
             self.expand_held_runs()
         return self._held
 
+    @property
+    def held_outside_runs(self) -> dict[int, Message]:
+        """The individually held messages by packet ID. Do not modify the result."""
+        return self._held
+
+    @property
+    def has_held(self) -> bool:
+        return self.held_run is not None or len(self._held) > 0
+
     def expand_held_runs(self) -> None:
-        """Something has to be known of single messages: runs become `held_outside_runs`."""
+        """Turn all held runs into individual messages."""
         if self._held is NO_HELD:
             self._held = {}
         run = self.held_run
         while run is not None:
             self._held.update(run.messages())
             run = run.next
-        self.held_run = self._newest_held = None
-
-    @property
-    def held_outside_runs(self) -> dict[int, Message]:
-        """Those of them that are in no run, as `held`."""
-        return self._held
-
-    @property
-    def has_held(self) -> bool:
-        """Whether there are any."""
-        return self.held_run is not None or len(self._held) > 0
+        self.held_run = None
+        self._held_tail = None
 
     def get_held(self, packet_id: int) -> Message | None:
-        """The one that *packet_id* holds."""
-        single = self._held.get(packet_id)
-        return self.held.get(packet_id) if single is None else single
+        """Return the held message with this packet ID, expanding runs only if necessary."""
+        message = self._held.get(packet_id)
+        return self.held.get(packet_id) if message is None else message
 
     def hold(self, packet_id: int, message: Message) -> None:
-        """One has come."""
-        held = self._held
-        if held is NO_HELD:
-            held = self._held = {}
-        held[packet_id] = message
+        if self._held is NO_HELD:
+            self._held = {}
+        self._held[packet_id] = message
 
     def release_held(self, packet_id: int) -> Message | None:
-        """The message that *packet_id* held until now."""
+        """Remove and return the held message with this packet ID, if there is one."""
         held = self._held if packet_id in self._held else self.held
         message = held.pop(packet_id, None)
         if not held:
@@ -197,192 +364,40 @@ class Inflight:
         return message
 
     def hold_run(self, run: HeldRun) -> None:
-        """Many have come."""
-        if self.held_run is None or self._newest_held is None:
+        if self.held_run is None or self._held_tail is None:
             self.held_run = run
         else:
-            self._newest_held.next = run
-        self._newest_held = run
+            self._held_tail.next = run
+        self._held_tail = run
 
     def release_held_run(self, count: int) -> HeldRun:
-        """The first *count* messages of the oldest run, which are held no longer."""
+        """Remove and return the first *count* messages of the oldest held run."""
         run = self.held_run
         assert run is not None
         if count < run.count:
             return run.split(count)
         self.held_run = run.next
         if run.next is None:
-            self._newest_held = None
+            self._held_tail = None
         return run
 
-    # ---- runs of the fast lane
+    # ---- restoring after a restart
 
-    def start_queued_run(self, queue: deque[Any], version: Version, overhead: int) -> SentRun | None:
-        """Start what *queue* begins with as a run, if that is worth it; needs `has_free_slot`.
+    def restore(self, delivery: Delivery) -> None:
+        """Add a stored delivery. Deliveries and runs must be restored in their original sending order."""
+        self._add_entry(delivery)
+        self.last_packet_id = delivery.packet_id
+        self._sequence += 1
+        delivery.sequence = self._sequence
 
-        30,000 messages of a session that had been away cost 3.5 us each one by one, and 0.9 in runs (mqttload
-        persistent; CPython 3.11, 2 cores).
-        """
-        most = min(self.window - self.used_slots, self.count_free_ids(), MAX_RUN_MESSAGES)
-        if len(queue) < MIN_RUN_MESSAGES or most < MIN_RUN_MESSAGES:
-            return None
-        client_id, cost, is_v5 = queue[0].message.client_id, 0, version is Version.MQTT_5
-        messages: list[Message] = []
-        for delivery in islice(queue, most):
-            if not delivery.can_join_run or delivery.message.client_id != client_id or cost > MAX_RUN_BYTES:
-                break
-            message = delivery.message
-            if message.properties and not is_v5:  # wanted if it comes back as a client of 5.0
-                break
-            cost += message.size + overhead
-            messages.append(message)
-        if len(messages) < MIN_RUN_MESSAGES:
-            return None
-        for _ in messages:
-            queue.popleft()
-        first = self.next_packet_id()
-        packets = numbered_packets(messages, version, first)
-        run = SentRun(first, len(messages), packets, cost, client_id, is_v5, 0.0)  # none expires
+    def restore_run(self, run: SentRun) -> None:
+        """Add a stored run. It takes no slots, because there is no connection yet."""
         self.add_qos1_run(run)
-        return run
-
-    def count_free_ids(self) -> int:
-        """How many identifiers in a row nobody uses, from the one on that `next_packet_id` gives."""
-        if self.last_packet_id >= MAX_PACKET_ID:
-            self.last_packet_id = self._unused_to = 0
-        if self.last_packet_id + 1 >= self._unused_to:
-            runs = (run.first_packet_id for run in self.all_runs())
-            used = (packet_id for packet_id in chain(self.entries, runs) if packet_id > self.last_packet_id)
-            self._unused_to = min(used, default=MAX_PACKET_ID + 1)
-        return self._unused_to - self.last_packet_id - 1
-
-    def next_packet_id(self) -> int:
-        """The identifier after the last one; see `count_free_ids`."""
-        return self.last_packet_id + 1
-
-    def all_runs(self) -> Iterator[SentRun]:
-        """Those of QoS 1, and then those of QoS 2."""
-        return chain(self.qos1_runs or (), self.qos2_runs or ())
-
-    def add_qos2_run(self, run: SentRun) -> None:
-        """As `add_qos1_run`, with QoS 2."""
-        if self.qos2_runs is None:
-            self.qos2_runs = SentQos2Runs()
-        self.qos2_runs.add(run)
-        self._count_run(run)
-
-    def complete_qos2_run(self, count: int) -> int:
-        """PUBCOMP for the first *count* messages that wait for it in `qos2_runs`; gives what they took."""
-        exact = self.qos2_runs
-        assert exact is not None
-        self.used_slots -= count
-        self.completed += count
-        cost = exact.on_pubcomp(count)
-        if exact.awaiting_pubcomp is None and exact.awaiting_pubrec is None:
-            self.qos2_runs = None
-        return cost
-
-    def add_qos1_run(self, run: SentRun) -> None:
-        """*run* was sent now, with identifiers from `next_packet_id`."""
-        newest = self._newest
-        if newest is None:
-            self.qos1_runs = run
-        else:
-            newest.next = run
-        self._newest = run
-        self._count_run(run)
-
-    def _count_run(self, run: SentRun) -> None:
-        run.sequence = self._started + 1
-        self._started += run.count
-        self.last_packet_id = run.first_packet_id + run.count - 1
-        self.used_slots += run.count
-
-    def complete_qos1_run(self, count: int) -> int:
-        """The first *count* messages of the oldest run are done; gives what they took of the byte budget."""
-        run = self.qos1_runs
-        assert run is not None
-        self.used_slots -= count
-        self.completed += count
-        if run.stored_part is not None:
-            run.stored_part.mark_acknowledged(count)
-        if count == run.count:
-            self.qos1_runs = run.next
-            if run.next is None:
-                self._newest = None
-            return run.cost
-        return run.remove_first(count)
-
-    def expand_runs(self) -> tuple[list[Delivery], int]:
-        """Make entries of all runs, in the order of sending; gives them, and the bytes that the runs took."""
-        thawed: list[Delivery] = []
-        cost = sum(run.cost for run in self.all_runs())
-        for run in self.qos1_runs or ():
-            deliveries = [*run.deliveries()]
-            if run.stored_part is not None:
-                run.stored_part.replace_with_deliveries(deliveries)
-            thawed += deliveries
-        if self.qos2_runs is not None:
-            thawed += self.qos2_runs.deliveries()
-        ordered = sorted(chain(self.entries.values(), thawed), key=attrgetter("sequence"))
-        self.qos1_runs = self._newest = self.qos2_runs = None
-        self.entries = {delivery.packet_id: delivery for delivery in ordered}
-        return thawed, cost
-
-    def _in_run(self, packet_id: int) -> bool:
-        return any(
-            run.first_packet_id <= packet_id < run.first_packet_id + run.count for run in self.all_runs()
-        )
-
-    def pop_pubrel_resends(self) -> list[Delivery]:
-        """Remove those that only need their PUBREL again from what is to be resent: it waits for no slot."""
-        released = [delivery for delivery in self.resend if delivery.state is DeliveryState.WAIT_PUBCOMP]
-        if released:
-            self.resend = deque(d for d in self.resend if d.state is not DeliveryState.WAIT_PUBCOMP)
-        return released
-
-    def take_slot(self, delivery: Delivery) -> None:
-        """Take a slot for a PUBLISH that is sent now."""
-        delivery.holds_slot = True
-        self.used_slots += 1
-
-    def acknowledge(self, packet_id: int, packet: PacketType, reason_code: int) -> Delivery | None:
-        """Step the table on; None when nobody waits for this identifier.
-
-        Raises ProtocolError when the acknowledgement does not fit the state. Afterwards
-        `delivery.state` tells what is due: DONE, or WAIT_PUBCOMP for a PUBREL.
-        """
-        delivery = self.entries.get(packet_id)
-        if delivery is None:
-            return None
-        following = TRANSITIONS.get((delivery.state, packet))
-        if following is None:
-            raise ProtocolError(f"{packet.name} for identifier {packet_id}, which is {delivery.state.name}")
-        if following is DeliveryState.DONE or (
-            reason_code >= 0x80 and delivery.state is not DeliveryState.WAIT_PUBCOMP
-        ):
-            self.finish(delivery)
-        else:
-            delivery.state = following
-        return delivery
-
-    def finish(self, delivery: Delivery) -> None:
-        """Free the identifier and the slot of *delivery*."""
-        del self.entries[delivery.packet_id]
-        self.completed += 1
-        if not self.entries:
-            self.entries = NO_ENTRIES
-        delivery.state = DeliveryState.DONE
-        if delivery.holds_slot:
-            delivery.holds_slot = False
-            self.used_slots -= 1
+        self.used_slots = 0
 
 
 class SharedEmptyInflight(Inflight):
-    """All of those that nothing was ever put into and that have the same window: most, at 120 bytes each.
-
-    Nobody changes one: who wants to, asks `SessionQueue.ensure_inflight`.
-    """
+    """An immutable empty table, shared by all idle sessions with the same window to save memory."""
 
     __slots__ = ()
     is_shared_empty: ClassVar[bool] = True
@@ -397,32 +412,33 @@ class SharedEmptyInflight(Inflight):
         return self
 
     def take_slot(self, delivery: Delivery) -> None:
-        raise AssertionError("this is everybody's")
+        raise AssertionError(SHARED_TABLE_ERROR)
 
-    def _enter(self, delivery: Delivery) -> None:
-        raise AssertionError("this is everybody's")
+    def _add_entry(self, delivery: Delivery) -> None:
+        raise AssertionError(SHARED_TABLE_ERROR)
 
     def hold(self, packet_id: int, message: Message) -> None:
-        raise AssertionError("this is everybody's")
+        raise AssertionError(SHARED_TABLE_ERROR)
 
     def hold_run(self, run: HeldRun) -> None:
-        raise AssertionError("this is everybody's")
+        raise AssertionError(SHARED_TABLE_ERROR)
 
     def add_qos1_run(self, run: SentRun) -> None:
-        raise AssertionError("this is everybody's")
+        raise AssertionError(SHARED_TABLE_ERROR)
 
     def add_qos2_run(self, run: SentRun) -> None:
-        raise AssertionError("this is everybody's")
+        raise AssertionError(SHARED_TABLE_ERROR)
 
 
 _SHARED_EMPTY_TABLES: Final[dict[int, SharedEmptyInflight]] = {}
 
 
 def empty_inflight(window: int) -> Inflight:
-    """A table with nothing in it."""
-    found = _SHARED_EMPTY_TABLES.get(window)
-    if found is None:
+    """Return an empty table with this window, shared if possible."""
+    table = _SHARED_EMPTY_TABLES.get(window)
+    if table is None:
         if len(_SHARED_EMPTY_TABLES) >= MAX_SHARED_EMPTY_TABLES:
             return Inflight(window)
-        found = _SHARED_EMPTY_TABLES[window] = SharedEmptyInflight(window)
-    return found
+        table = SharedEmptyInflight(window)
+        _SHARED_EMPTY_TABLES[window] = table
+    return table

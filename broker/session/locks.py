@@ -1,4 +1,8 @@
-"""Locks that serialize connecting and disconnecting for each ClientID."""
+"""Locks that serialize connecting and disconnecting for each client ID.
+
+Hooks can suspend a handler between looking up a session and attaching to it. The lock keeps other
+connections with the same client ID out during that time.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +11,22 @@ from collections import deque
 
 
 class ClientIdLocks:
-    """Serialises what may wait between "is there a session" and "it is mine now". Holds only ids in use."""
+    """One lock per client ID. A lock uses memory only while it is held."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # for ids whose turn somebody has
+        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # has a key for each held lock
 
     def is_free(self, client_id: str) -> bool:
-        """Whether nobody has the turn of *client_id*: who does not wait needs none then."""
+        """Return True if the lock is not held. Code that never suspends can then go ahead without it."""
         return client_id not in self._waiting
 
     def lock(self, client_id: str) -> ClientIdLock:
-        """Wait for the turn of *client_id*; turns are given in the order they were asked for."""
+        """Return the lock for use with `async with`. Waiters acquire it in order of arrival."""
         return ClientIdLock(self._waiting, client_id)
 
 
 class ClientIdLock:
-    """`async with` it. Costs next to nothing while nobody else has it: every CONNECT takes one."""
+    """The lock of one client ID. Acquiring a free lock is cheap and does not suspend."""
 
     __slots__ = ("_client_id", "_waiting")
 
@@ -31,28 +35,28 @@ class ClientIdLock:
         self._client_id = client_id
 
     async def __aenter__(self) -> None:
-        before = self._waiting.get(self._client_id)
-        if before is None:
+        waiters = self._waiting.get(self._client_id)
+        if waiters is None:
             self._waiting[self._client_id] = deque()
             return
-        given = asyncio.get_running_loop().create_future()
-        before.append(given)
+        acquired = asyncio.get_running_loop().create_future()
+        waiters.append(acquired)
         try:
-            await given
+            await acquired
         except BaseException:
-            if given.done() and not given.cancelled():  # in this very moment
-                self._give_on()
-            given.cancel()
+            if acquired.done() and not acquired.cancelled():  # cancelled just after being handed the lock
+                self._release()
+            acquired.cancel()
             raise
 
     async def __aexit__(self, *error: object) -> None:
-        self._give_on()
+        self._release()
 
-    def _give_on(self) -> None:
-        before = self._waiting[self._client_id]
-        while before:
-            given = before.popleft()
-            if not given.done():
-                given.set_result(None)
+    def _release(self) -> None:
+        waiters = self._waiting[self._client_id]
+        while waiters:
+            waiter = waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
                 return
         del self._waiting[self._client_id]

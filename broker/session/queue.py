@@ -1,17 +1,25 @@
-"""SessionQueue: the messages of one session that wait to be sent, singly or in runs."""
+"""The queue of a session: its unsent messages, its limits and its memory accounting.
+
+The queue is first in, first out. Each entry is a `Delivery` or a `QueuedRun` of many messages, so its
+length is not the number of messages: use `queued_count`. A queue can have hundreds of thousands of entries,
+so nothing that happens once per message may scan it.
+
+The *cost* of a message is its size plus `context.overhead`. It counts toward both `message_bytes` and the
+broker's memory budget for as long as the message is queued, in flight or held.
+"""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Collection
+from typing import Final
 
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.session.context import NEVER, SessionClient, SessionContext
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.inflight import NO_DELIVERIES, Inflight, empty_inflight
-from broker.session.runs import QueuedRun, SentRun
+from broker.session.runs import QueuedRun, RunRecorder, SentRun
 from broker.session.will import PendingWill
 
 # Looking for expired messages scans the whole queue, so a long queue is scanned less often.
@@ -19,23 +27,18 @@ EXPIRY_SCAN_PAUSE_SECONDS: Final = 0.01  # for each 1,000 queued messages
 
 
 class OptionalSessionState:
-    """Of one session; made when the first of it is needed. Nobody changes EMPTY_SESSION_STATE, which all
-    others have.
-    """
+    """Fields that most sessions never set. Those sessions share EMPTY_SESSION_STATE to save memory."""
 
     __slots__ = (
-        "disconnect_slow",
-        "extra_run_messages",
-        "queue_expires_at",
-        "queued_qos_0",
-        "will",
-        "will_client_info",
-        "will_due",
+        "disconnect_slow", "extra_run_messages", "qos_0_span", "queue_expires_at", "queued_qos_0",
+        "shared_filters", "will", "will_client_info", "will_due",
     )  # fmt: skip
 
     def __init__(self) -> None:
-        self.extra_run_messages = 0  # messages in runs, beyond one each
+        self.extra_run_messages = 0  # queued messages minus queue entries
         self.queued_qos_0 = 0
+        self.qos_0_span = 0  # all queued QoS 0 messages are within this many entries of the queue's end
+        self.shared_filters: set[str] | None = None
         self.queue_expires_at = NEVER
         self.disconnect_slow = False
         self.will: PendingWill | None = None
@@ -44,26 +47,19 @@ class OptionalSessionState:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing of it is needed any more."""
-        waits = (
-            self.extra_run_messages
-            or self.queued_qos_0
-            or self.queue_expires_at != NEVER
-            or self.disconnect_slow
-        )
-        return not waits and self.will is None and self.will_due == NEVER and self.will_client_info is None
+        """True if EMPTY_SESSION_STATE can replace this object."""
+        if self.extra_run_messages or self.queued_qos_0 or self.shared_filters:
+            return False
+        if self.queue_expires_at != NEVER or self.disconnect_slow:
+            return False
+        return self.will is None and self.will_due == NEVER and self.will_client_info is None
 
 
-EMPTY_SESSION_STATE: Final = OptionalSessionState()
+EMPTY_SESSION_STATE: Final = OptionalSessionState()  # never modified
 
 
 class SessionQueue:
-    """What waits in one session, and what all of its messages take.
-
-    In `queue` are deliveries, and runs that the fast lane put there: those become deliveries as soon as
-    anything must be known of a single one. `message_bytes` is what its messages take of the byte budget,
-    queued, in flight and held.
-    """
+    """Queues messages within a session's limits. `Session` inherits from it to stay a single small object."""
 
     __slots__ = (
         "client",
@@ -79,42 +75,73 @@ class SessionQueue:
     def __init__(self, client_id: str, context: SessionContext) -> None:
         self.client_id = client_id
         self.context = context
+        self.client: SessionClient | None = None  # None while the session is offline
+        self.queue: deque[Delivery | QueuedRun] = NO_DELIVERIES  # for use within this package only
         self.inflight = empty_inflight(0)
-        self.last_packet_id = 0  # that was sent, when `inflight` became everybody's
-        self.queue: deque[Delivery | QueuedRun] = NO_DELIVERIES
+        self.last_packet_id = 0  # saved here while `inflight` is a shared empty table
         self.optional = EMPTY_SESSION_STATE
         self.message_bytes = 0
-        self.client: SessionClient | None = None
+
+    # ---- state that is allocated on demand
 
     def ensure_optional(self) -> OptionalSessionState:
-        """Its `optional`, to put something there."""
+        """Return the optional state for writing, allocating it on first use."""
         if self.optional is EMPTY_SESSION_STATE:
             self.optional = OptionalSessionState()
         return self.optional
 
+    def ensure_inflight(self) -> Inflight:
+        """Return the in-flight table for writing, allocating it on first use."""
+        if self.inflight.is_shared_empty:
+            self.inflight = Inflight(self.inflight.window, self.last_packet_id)
+        return self.inflight
+
+    def release_empty_inflight(self) -> None:
+        """Free the in-flight table if it is empty."""
+        replacement = self.inflight.shared_if_empty()
+        if replacement is not self.inflight:
+            self.last_packet_id = self.inflight.last_packet_id
+            self.inflight = replacement
+
+    def release_idle_state(self) -> None:
+        """Free whichever of the queue, the optional state and the in-flight table are empty."""
+        if not self.queue:
+            self.queue = NO_DELIVERIES
+            if self.optional.shared_filters:
+                self.optional.shared_filters = None
+        if self.optional is not EMPTY_SESSION_STATE and self.optional.is_empty:
+            self.optional = EMPTY_SESSION_STATE
+        self.release_empty_inflight()
+
+    # ---- inspecting the queue
+
+    @property
+    def queued_count(self) -> int:
+        """The number of queued messages, including those in runs."""
+        return len(self.queue) + self.optional.extra_run_messages
+
+    def has_unsent(self) -> bool:
+        """Return True if messages wait to be sent or resent, so that a new one must queue behind them."""
+        return len(self.queue) > 0 or len(self.inflight.resend) > 0
+
     @property
     def queued_qos_0(self) -> int:
-        """While any waits, later QoS 0 waits behind it [B12]."""
+        """The number of queued QoS 0 messages. Later QoS 0 messages must not overtake them [B12]."""
         return self.optional.queued_qos_0
 
-    @queued_qos_0.setter
-    def queued_qos_0(self, queued_qos_0: int) -> None:
-        if queued_qos_0 != self.optional.queued_qos_0:
-            self.ensure_optional().queued_qos_0 = queued_qos_0
+    @property
+    def queued_shared_filters(self) -> Collection[str]:
+        """The filters of the shared subscriptions that may have messages in the queue."""
+        return self.optional.shared_filters or ()
 
     @property
     def queue_expires_at(self) -> float:
-        """The earliest deadline in the queue, or earlier."""
+        """The time of the next scan for expired messages, or NEVER."""
         return self.optional.queue_expires_at
-
-    @queue_expires_at.setter
-    def queue_expires_at(self, queue_expires_at: float) -> None:
-        if queue_expires_at != self.optional.queue_expires_at:
-            self.ensure_optional().queue_expires_at = queue_expires_at
 
     @property
     def disconnect_slow(self) -> bool:
-        """The queue is full and the setting says to disconnect."""
+        """True if the queue has overflowed and `limits.queue_full` is "disconnect"."""
         return self.optional.disconnect_slow
 
     @disconnect_slow.setter
@@ -122,24 +149,7 @@ class SessionQueue:
         if disconnect_slow != self.optional.disconnect_slow:
             self.ensure_optional().disconnect_slow = disconnect_slow
 
-    def ensure_inflight(self) -> Inflight:
-        """Its `inflight`, to put something in there."""
-        if self.inflight.is_shared_empty:
-            self.inflight = Inflight(self.inflight.window, self.last_packet_id)
-        return self.inflight
-
-    def release_empty_inflight(self) -> None:
-        """Nothing may be in it any more: then it is given back, but for its last Packet Identifier."""
-        inflight = self.inflight
-        resting = inflight.shared_if_empty()
-        if resting is not inflight:
-            self.inflight = resting
-            self.last_packet_id = inflight.last_packet_id
-
-    @property
-    def queued_count(self) -> int:
-        """Messages in the queue."""
-        return len(self.queue) + self.optional.extra_run_messages
+    # ---- the Backlog protocol of flow control
 
     @property
     def connected(self) -> bool:
@@ -151,106 +161,121 @@ class SessionQueue:
 
     @property
     def completed_count(self) -> int:
-        return self.inflight.completed
+        return self.inflight.ack_count
 
     @property
     def waits_for_broker(self) -> bool:
         return self.client is not None and self.client.handler_running
 
-    def _add_more(self, count: int) -> None:
-        if count:
-            self.ensure_optional().extra_run_messages += count
-
-    # ---- what comes in
+    # ---- adding messages
 
     def enqueue(self, delivery: Delivery) -> None:
-        """Put *delivery*, which is counted, at the end of the queue."""
-        self.queue = deque() if self.queue is NO_DELIVERIES else self.queue
+        """Append a delivery whose cost is already reserved, without checking limits."""
+        if self.queue is NO_DELIVERIES:
+            self.queue = deque()
         self.queue.append(delivery)
+        if self.optional.queued_qos_0:
+            self.optional.qos_0_span += 1
+        if delivery.qos == 0:
+            optional = self.ensure_optional()
+            if not optional.queued_qos_0:
+                optional.qos_0_span = 1
+            optional.queued_qos_0 += 1
+        if delivery.shared_filter:
+            optional = self.ensure_optional()
+            if optional.shared_filters is None:
+                optional.shared_filters = set()
+            optional.shared_filters.add(delivery.shared_filter)
+        expires_at = delivery.message.expires_at
+        if expires_at is not None and expires_at < self.optional.queue_expires_at:
+            self._schedule_expiry_scan(expires_at)
 
     def enqueue_run(self, run: QueuedRun) -> None:
-        """Put *run*, for which there is room, at the end of the queue."""
-        self.message_bytes += run.cost
-        self.context.budget.reserve(run.cost)
-        queue = self.queue
-        if queue is NO_DELIVERIES:
-            queue = self.queue = deque()
-        last = queue[-1] if queue else None
+        """Reserve the cost of a run and append it. The caller checks `free_queue_slots` first."""
+        self.reserve_bytes(run.cost)
+        if self.queue is NO_DELIVERIES:
+            self.queue = deque()
+        last = self.queue[-1] if self.queue else None
         if isinstance(last, QueuedRun) and last.extend(run):
             self.ensure_optional().extra_run_messages += run.count
-        else:
-            queue.append(run)
-            self._add_more(run.count - 1)
+            return
+        self.queue.append(run)
+        self._adjust_run_messages(run.count - 1)
+        if self.optional.queued_qos_0:
+            self.optional.qos_0_span += 1
 
-    def _enqueue(self, delivery: Delivery) -> bool:
-        """Queue a delivery that is already counted in `message_bytes`. Return False if it was dropped
-        instead.
-        """
+    def _enqueue_or_drop(self, delivery: Delivery) -> bool:
+        """Queue a delivery whose cost is already reserved. Return False if it was dropped instead."""
         message = delivery.message
-        if message.expires_at is not None:
-            if message.expires_at <= self.context.clock():
-                self._drop(delivery, "expired")
-                return False
-            if message.expires_at < self.queue_expires_at:
-                self.queue_expires_at = message.expires_at
-                self.context.schedule_queue_expiry(self)
-        if self._is_full(self.queued_count + 1) and not self._make_room(delivery):
+        if message.expires_at is not None and message.expires_at <= self.context.clock():
+            self._drop(delivery, "expired")
             return False
-        delivery.message = message if message.qos else message.bare()  # the router drops the frames of others
+        if self._is_full() and not self._make_room(delivery):
+            self.disconnect_slow = self.context.queue_full == "disconnect"
+            self._drop(delivery, "queue_full")
+            return False
+        if not message.qos:
+            # Cached encodings must not stay in the queue. The router clears them only at QoS 1 and 2.
+            delivery.message = message.bare()
         self.enqueue(delivery)
-        self.queued_qos_0 += delivery.qos == 0
         return True
 
-    # ---- what goes out
+    def _adjust_run_messages(self, change: int) -> None:
+        if change:
+            self.ensure_optional().extra_run_messages += change
+
+    # ---- taking messages from the front
 
     def _pop_next(self) -> Delivery:
-        first = self.queue.popleft()
-        if isinstance(first, QueuedRun):
-            self._add_more(1 - first.count)
-            deliveries = [*first.deliveries()]
-            if first.stored_part is not None:
-                first.stored_part.replace_with_deliveries(deliveries)
-            self.queue.extendleft(reversed(deliveries))
-            return self._pop_next()
-        self.queued_qos_0 -= first.qos == 0
-        return first
+        """Remove and return the oldest message, expanding its run if it is in one."""
+        entry = self.queue.popleft()
+        if isinstance(entry, Delivery):
+            if entry.qos == 0:
+                self.optional.queued_qos_0 -= 1
+            return entry
+        self._adjust_run_messages(1 - entry.count)
+        deliveries = list(entry.deliveries())
+        if entry.stored_part is not None:
+            entry.stored_part.replace_with_deliveries(deliveries)
+        self.queue.extendleft(reversed(deliveries))
+        return self._pop_next()
 
     def start_queued_run(self, version: Version) -> tuple[SentRun | None, int]:
-        """Start what the queue, which is not empty, begins with as a run, if that is worth it; needs room.
+        """Put the front of the queue in flight as a run. The queue must not be empty.
 
-        Gives the batch of the journal as well that must be committed before it leaves; 0: none.
+        Return the run, or None if the next message must be sent individually, and the journal batch that
+        must be committed before sending, or 0.
         """
-        inflight, first = self.ensure_inflight(), self.queue[0]
-        if not isinstance(first, QueuedRun):
+        inflight = self.ensure_inflight()
+        entry = self.queue[0]
+        if not isinstance(entry, QueuedRun):
             return inflight.start_queued_run(self.queue, version, self.context.overhead), 0
-        if first.stored_part is not None and not first.stored_part.record.supports_runs:
+        if entry.stored_part is not None and not entry.stored_part.can_send_as_run:
             return None, 0
-        most = min(inflight.window - inflight.used_slots, inflight.count_free_ids())
-        if most < 1:
+        limit = min(inflight.window - inflight.used_slots, inflight.count_free_ids())
+        if limit < 1:
             return None, 0
-        if first.count > most:
-            run = first.split(most)
-            self._add_more(-most)
+        if entry.count > limit:
+            run = entry.split(limit)
+            self._adjust_run_messages(-limit)
         else:
-            run = first
+            run = entry
             self.queue.popleft()
-            self._add_more(1 - first.count)
-        is_v5, identifier = version is Version.MQTT_5, inflight.next_packet_id()
-        packets = run.with_packet_ids(is_v5, identifier)
-        sent = SentRun(identifier, run.count, packets, run.cost, run.client_id, is_v5, 0.0)
-        sent.stored_part = run.stored_part
+            self._adjust_run_messages(1 - entry.count)
+        packet_id = inflight.next_packet_id()
+        sent = run.to_sent_run(version is Version.MQTT_5, packet_id)
         inflight.add_qos1_run(sent)
-        return sent, 0 if run.stored_part is None else run.stored_part.mark_sent(identifier)
+        batch = 0 if run.stored_part is None else run.stored_part.mark_sent(packet_id)
+        return sent, batch
 
     # ---- limits
 
-    def _is_full(self, messages: int, more: int = 0) -> bool:
-        """Whether *messages* in the queue, and *more* bytes than now, are too many."""
+    def _is_full(self, unreserved_cost: int = 0) -> bool:
+        """Return True if one more message would exceed a limit. Pass its cost unless already reserved."""
         context = self.context
-        return (
-            messages > context.maximum_queued_messages
-            or self.message_bytes + more > context.maximum_queued_bytes
-        )
+        if self.queued_count >= context.maximum_queued_messages:
+            return True
+        return self.message_bytes + unreserved_cost > context.maximum_queued_bytes
 
     def _may_overflow(self, message: Message) -> bool:
         """Return True if a QoS 1 or 2 delivery of *message* is kept although the queue is full."""
@@ -268,139 +293,136 @@ class SessionQueue:
         return f"limits.maximum_queued_bytes = {self.context.maximum_queued_bytes}"
 
     def free_queue_slots(self, size: int) -> int:
-        """How many QoS 1 messages, *size* bytes in all, can be queued whatever their topics are."""
+        """Return how many QoS 1 messages are sure to fit if their packets total *size* bytes."""
         context = self.context
-        free = context.maximum_queued_bytes - self.message_bytes - 4 * size  # see `text_size`
-        return min(context.maximum_queued_messages - self.queued_count, free // (context.overhead or 1))
+        worst_case_bytes = 4 * size  # non-ASCII topic names count fourfold; see `text_size`
+        free_bytes = context.maximum_queued_bytes - self.message_bytes - worst_case_bytes
+        return min(context.maximum_queued_messages - self.queued_count, free_bytes // (context.overhead or 1))
 
     def _make_room(self, delivery: Delivery) -> bool:
-        """The queue is full: whether *delivery*, counted in `message_bytes` already, may still go in.
-
-        What has expired goes first, then QoS 0, then by setting.
-        """
-        policy = self.context.queue_full
-        if self.context.clock() >= self.queue_expires_at:
+        """Drop expired messages, then QoS 0, then apply the policy. Return True if *delivery* may stay."""
+        context = self.context
+        if context.clock() >= self.queue_expires_at:
             self.drop_expired()
-        if self.queued_qos_0:
-            self._drop_queued_qos_0()
-        if policy == "drop_oldest" and delivery.message.size <= self.context.maximum_queued_bytes:
-            while self.queue and self._is_full(self.queued_count + 1):
+        while self.queued_qos_0 and self._is_full():
+            self._drop(self._pop_oldest_qos_0(), "queue_full")
+        if context.queue_full == "drop_oldest" and delivery.message.size <= context.maximum_queued_bytes:
+            while self.queue and self._is_full():
                 self._drop(self._pop_next(), "queue_full")
-        if not self._is_full(self.queued_count + 1) or (
-            delivery.qos and self._may_overflow(delivery.message)
-        ):
-            return True
-        self.disconnect_slow = policy == "disconnect"
-        self._drop(delivery, "queue_full")
-        return False
+        return not self._is_full() or (delivery.qos > 0 and self._may_overflow(delivery.message))
+
+    def _pop_oldest_qos_0(self) -> Delivery:
+        """Remove and return the oldest QoS 0 delivery. The search resumes where the previous one ended."""
+        queue = self.queue
+        span = min(self.optional.qos_0_span, len(queue))
+        queue.rotate(span)  # brings the last `span` entries to the front
+        while True:
+            entry = queue.popleft()
+            span -= 1
+            if isinstance(entry, Delivery) and entry.qos == 0:
+                queue.rotate(-span)
+                self.optional.qos_0_span = span
+                self.optional.queued_qos_0 -= 1
+                return entry
+            queue.append(entry)
+
+    # ---- removing unsent messages
 
     def drop_expired(self) -> None:
-        """Drop what has expired in the queue. Cost: one look at all of it."""
+        """Scan the queue, drop the expired messages and schedule the next scan."""
         now = self.context.clock()
-        kept, expired, earliest = deque[Delivery | QueuedRun](), [], NEVER
-        for queued in self.queue:
-            deadline = None if isinstance(queued, QueuedRun) else queued.message.expires_at
-            if deadline is None or isinstance(queued, QueuedRun):
-                kept.append(queued)
-            elif deadline <= now:
-                expired.append(queued)
+        kept: deque[Delivery | QueuedRun] = deque()
+        expired: list[Delivery] = []
+        earliest = NEVER
+        for entry in self.queue:
+            if not isinstance(entry, Delivery) or entry.message.expires_at is None:
+                kept.append(entry)
+            elif entry.message.expires_at > now:
+                kept.append(entry)
+                earliest = min(earliest, entry.message.expires_at)
             else:
-                kept.append(queued)
-                earliest = min(earliest, deadline)
+                expired.append(entry)
+                if entry.qos == 0:
+                    self.optional.queued_qos_0 -= 1
         self.queue = kept
-        self.queue_expires_at = max(earliest, now + len(kept) // 1000 * EXPIRY_SCAN_PAUSE_SECONDS)
+        pause = len(kept) // 1000 * EXPIRY_SCAN_PAUSE_SECONDS
+        self._schedule_expiry_scan(max(earliest, now + pause))
         for delivery in expired:
-            self.queued_qos_0 -= delivery.qos == 0
             self._drop(delivery, "expired")
-        if earliest != NEVER:
-            self.context.schedule_queue_expiry(self)
 
-    def _drop_queued_qos_0(self) -> None:
-        """Drop QoS 0 from the queue until there is room."""
-        while self.queued_qos_0 and self._is_full(self.queued_count + 1):
-            queued = next(each for each in self.queue if isinstance(each, Delivery) and each.qos == 0)
-            self.queue.remove(queued)
-            self.queued_qos_0 -= queued.qos == 0
-            self._drop(queued, "queue_full")
+    def _schedule_expiry_scan(self, deadline: float) -> None:
+        self.ensure_optional().queue_expires_at = deadline
+        self.context.schedule_queue_expiry(self)
 
-    def _shed_qos_0(self, cost: int) -> bool:
-        """The budget of the process is spent: take *cost* bytes of what queued QoS 0 gives back."""
-        if not self.queued_qos_0:
-            return False
-        for queued in self._take_out(lambda each: each.qos == 0):
-            self._drop(queued, "memory")
-        return self.context.budget.try_reserve(cost)
-
-    # ---- what leaves without being sent
-
-    def pop_queued_shared(self, share: str = "") -> list[Delivery]:
-        """Remove the queued, never sent deliveries of shared subscriptions: of *share*, or of all."""
-        taken = self._take_out(
-            lambda each: each.shared_filter != "" and (not share or each.shared_filter == share)
-        )
-        for delivery in taken:
+    def pop_queued_shared(self, shared_filter: str = "") -> list[Delivery]:
+        """Remove and return the unsent deliveries of one shared subscription, or by default of all."""
+        queued_filters = self.optional.shared_filters
+        if not queued_filters or (shared_filter and shared_filter not in queued_filters):
+            return []
+        filters = {shared_filter} if shared_filter else set(queued_filters)
+        queued_filters.difference_update(filters)
+        removed = self._pop_matching(lambda delivery: delivery.shared_filter in filters)
+        for delivery in removed:
             self._release(delivery)
-        return taken
+        return removed
+
+    def _pop_matching(self, matches: Callable[[Delivery], bool]) -> list[Delivery]:
+        """Remove and return the matching deliveries, skipping runs. The caller releases their cost."""
+        kept: deque[Delivery | QueuedRun] = deque()
+        removed: list[Delivery] = []
+        for entry in self.queue:
+            if isinstance(entry, Delivery) and matches(entry):
+                removed.append(entry)
+                if entry.qos == 0:
+                    self.optional.queued_qos_0 -= 1
+            else:
+                kept.append(entry)
+        if removed:
+            self.queue = kept
+        return removed
 
     def revoke(self, delivery: Delivery) -> None:
-        """The store refused the message of *delivery*; one that was sent already is completed."""
+        """Drop a delivery whose message could not be stored. If it was already sent, let it complete."""
         if delivery.state is not DeliveryState.QUEUED:
             return
-        for distance, queued in enumerate(reversed(self.queue), 1):  # it is among the newest
-            if queued is delivery:
+        for distance, entry in enumerate(reversed(self.queue), 1):  # it is among the newest
+            if entry is delivery:
                 del self.queue[-distance]
-                self.queued_qos_0 -= delivery.qos == 0
+                if delivery.qos == 0:
+                    self.optional.queued_qos_0 -= 1
                 self._drop(delivery, "store_failed")
                 return
 
-    def revoke_run(self, part: Any) -> None:
-        """The same for the messages of a run."""
-        for queued in self.queue:
-            if isinstance(queued, QueuedRun) and queued.stored_part is part:
-                self.queue.remove(queued)
-                self._add_more(1 - queued.count)
-                self._drop_run(queued)
-                for delivery in queued.deliveries():
+    def revoke_run(self, part: RunRecorder) -> None:
+        """Drop a run that could not be stored, if it is still queued."""
+        for distance, entry in enumerate(reversed(self.queue), 1):  # it is among the newest
+            if isinstance(entry, QueuedRun) and entry.stored_part is part:
+                del self.queue[-distance]
+                self._adjust_run_messages(1 - entry.count)
+                self._release_run(entry)
+                for delivery in entry.deliveries():
                     self.context.dropped(self.client_id, delivery.message, "store_failed")
                 return
 
-    def _singles(self, wanted: Callable[[Delivery], bool]) -> list[Delivery]:
-        """The deliveries in the queue that are *wanted*: those in runs never are."""
-        return [each for each in self.queue if isinstance(each, Delivery) and wanted(each)]
-
-    def _take_out(self, wanted: Callable[[Delivery], bool]) -> list[Delivery]:
-        """Remove the deliveries that are *wanted*; they are counted still."""
-        taken = self._singles(wanted)
-        if taken:
-            gone = set(taken)
-            self.queue = deque(each for each in self.queue if each not in gone)
-            self.queued_qos_0 -= sum(each.qos == 0 for each in taken)
-        return taken
-
     def _clear_queue(self) -> None:
-        """Nothing waits any more."""
-        for queued in self.queue:
-            if isinstance(queued, QueuedRun):
-                self._drop_run(queued)
+        """Discard all queued messages without reporting them as dropped."""
+        for entry in self.queue:
+            if isinstance(entry, QueuedRun):
+                self._release_run(entry)
             else:
-                self._release(queued)
+                self._release(entry)
         self.queue = NO_DELIVERIES
         if self.optional is not EMPTY_SESSION_STATE:
-            self.optional.extra_run_messages = self.optional.queued_qos_0 = 0
+            self.optional.extra_run_messages = 0
+            self.optional.queued_qos_0 = 0
+            self.optional.shared_filters = None
 
-    def _drop_run(self, run: QueuedRun | SentRun) -> None:
-        self._release_bytes(run.cost)
-        if run.stored_part is not None:
-            run.stored_part.delete()
+    # ---- memory accounting
 
-    def _drop(self, delivery: Delivery, reason: str) -> None:
-        self._release(delivery)
-        self.context.dropped(self.client_id, delivery.message, reason)
-
-    def _release(self, delivery: Delivery) -> int:
-        """It is not ours any more; gives the batch to wait for before anything is made of that."""
-        self._release_bytes(delivery.message.size + self.context.overhead)
-        return delivery.record.delete_delivery(delivery) if delivery.record is not None else 0
+    def reserve_bytes(self, cost: int) -> None:
+        """Add the cost of messages to this session and to the budget, even beyond their limits."""
+        self.message_bytes += cost
+        self.context.budget.used += cost
 
     def _release_bytes(self, cost: int) -> None:
         self.message_bytes -= cost
@@ -408,3 +430,17 @@ class SessionQueue:
         context.budget.used -= cost
         if context.flow.congested:
             context.flow.drained(self, cost)
+
+    def _release(self, delivery: Delivery) -> int:
+        """Release a delivery's cost and delete its row. Return the journal batch of the deletion, or 0."""
+        self._release_bytes(delivery.message.size + self.context.overhead)
+        return 0 if delivery.record is None else delivery.record.delete_delivery(delivery)
+
+    def _release_run(self, run: QueuedRun | SentRun) -> None:
+        self._release_bytes(run.cost)
+        if run.stored_part is not None:
+            run.stored_part.delete()
+
+    def _drop(self, delivery: Delivery, reason: str) -> None:
+        self._release(delivery)
+        self.context.dropped(self.client_id, delivery.message, reason)

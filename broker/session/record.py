@@ -1,8 +1,18 @@
-"""SessionRecord: what a durable store knows of one session."""
+"""Writes the changes of a session to the journal. docs/store-format.md describes the rows.
+
+A persistent session has a row for itself and one for each subscription, delivery and held message. A session
+that ends with its connection has a single row, and only while it has a will to publish after a crash.
+
+A run is stored once, as a `StoredRun`. Each recipient refers to a range of it with a `StoredRunPart`.
+Deliveries and parts are restored in the order of their row IDs.
+
+Nothing here waits for the disk. The journal takes an object and one of the `*_row` functions, and encodes
+the row when it closes the batch. Several changes within one batch therefore cost one write.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Final
 
 from broker.packet.message import Message
 from broker.session.context import NEVER
@@ -14,21 +24,18 @@ from broker.store.journal import Journal
 from broker.store.rows import new_row
 from broker.topic.subscription import Subscription
 
-DELIVERY = Table.DELIVERY  # a member of an enumeration takes longer to be looked up
+DELIVERY: Final = Table.DELIVERY  # faster to look up than the enum member
+ALL_CHANGES: Final = -1  # makes `Journal.require_commit` cover every change so far
 
 
 class SessionRecord:
-    """The rows of one session: itself with its will, subscriptions, deliveries, and what it holds.
-
-    A Recorder. Told of every change by the Session, plain calls that never wait. A session that ends with its
-    connection has only the one row, and that while it has a will: after a crash the will is published.
-    """
+    """The rows of one session. Implements SessionRecorder and DeliveryRecorder."""
 
     __slots__ = (
-        "_filters",
+        "_first_batch",
         "_has_row",
-        "_held",
-        "_since",
+        "_held_rows",
+        "_subscription_rows",
         "id",
         "is_persistent",
         "journal",
@@ -36,63 +43,70 @@ class SessionRecord:
         "will",
     )
 
-    def __init__(self, session: Session, journal: Journal, is_persistent: bool, stored_as: int = 0) -> None:
-        """*stored_as* is the row that the store has of it already."""
+    def __init__(self, session: Session, journal: Journal, is_persistent: bool, row_id: int = 0) -> None:
+        """Pass *row_id* for a session that was read from the store."""
         self.session = session
         self.journal = journal
-        self.is_persistent = is_persistent  # all of the session is stored, not its will alone
-        self.id = stored_as or journal.new_id()
-        self._has_row = stored_as > 0  # of the session itself
-        self._since = 0 if stored_as else journal.open_batch  # the batch that makes it
-        self.will = session.will if stored_as else None  # as stored
-        self._filters: dict[str, int] = {}
-        self._held: dict[int, int] = {}
+        self.is_persistent = is_persistent  # False if only the will is stored
+        self.id = row_id or journal.new_id()
+        self._has_row = row_id > 0
+        self._first_batch = 0 if row_id else journal.open_batch  # the batch that creates the row
+        self.will = session.will if row_id else None  # the will that the row refers to
+        self._subscription_rows: dict[str, int] = {}  # by topic filter
+        self._held_rows: dict[int, int] = {}  # by packet ID
 
-    # ---- the session itself
+    # ---- the session's own row
 
     def save_session(self) -> None:
-        """Bring the row into line with the session."""
-        session, journal = self.session, self.journal
-        will, before = session.will, self.will
-        if will is not before:
+        """Create, update or delete the row to match the session."""
+        journal = self.journal
+        will = self.session.will
+        if will is not self.will:
             if will is not None:
                 journal.add_reference(will.message)
-            if before is not None:
-                journal.remove_reference(before.message)
+            if self.will is not None:
+                journal.remove_reference(self.will.message)
             self.will = will
         if self.is_persistent or will is not None:
             journal.put(Table.SESSION, self.id, session_row, self, new=not self._has_row)
             if not self._has_row:
-                self._has_row, self._since = True, journal.open_batch
+                self._has_row = True
+                self._first_batch = journal.open_batch
         elif self._has_row:
             journal.delete(Table.SESSION, self.id)
             self._has_row = False
 
     @property
     def is_committed(self) -> bool:
-        """Whether the session would be there after a crash in this moment."""
-        return self._has_row and self.is_persistent and self._since <= self.journal.committed_batch
+        """True if the session would survive a crash now."""
+        return self._has_row and self.is_persistent and self._first_batch <= self.journal.committed_batch
 
     # ---- subscriptions
 
     def save_subscription(self, subscription: Subscription) -> None:
-        number = self._filters.get(subscription.topic_filter)
-        if number is not None and subscription.identifiers:  # rows stand in the order of Subscription.order
-            self.journal.delete(Table.SUBSCRIPTION, number)
-            number = None
-        new = number is None
-        if number is None:
-            number = self._filters[subscription.topic_filter] = self.journal.new_id()
-        self.journal.put(Table.SUBSCRIPTION, number, subscription_row, (self.id, subscription), new=new)
+        row_id = self._subscription_rows.get(subscription.topic_filter)
+        if row_id is not None and subscription.identifiers:
+            # Use a new row, because the order of the rows must match `Subscription.order`.
+            self.journal.delete(Table.SUBSCRIPTION, row_id)
+            row_id = None
+        is_new = row_id is None
+        if row_id is None:
+            row_id = self.journal.new_id()
+            self._subscription_rows[subscription.topic_filter] = row_id
+        self.journal.put(Table.SUBSCRIPTION, row_id, subscription_row, (self.id, subscription), new=is_new)
 
     def delete_subscription(self, topic_filter: str) -> None:
-        self.journal.delete(Table.SUBSCRIPTION, self._filters.pop(topic_filter))
-        self.journal.require_commit(-1)  # now: a hook may wait before the answer is put together
+        self.journal.delete(Table.SUBSCRIPTION, self._subscription_rows.pop(topic_filter))
+        # Ask for durability now: the batch may close while a hook delays the UNSUBACK.
+        self.journal.require_commit(ALL_CHANGES)
 
-    # ---- deliveries
+    def restore_subscription(self, row_id: int, topic_filter: str) -> None:
+        self._subscription_rows[topic_filter] = row_id
+
+    # ---- outgoing messages
 
     def add_delivery(self, delivery: Delivery) -> None:
-        """The session owns *delivery* from now on."""
+        """Store a delivery that the session has just accepted."""
         journal = self.journal
         journal.add_reference(delivery.message)
         delivery.record = self
@@ -103,83 +117,77 @@ class SessionRecord:
         journal.put(DELIVERY, delivery.row_id, delivery_row, delivery, new=True)
 
     def update_delivery(self, delivery: Delivery) -> int:
-        """Its Packet Identifier or state has changed; the batch to wait for before others see it; 0: none.
+        """Store a new packet ID or state. Return the batch to commit before the packet is sent, or 0.
 
-        A delivery that is not on its way to the disk yet was promised to nobody: QoS 1 goes out at once. So
-        it does while the store cannot be written; a crash then costs the DUP flag of the next sending.
+        QoS 1 does not wait if it was added in the open batch, since its publisher has no acknowledgement
+        yet. Nor does it wait while the store is failing: a crash then only loses the DUP flag of the resend.
         """
         journal = self.journal
         journal.put(DELIVERY, delivery.row_id, delivery_row, delivery)
         if delivery.qos == 1 and (delivery.batch == journal.open_batch or journal.failure is not None):
             return 0
         delivery.batch = journal.open_batch
-        return journal.require_commit(-1, delivery.message.topic_name)
+        return journal.require_commit(ALL_CHANGES, delivery.message.topic_name)
 
     def uncommitted_batch(self, delivery: Delivery) -> int:
-        """The batch of its last change, if that is not committed yet, else 0. QoS 1 need not wait for it."""
+        """Return the batch that a resend must wait for, or 0. Only QoS 2 waits."""
         return delivery.batch if delivery.qos == 2 and delivery.batch > self.journal.committed_batch else 0
 
     def delete_delivery(self, delivery: Delivery) -> int:
-        """Completed, dropped or handed on."""
+        """Delete a completed, dropped or redistributed delivery. Return the batch of the deletion."""
         self.journal.delete(DELIVERY, delivery.row_id)
         self.journal.remove_reference(delivery.message)
         delivery.record = None
         return self.journal.pending_batch
 
+    def revoke_delivery(self, delivery: Delivery) -> None:
+        """Tell the session that the delivery's message could not be stored."""
+        self.session.revoke(delivery)
+
     @property
     def supports_runs(self) -> bool:
-        """Whether it can be told of many messages at once: those of all topics are as durable."""
+        """False if the fsync policy depends on the topic, because a run can mix topics."""
         return not self.journal.fsync_policy.varies_by_topic
 
     def add_run(self, run: QueuedRun, stored: StoredRun | None, packet_id: int = 0) -> StoredRunPart:
-        """The session owns the messages of *run*, sent with identifiers from *packet_id* on unless that is 0.
+        """Store a run for this session. Pass *stored* if another recipient has already stored its packets.
 
-        *stored* is the row of them that another session has made already.
+        *packet_id* is the first packet ID if the run is in flight, or 0 if it is queued.
         """
         if stored is None:
             stored = StoredRun(self.journal, run)
-        part = StoredRunPart(self, stored, self.journal.new_id(run.count), 0, run.count, packet_id)
+        row_id = self.journal.new_id(run.count)
+        part = StoredRunPart(self, stored, row_id, 0, run.count, packet_id, self.journal.open_batch)
+        part.save(new=True)
         stored.parts.append(part)
         return part
 
-    # ---- QoS 2 of the client
+    # ---- incoming QoS 2 messages
 
     def add_held(self, packet_id: int, message: Message) -> None:
         self.journal.add_reference(message)
-        number = self._held[packet_id] = self.journal.new_id()
-        self.journal.put(Table.HELD, number, held_row, (self.id, packet_id, message), new=True)
+        row_id = self.journal.new_id()
+        self._held_rows[packet_id] = row_id
+        self.journal.put(Table.HELD, row_id, held_row, (self.id, packet_id, message), new=True)
 
     def delete_held(self, packet_id: int, message: Message) -> None:
-        self.journal.delete(Table.HELD, self._held.pop(packet_id))
+        self.journal.delete(Table.HELD, self._held_rows.pop(packet_id))
         self.journal.remove_reference(message)
 
-    # ---- after a restart
-
-    def restore_subscription(self, number: int, topic_filter: str) -> None:
-        self._filters[topic_filter] = number
-
-    def restore_held(self, number: int, packet_id: int) -> None:
-        self._held[packet_id] = number
+    def restore_held(self, row_id: int, packet_id: int) -> None:
+        self._held_rows[packet_id] = row_id
 
 
 class StoredRun:
-    """The row of QoS 1 packets that one publisher sent, shared by all sessions that keep them."""
+    """The row with the packets of a QoS 1 run, shared by all its recipients."""
 
     __slots__ = (
-        "client_id",
-        "count",
-        "id",
-        "is_v5",
-        "journal",
-        "packet_id_offset",
-        "packet_size",
-        "packets",
-        "parts",
-        "references",
+        "client_id", "count", "id", "is_v5", "journal", "packet_id_offset", "packet_size", "packets",
+        "parts", "references",
     )  # fmt: skip
 
-    def __init__(self, journal: Journal, run: QueuedRun, stored_as: int = 0) -> None:
-        """*run* is whole; *stored_as* is the row that the store has of it already."""
+    def __init__(self, journal: Journal, run: QueuedRun, row_id: int = 0) -> None:
+        """*run* must not have been split. Pass *row_id* for a run that was read from the store."""
         self.journal = journal
         self.packets = run.packets
         self.count = run.count
@@ -188,33 +196,41 @@ class StoredRun:
         self.packet_size = run.packet_size
         self.packet_id_offset = run.packet_id_offset
         self.references = 0
-        self.parts: list[StoredRunPart] = []  # as they were kept, whatever became of them
-        self.id = stored_as or journal.new_id()
-        if not stored_as:
+        self.parts: list[StoredRunPart] = []  # each recipient's original part, for `revoke`
+        self.id = row_id or journal.new_id()
+        if not row_id:
             journal.put(Table.RUN, self.id, run_row, self, new=True)
 
     def revoke(self) -> list[Message]:
-        """The store has refused them: who was not sent one already is not; gives all."""
+        """Cancel the unsent deliveries after a failed write. Return all messages of the run."""
         for part in self.parts:
             part.revoke()
         packets = decode_publishes(self.packets, self.is_v5)
-        return [Message(each.topic_name, each.payload, 1, client_id=self.client_id) for each in packets]
+        return [Message(packet.topic_name, packet.payload, 1, client_id=self.client_id) for packet in packets]
 
     def remove_reference(self) -> None:
-        """One part of it less; its row goes with the last."""
+        """Record that a part was deleted, and delete this row with the last one."""
         self.references -= 1
         if self.references == 0:
             self.journal.delete(Table.RUN, self.id)
 
 
 class StoredRunPart:
-    """The row of *count* messages of a run, from the one numbered *first_index* on, which one session keeps.
+    """The row that assigns *count* messages of a StoredRun to one session. Implements RunRecorder.
 
-    Its row and the *count* - 1 identifiers behind it belong to these messages: when they part, each has its
-    own. *packet_id* is that of the first, or 0: queued.
+    A part reserves one row ID per message, so it keeps its place in the order when it is split or expanded.
     """
 
-    __slots__ = ("_later", "batch", "count", "first_index", "packet_id", "record", "row_id", "stored_run")
+    __slots__ = (
+        "_successors",
+        "batch",
+        "count",
+        "first_index",
+        "packet_id",
+        "record",
+        "row_id",
+        "stored_run",
+    )
 
     def __init__(
         self,
@@ -224,136 +240,147 @@ class StoredRunPart:
         first_index: int,
         count: int,
         packet_id: int,
-        batch: int = -1,
+        batch: int,
     ) -> None:
-        """*batch* is that which makes its messages durable; -1: the open one; 0: they are."""
         self.record = record
         self.stored_run = stored_run
         self.row_id = row_id
-        self.first_index = first_index
+        self.first_index = first_index  # of the first message within the run
         self.count = count
-        self.packet_id = packet_id
-        self.batch = record.journal.open_batch if batch < 0 else batch
-        self._later: list[Any] = []  # what became of these messages before they were durable
+        self.packet_id = packet_id  # of the first message, or 0 while queued
+        self.batch = batch  # the batch that stores the messages, or 0 if they were restored
+        # Parts and deliveries made from this part before the commit. `revoke` must reach them too.
+        self._successors: list[StoredRunPart | Delivery] = []
         stored_run.references += 1
-        if batch:
-            self._put(new=True)
 
-    def _put(self, new: bool = False) -> None:
+    @property
+    def can_send_as_run(self) -> bool:
+        """False if the run was restored under an fsync policy that does not support runs."""
+        return self.record.supports_runs
+
+    def save(self, new: bool = False) -> None:
         self.record.journal.put(Table.PART, self.row_id, part_row, self, new=new)
 
     def split(self, count: int) -> StoredRunPart:
-        """All but the first *count* messages, which stay."""
+        """Keep the first *count* messages, and return a new queued part with the rest."""
         rest = StoredRunPart(
             self.record,
             self.stored_run,
             self.row_id + count,
             self.first_index + count,
             self.count - count,
-            0,
-            self.batch,
+            packet_id=0,
+            batch=self.batch,
         )
-        if not self.batch:
-            rest._put(new=True)
-        elif self.batch > self.record.journal.committed_batch:
-            self._later.append(rest)
+        rest.save(new=True)
+        if self.batch > self.record.journal.committed_batch:
+            self._successors.append(rest)
         self.count = count
         return rest
 
     def mark_sent(self, packet_id: int) -> int:
-        """They are sent with identifiers from *packet_id* on; the batch to wait for before: see
-        `update_delivery`.
-        """
+        """Store the first packet ID. Return the batch to wait for; see `SessionRecord.update_delivery`."""
         journal = self.record.journal
         self.packet_id = packet_id
-        self._put()
+        self.save()
         if self.batch == journal.open_batch or journal.failure is not None:
             return 0
-        return journal.require_commit(-1)
+        return journal.require_commit(ALL_CHANGES)
 
     def mark_acknowledged(self, count: int) -> None:
-        """The first *count* are done."""
+        """Remove the first *count* messages."""
         if count == self.count:
             self.delete()
             return
         self.first_index += count
         self.packet_id += count
         self.count -= count
-        self._put()
+        self.save()
 
     def delete(self) -> None:
-        """Completed, dropped, or stored as something else."""
         self.record.journal.delete(Table.PART, self.row_id)
         self.stored_run.remove_reference()
 
     def replace_with_deliveries(self, deliveries: list[Delivery]) -> None:
-        """From now on *deliveries* are stored in its place, in the same order among others."""
+        """Replace this row with one row per delivery, at the same place in the session's order."""
         journal = self.record.journal
-        fresh = self.batch == journal.open_batch
+        batch = self.batch if self.batch == journal.open_batch else 0
         if self.batch > journal.committed_batch:
-            self._later += deliveries
+            self._successors += deliveries
         self.delete()
-        for row, delivery in enumerate(deliveries, self.row_id):
+        for row_id, delivery in enumerate(deliveries, self.row_id):
             journal.add_reference(delivery.message)
-            delivery.record, delivery.row_id = self.record, row
-            delivery.batch = journal.open_batch if fresh else 0
-            journal.put(DELIVERY, row, delivery_row, delivery, new=True)
+            delivery.record = self.record
+            delivery.row_id = row_id
+            delivery.batch = batch
+            journal.put(DELIVERY, row_id, delivery_row, delivery, new=True)
 
     def revoke(self) -> None:
-        """The store has refused the messages: what was not sent already is not delivered."""
+        """Cancel the unsent messages after a failed write."""
         self.record.session.revoke_run(self)
-        for later in self._later:
-            later.revoke()
+        for successor in self._successors:
+            successor.revoke()
 
 
 def attach_recorder(session: Session, journal: Journal) -> None:
-    """A connection has just set what *session* is: what of it the store is to know from now on."""
-    whole = session.expiry_interval > 0
-    if not whole:
+    """Choose how much of the session to store. Call this after setting its expiry interval and will."""
+    is_persistent = session.expiry_interval > 0
+    if not is_persistent:
         session.delete_stored_state()
-    if not journal.has_store or (session.recorder is None and not whole and session.will is None):
+    if not journal.has_store:
         return
-    record = session.recorder
-    if record is None:
-        record = session.recorder = SessionRecord(session, journal, whole)
-    session.state_recorder = record if whole else None
+    if session.recorder is None and (is_persistent or session.will is not None):
+        session.recorder = SessionRecord(session, journal, is_persistent)
+    session.state_recorder = session.recorder if is_persistent else None
 
 
 def session_row(record: SessionRecord) -> Row:
-    """Without deadlines a session is connected, or about to be given some; see Restore."""
-    session, offset, will = record.session, record.journal.clock_offset, record.will
-    will_due = session.will_due if session.will is will else -offset  # else it is being published now
-    values: tuple[Any, ...] = (
+    """Encode a session. Deadlines are in wall-clock time, and None until a disconnect has been processed."""
+    session = record.session
+    clock_offset = record.journal.clock_offset
+    will = record.will
+    # A will that has left the session is being published, so it is due immediately after a crash.
+    will_due = session.will_due + clock_offset if session.will is will else 0.0
+    values = (
         session.client_id,
         session.user_name,
         int(session.version),
         session.expiry_interval,
         int(record.is_persistent),
         int(session.connected),
-        None if session.expires_at == NEVER else session.expires_at + offset,
+        None if session.expires_at == NEVER else session.expires_at + clock_offset,
         None if will is None else will.message.record.id,
         0 if will is None else will.delay,
-        None if will_due == NEVER else will_due + offset,
+        None if will_due == NEVER else will_due,
     )
     return Row(values)
 
 
 def subscription_row(source: tuple[int, Subscription]) -> Row:
-    number, held = source
-    identifier = held.identifiers[0] if held.identifiers else 0
-    flags = (held.qos, int(held.no_local), int(held.retain_as_published), held.retain_handling)
-    return Row((number, held.topic_filter, *flags, identifier, held.share_name))
+    session_id, subscription = source
+    values = (
+        session_id,
+        subscription.topic_filter,
+        subscription.qos,
+        int(subscription.no_local),
+        int(subscription.retain_as_published),
+        subscription.retain_handling,
+        subscription.identifiers[0] if subscription.identifiers else 0,
+        subscription.share_name,
+    )
+    return Row(values)
 
 
 def delivery_row(delivery: Delivery) -> Row:
-    identifiers = delivery.subscription_ids
+    assert delivery.record is not None
+    subscription_ids = delivery.subscription_ids
     values = (
         delivery.record.id,
         delivery.message.record.id,
         delivery.qos,
         1 if delivery.retain else 0,
         1 if delivery.from_subscribe else 0,
-        ",".join(map(str, identifiers)) if identifiers else "",
+        ",".join(map(str, subscription_ids)) if subscription_ids else "",
         delivery.shared_filter,
         delivery.packet_id,
         int(delivery.state),
@@ -362,17 +389,15 @@ def delivery_row(delivery: Delivery) -> Row:
 
 
 def run_row(run: StoredRun) -> Row:
-    return Row(
-        (run.count, run.client_id, int(run.is_v5), run.packet_size, run.packet_id_offset), (run.packets,)
-    )
+    values = (run.count, run.client_id, int(run.is_v5), run.packet_size, run.packet_id_offset)
+    return Row(values, (run.packets,))
 
 
 def part_row(part: StoredRunPart) -> Row:
-    return new_row(
-        Row, ((part.record.id, part.stored_run.id, part.first_index, part.count, part.packet_id), ())
-    )
+    values = (part.record.id, part.stored_run.id, part.first_index, part.count, part.packet_id)
+    return new_row(Row, (values, ()))
 
 
 def held_row(source: tuple[int, int, Message]) -> Row:
-    session, packet_id, message = source
-    return Row((session, packet_id, message.record.id))
+    session_id, packet_id, message = source
+    return Row((session_id, packet_id, message.record.id))

@@ -1,22 +1,26 @@
-"""Sessions and retained messages as a durable store has them, after a restart [MQTT5 4.1]."""
+"""Rebuilds sessions, retained messages and notes from the store at startup [MQTT5 4.1].
+
+Each table is read after the tables it refers to. Limits are not applied, because everything in the store
+may have been acknowledged. A row that is invalid or refers to a missing row, as after a salvage, is
+logged and deleted.
+"""
 
 from __future__ import annotations
 
 import heapq
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import itemgetter
-from typing import Any
 
 from broker.errors import MqttError
 from broker.packet.enums import Version
-from broker.packet.message import Message, text_size
-from broker.packet.raw import packet_bounds
+from broker.packet.message import Message
+from broker.packet.raw import measure_publish
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.manager import SessionManager
 from broker.session.record import SessionRecord, StoredRun, StoredRunPart
-from broker.session.runs import QueuedRun, SentRun
+from broker.session.runs import QueuedRun
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.session.will import PendingWill
 from broker.store.base import DurableStore, Row, Table
@@ -25,263 +29,258 @@ from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
 from broker.store.rows import fault, message_of
 from broker.topic.subscription import Subscription
-from broker.topic.tree import SubscriptionTree
 
 log = logging.getLogger("broker.store")
 
-ROWS_PER_STEP = 1000  # rows that are read before others have a turn
+ROWS_PER_STEP = 1000
 
 
 class Restore:
-    """Reads a store into memory, once, before anybody is connected.
-
-    `steps` does it little by little. Afterwards *connected* are the sessions whose connection had not ended,
-    or its end was not seen to yet, when the broker ended without a stop. Rows that belong to nothing (a bug,
-    or what a salvage could not save) are in `orphans`, and deleted by `finish`.
-    """
+    """Reads a store into memory before any client connects. Exhaust `steps`, then call `finish`."""
 
     def __init__(
         self,
         store: DurableStore,
         journal: Journal,
         sessions: SessionManager,
-        tree: SubscriptionTree[Any],
+        add_subscription: Callable[[Session, Subscription], object],
         retained: MemoryRetainedStore,
         notes: NoteStore,
     ) -> None:
         self._store = store
         self._journal = journal
         self._sessions = sessions
-        self._tree = tree
+        self._add_subscription = add_subscription
         self._retained = retained
         self._notes = notes
+        # The objects read so far, by row ID.
         self._messages: dict[int, Message] = {}
         self._runs: dict[int, RestoredRun] = {}
-        self._by_row: dict[int, tuple[Session, SessionRecord]] = {}
+        self._records: dict[int, SessionRecord] = {}
+        self._outdated_records: list[SessionRecord] = []
+        self.orphans: list[tuple[Table, int]] = []  # the skipped rows
+        # Sessions whose disconnect was not processed before a crash. The caller must process it.
         self.connected: list[Session] = []
-        self.orphans: list[tuple[Table, int]] = []
-        self._changed: list[SessionRecord] = []  # their rows say what is not true
 
     def steps(self) -> Iterator[None]:
-        """Read everything, the journal's clock being set; each step is short."""
+        """Read all rows, yielding regularly to let other tasks run. Requires the journal's clock offset."""
         readers = {
-            Table.MESSAGE: self._message,
-            Table.RUN: self._run,
-            Table.SESSION: self._session,
-            Table.SUBSCRIPTION: self._subscription,
-            Table.DELIVERY: self._delivery,
-            Table.PART: self._part,
-            Table.HELD: self._held,
-            Table.RETAINED: self._retain,
-            Table.NOTE: self._note,
+            Table.MESSAGE: self._read_message,
+            Table.RUN: self._read_run,
+            Table.SESSION: self._read_session,
+            Table.SUBSCRIPTION: self._read_subscription,
+            Table.DELIVERY: self._read_delivery,
+            Table.PART: self._read_part,
+            Table.HELD: self._read_held,
+            Table.RETAINED: self._read_retained,
+            Table.NOTE: self._read_note,
         }
-        for count, (table, number, row) in enumerate(self._rows(readers)):
+        for count, (table, row_id, row) in enumerate(self._ordered_rows(readers)):
             try:
-                if says := fault(table, number, row):
-                    raise ValueError(says)
-                self._journal.mark_id_used(number)
-                readers[table](number, row if row.blobs else row.values)
+                if problem := fault(table, row_id, row):
+                    raise ValueError(problem)
+                self._journal.mark_id_used(row_id)
+                readers[table](row_id, row)
             except (KeyError, ValueError, TypeError, MqttError) as error:
-                log.error("%s: row %d of %s left out: %r", self._store.path, number, table.name, error)
-                self.orphans.append((table, number))
+                log.error("%s: skipped row %d of %s: %r", self._store.path, row_id, table.name, error)
+                self.orphans.append((table, row_id))
             if count % ROWS_PER_STEP == 0:
                 yield
 
-    def _rows(self, tables: Iterable[Table]) -> Iterator[tuple[Table, int, Row]]:
-        """Those of one table after the other; but parts stand among deliveries, by their identifiers."""
+    def finish(self) -> None:
+        """Open the journal for changes, and delete skipped and unreferenced rows."""
+        self._journal.ready = True
+        for table, row_id in self.orphans:
+            self._journal.delete(table, row_id)
+        for record in self._outdated_records:
+            record.save_session()
+        for row_id, message in self._messages.items():
+            if not message.record.references:
+                self._journal.delete(Table.MESSAGE, row_id)
+        for row_id, run in self._runs.items():
+            if not run.stored_run.references:
+                self._journal.delete(Table.RUN, row_id)
+        log.info(
+            "%s: %d sessions, %d retained messages", self._store.path, len(self._records), len(self._retained)
+        )
+
+    def _ordered_rows(self, tables: Iterable[Table]) -> Iterator[tuple[Table, int, Row]]:
+        """Yield rows table by table. Deliveries and parts share the queues, so they are merged by row ID."""
         for table in tables:
             if table is Table.DELIVERY:
-                both = (self._of(table), self._of(Table.PART))
-                yield from heapq.merge(*both, key=itemgetter(1))
+                yield from heapq.merge(self._rows(table), self._rows(Table.PART), key=itemgetter(1))
             elif table is not Table.PART:
-                yield from self._of(table)
+                yield from self._rows(table)
 
-    def _of(self, table: Table) -> Iterator[tuple[Table, int, Row]]:
-        for number, row in self._store.read(table):
-            yield table, number, row
+    def _rows(self, table: Table) -> Iterator[tuple[Table, int, Row]]:
+        for row_id, row in self._store.read(table):
+            yield table, row_id, row
 
-    def finish(self) -> None:
-        """Delete what nothing holds; from here on the journal takes changes."""
-        self._journal.ready = True
-        for table, number in self.orphans:
-            self._journal.delete(table, number)
-        for record in self._changed:
-            record.save_session()
-        for number, message in self._messages.items():
-            if not message.record.references:
-                self._journal.delete(Table.MESSAGE, number)
-        for number, run in self._runs.items():
-            if not run.stored_run.references:
-                self._journal.delete(Table.RUN, number)
-        sessions, retained = len(self._by_row), len(self._retained)
-        log.info("%s: %d sessions, %d retained messages", self._store.path, sessions, retained)
-
-    def _message(self, number: int, row: Any) -> None:
-        message = self._messages[number] = message_of(row, self._journal.clock_offset)
-        message.record = MessageRecord(self._journal, number)
-
-    def _run(self, number: int, row: Any) -> None:
-        self._runs[number] = RestoredRun(self._journal, number, row)
-
-    def _note(self, number: int, row: Any) -> None:
-        self._notes.restore(number, row.values[0], row.blobs[0])
-
-    def _take(self, number: int) -> Message:
-        message = self._messages[number]
+    def _reference_message(self, row_id: int) -> Message:
+        message = self._messages[row_id]
         message.record.references += 1
         return message
 
-    def _session(self, number: int, values: tuple[Any, ...]) -> None:
-        client_id, user_name, version, interval, whole, connected, ends_at, will, delay, will_due = values
-        if (older := self._sessions.get(client_id)) is not None:
-            self._leave_out(older)
+    def _read_message(self, row_id: int, row: Row) -> None:
+        message = message_of(row, self._journal.clock_offset)
+        message.record = MessageRecord(self._journal, row_id)
+        self._messages[row_id] = message
+
+    def _read_run(self, row_id: int, row: Row) -> None:
+        self._runs[row_id] = RestoredRun(self._journal, row_id, row)
+
+    def _read_session(self, row_id: int, row: Row) -> None:
+        client_id, user_name, version, expiry_interval, is_persistent, was_connected = row.values[:6]
+        expires_at, will_id, will_delay, will_due = row.values[6:]
+        older = self._sessions.get(client_id)
+        if older is not None:
+            self._discard_duplicate(older)
+
         session = self._sessions.create(client_id)
         session.reserve_fixed_bytes(self._sessions.empty_session_bytes(client_id, user_name))
-        session.user_name, session.expiry_interval = user_name, interval
+        session.user_name = user_name
+        session.expiry_interval = expiry_interval
         session.version = Version(version)
-        offset = self._journal.clock_offset
-        session.expires_at = NEVER if ends_at is None else ends_at - offset
-        if will in self._messages:
-            session.set_will(PendingWill(self._take(will), delay))
-            session.will_due = NEVER if will_due is None else will_due - offset
-        record = SessionRecord(session, self._journal, bool(whole), number)
-        if will is not None and session.will is None:
-            log.error("%s: the will of %.100r is not there", self._store.path, client_id)
-            self._changed.append(record)
-        session.recorder, session.state_recorder = record, record if whole else None
-        self._by_row[number] = (session, record)
-        unseen = (ends_at is None and interval != NEVER_EXPIRES_INTERVAL) or (
-            will is not None and will_due is None
-        )
-        if connected or unseen or not whole:
+        clock_offset = self._journal.clock_offset
+        session.expires_at = NEVER if expires_at is None else expires_at - clock_offset
+        if will_id in self._messages:
+            session.set_will(PendingWill(self._reference_message(will_id), will_delay))
+            session.will_due = NEVER if will_due is None else will_due - clock_offset
+
+        record = SessionRecord(session, self._journal, bool(is_persistent), row_id)
+        if will_id is not None and session.will is None:
+            log.error("%s: the will of client %.100r is missing", self._store.path, client_id)
+            self._outdated_records.append(record)
+        session.recorder = record
+        session.state_recorder = record if is_persistent else None
+        self._records[row_id] = record
+
+        lacks_expiry = expires_at is None and expiry_interval != NEVER_EXPIRES_INTERVAL
+        lacks_will_deadline = will_id is not None and will_due is None
+        if was_connected or lacks_expiry or lacks_will_deadline or not is_persistent:
             self.connected.append(session)
         self._sessions.schedule_deadlines(session)
 
-    def _leave_out(self, older: Session) -> None:
-        """Another session has its ClientID: what a salvage found in a page that was not in use any more."""
-        number = next(number for number, (session, _) in self._by_row.items() if session is older)
-        log.error("%s: a second, older session of %.100r left out", self._store.path, older.client_id)
-        if (will := older.set_will(None)) is not None:
+    def _discard_duplicate(self, older: Session) -> None:
+        """Discard the older of two sessions with one client ID. A salvage can find it in an unused page."""
+        row_id = next(record.id for record in self._records.values() if record.session is older)
+        log.error("%s: skipped an older duplicate of session %.100r", self._store.path, older.client_id)
+        will = older.set_will(None)
+        if will is not None:
             will.message.record.references -= 1
         older.clear()
-        del self._by_row[number]
-        self.orphans.append((Table.SESSION, number))
+        del self._records[row_id]
+        self.orphans.append((Table.SESSION, row_id))
         self.connected = [session for session in self.connected if session is not older]
 
-    def _subscription(self, number: int, values: tuple[Any, ...]) -> None:
-        owner, topic_filter, qos, no_local, as_published, handling, identifier, share_name = values
-        session, record = self._by_row[owner]
+    def _read_subscription(self, row_id: int, row: Row) -> None:
+        session_id, topic_filter, qos, no_local, as_published, handling, identifier, share_name = row.values
+        record = self._records[session_id]
+        session = record.session
         if topic_filter in session.subscriptions:
-            raise ValueError(f"a second subscription to {topic_filter!r:.100}")
+            raise ValueError(f"duplicate subscription to {topic_filter!r:.100}")
         identifiers = (identifier,) if identifier else ()
         subscription = Subscription(
             topic_filter, qos, bool(no_local), bool(as_published), handling, identifiers, share_name
         )
-        record.restore_subscription(number, topic_filter)
-        session.state_recorder = None  # the store knows of it already
-        session.subscribe(subscription)
-        session.state_recorder = record
-        self._tree.subscribe(session, subscription)
+        record.restore_subscription(row_id, topic_filter)
+        session.state_recorder = None  # do not write the row again
+        try:
+            session.subscribe(subscription)
+            self._add_subscription(session, subscription)
+        finally:
+            session.state_recorder = record
 
-    def _delivery(self, number: int, values: tuple[Any, ...]) -> None:
-        owner, message, qos, retain, requested, identifiers, share, packet_id, state = values
-        session, record = self._by_row[owner]
-        if state and not session.inflight.ids_are_free(packet_id):
-            raise ValueError(f"a second delivery with identifier {packet_id}")
+    def _read_delivery(self, row_id: int, row: Row) -> None:
+        session_id, message_id, qos, retain, from_subscribe = row.values[:5]
+        subscription_ids, shared_filter, packet_id, state = row.values[5:]
+        record = self._records[session_id]
+        session = record.session
+        is_in_flight = state != DeliveryState.QUEUED
+        if is_in_flight and not session.inflight.ids_are_free(packet_id):
+            raise ValueError(f"duplicate delivery with packet ID {packet_id}")
         delivery = Delivery(
-            self._take(message),
+            self._reference_message(message_id),
             qos,
             bool(retain),
-            tuple(map(int, identifiers.split(","))) if identifiers else (),
-            share,
+            tuple(map(int, subscription_ids.split(","))) if subscription_ids else (),
+            shared_filter,
             packet_id,
             DeliveryState(state),
-            from_subscribe=bool(requested),
+            from_subscribe=bool(from_subscribe),
         )
-        delivery.record, delivery.row_id = record, number
-        _charge(session, delivery.message)
-        _put_back(session, delivery)
-
-    def _part(self, number: int, values: tuple[Any, ...]) -> None:
-        owner, run, first, count, packet_id = values
-        session, record = self._by_row[owner]
-        inflight, restored = session.inflight, self._runs[run]
-        if first + count > restored.stored_run.count:
-            raise ValueError(f"{count} messages from {first} of a run that has {restored.stored_run.count}")
-        if packet_id and not inflight.ids_are_free(packet_id, count):
-            raise ValueError(f"a second delivery with identifier {packet_id} or one behind it")
-        self._journal.mark_id_used(number + count - 1)
-        waiting = restored.to_queued_run(first, count, session.context.overhead)
-        part = StoredRunPart(record, restored.stored_run, number, first, count, packet_id, 0)
-        if packet_id:
-            session.message_bytes += waiting.cost
-            session.context.budget.reserve(waiting.cost)
-            packets = waiting.with_packet_ids(waiting.is_v5, packet_id)
-            sent = SentRun(packet_id, count, packets, waiting.cost, waiting.client_id, waiting.is_v5, 0.0)
-            sent.stored_part = part
-            session.ensure_inflight().restore_run(sent)
+        delivery.record = record
+        delivery.row_id = row_id
+        session.reserve_bytes(delivery.message.size + session.context.overhead)
+        if is_in_flight:
+            session.ensure_inflight().restore(delivery)
         else:
-            waiting.stored_part = part
-            session.enqueue_run(waiting)
+            session.enqueue(delivery)
 
-    def _held(self, number: int, values: tuple[Any, ...]) -> None:
-        owner, packet_id, message = values
-        session, record = self._by_row[owner]
-        if packet_id in session.inflight.held or message not in self._messages:
-            raise ValueError(f"a second message with identifier {packet_id}, or none")
-        record.restore_held(number, packet_id)
-        held = self._take(message)
-        session.ensure_inflight().hold(packet_id, held)
-        _charge(session, held)
+    def _read_part(self, row_id: int, row: Row) -> None:
+        session_id, run_id, first_index, count, packet_id = row.values
+        record = self._records[session_id]
+        session = record.session
+        restored = self._runs[run_id]
+        stored_run = restored.stored_run
+        if first_index + count > stored_run.count:
+            raise ValueError(f"{count} messages from index {first_index} exceed a run of {stored_run.count}")
+        if packet_id and not session.inflight.ids_are_free(packet_id, count):
+            raise ValueError(f"duplicate delivery among packet IDs {packet_id}..{packet_id + count - 1}")
+        self._journal.mark_id_used(row_id + count - 1)
+        run = restored.to_queued_run(first_index, count, session.context.overhead)
+        run.stored_part = StoredRunPart(record, stored_run, row_id, first_index, count, packet_id, batch=0)
+        if packet_id:
+            session.reserve_bytes(run.cost)
+            session.ensure_inflight().restore_run(run.to_sent_run(run.is_v5, packet_id))
+        else:
+            session.enqueue_run(run)
 
-    def _retain(self, number: int, values: tuple[Any, ...]) -> None:
-        topic_name = self._messages[values[0]].topic_name
+    def _read_held(self, row_id: int, row: Row) -> None:
+        session_id, packet_id, message_id = row.values
+        record = self._records[session_id]
+        session = record.session
+        if packet_id in session.inflight.held:
+            raise ValueError(f"duplicate QoS 2 message with packet ID {packet_id}")
+        if message_id not in self._messages:
+            raise ValueError(f"the QoS 2 message with packet ID {packet_id} is missing")
+        record.restore_held(row_id, packet_id)
+        message = self._reference_message(message_id)
+        session.ensure_inflight().hold(packet_id, message)
+        session.reserve_bytes(message.size + session.context.overhead)
+
+    def _read_retained(self, row_id: int, row: Row) -> None:
+        message_id = row.values[0]
+        topic_name = self._messages[message_id].topic_name
         if self._retained.has_topic(topic_name):
-            raise ValueError(f"a second retained message of {topic_name!r:.100}")
-        self._retained.restore(number, self._take(values[0]))
+            raise ValueError(f"duplicate retained message on {topic_name!r:.100}")
+        self._retained.restore(row_id, self._reference_message(message_id))
+
+    def _read_note(self, row_id: int, row: Row) -> None:
+        self._notes.restore(row_id, row.values[0], row.blobs[0])
 
 
 class RestoredRun:
-    """Packets of one publisher as the store has them, and where in them each begins."""
+    """A stored run with an index of its packets, so that each part can be cut out without parsing again."""
 
-    def __init__(self, journal: Journal, number: int, row: Row) -> None:
-        (packets,), (count, client_id, is_v5, size, place) = row.blobs, row.values
-        self._ends = [0]
-        self._sizes = [0]  # of the messages up to each
+    def __init__(self, journal: Journal, row_id: int, row: Row) -> None:
+        (packets,) = row.blobs
+        count, client_id, is_v5, packet_size, packet_id_offset = row.values
+        self._offsets = [0]  # the start of each packet, then the end of the last
+        self._sizes_before = [0]  # the total message size before each of those offsets
         for _ in range(count):
-            start, end = packet_bounds(packets, self._ends[-1])
-            topic_end = start + 2 + (packets[start] << 8 | packets[start + 1])
-            taken = text_size(packets[start + 2 : topic_end].decode()) + end - topic_end - 2 - is_v5
-            self._ends.append(end)
-            self._sizes.append(self._sizes[-1] + taken)
-        whole = QueuedRun(packets, count, bool(is_v5), client_id, 0, 0, size, place)
-        self.stored_run = StoredRun(journal, whole, number)
+            end, message_size = measure_publish(packets, self._offsets[-1], bool(is_v5))
+            self._offsets.append(end)
+            self._sizes_before.append(self._sizes_before[-1] + message_size)
+        run = QueuedRun(packets, count, bool(is_v5), client_id, 0, 0, packet_size, packet_id_offset)
+        self.stored_run = StoredRun(journal, run, row_id)
 
-    def to_queued_run(self, first: int, count: int, overhead: int) -> QueuedRun:
-        """*count* of them from the one numbered *first* on, in a queue."""
-        run, end = self.stored_run, first + count
-        packets = run.packets[self._ends[first] : self._ends[end]]
-        cost = self._sizes[end] - self._sizes[first] + count * overhead
+    def to_queued_run(self, first_index: int, count: int, overhead: int) -> QueuedRun:
+        """Return the *count* messages that start at *first_index*."""
+        run = self.stored_run
+        end_index = first_index + count
+        packets = run.packets[self._offsets[first_index] : self._offsets[end_index]]
+        cost = self._sizes_before[end_index] - self._sizes_before[first_index] + count * overhead
         return QueuedRun(
             packets, count, run.is_v5, run.client_id, cost, overhead, run.packet_size, run.packet_id_offset
         )
-
-
-def _charge(session: Session, message: Message) -> None:
-    """Count *message* as the session does, above the limits if it must be."""
-    cost = message.size + session.context.overhead
-    session.message_bytes += cost
-    session.context.budget.reserve(cost)
-
-
-def _put_back(session: Session, delivery: Delivery) -> None:
-    """Into the queue or in flight, in the order of the rows."""
-    if delivery.state is not DeliveryState.QUEUED:
-        session.ensure_inflight().restore(delivery)
-        return
-    session.enqueue(delivery)
-    session.queued_qos_0 += delivery.qos == 0
-    expires_at = delivery.message.expires_at
-    if expires_at is not None and expires_at < session.queue_expires_at:
-        session.queue_expires_at = expires_at
-        session.context.schedule_queue_expiry(session)

@@ -1,46 +1,70 @@
-"""Runs: consecutive messages that a session tracks together, as encoded PUBLISH packets."""
+"""Runs: consecutive messages from one publisher that a session tracks together, as encoded packets.
+
+The fast lane forwards PUBLISH packets without creating an object for each. A run lets the session account
+for them in the same way. There is one class for each place where messages wait:
+
+    QueuedRun   outgoing QoS 1, not sent yet
+    SentRun     outgoing QoS 1 or 2, sent and not completely acknowledged
+    HeldRun     incoming QoS 2, waiting for PUBREL
+
+A run can only be consumed from the front. For anything else, such as an acknowledgement out of order or a
+resend, the session expands it into ordinary deliveries or messages.
+
+The `cost` of a run is its size in the memory budget. Sent and held runs form linked lists through `next`,
+because a session usually has only one and a deque would be much larger.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any, ClassVar, Final
+from typing import Any, Final, Protocol
 
 from broker.packet.enums import Version
-from broker.packet.message import Message, text_size
+from broker.packet.message import Message
 from broker.packet.packets import Publish
-from broker.packet.raw import convert_publishes, packet_bounds, renumber, renumber_each, topic_size
+from broker.packet.raw import convert_publishes, measure_publish, renumber, renumber_each, topic_size
 from broker.packet.reader import PacketReader
-from broker.session.delivery import WAIT_PUBACK, Delivery, DeliveryState
+from broker.session.delivery import WAIT_PUBACK, WAIT_PUBCOMP, WAIT_PUBREC, Delivery, DeliveryState
 
-MIN_RUN_MESSAGES: Final = 8  # messages of a queue that are sent in one piece
+# Limits for the runs that a session builds from its queue.
+MIN_RUN_MESSAGES: Final = 8
 MAX_RUN_MESSAGES: Final = 512
-MAX_RUN_BYTES: Final = 128 * 1024  # of the byte budget that such a piece takes, about
+MAX_RUN_BYTES: Final = 128 * 1024  # may be exceeded by one message
+
+PUBREL_BYTES: Final = 4
+
+
+class RunRecorder(Protocol):
+    """Keeps the row of a stored run up to date. `StoredRunPart` documents the methods."""
+
+    @property
+    def stored_run(self) -> Any: ...
+
+    @property
+    def can_send_as_run(self) -> bool: ...
+
+    def split(self, count: int) -> RunRecorder: ...
+
+    def mark_sent(self, packet_id: int) -> int: ...
+
+    def mark_acknowledged(self, count: int) -> None: ...
+
+    def replace_with_deliveries(self, deliveries: list[Delivery]) -> None: ...
+
+    def delete(self) -> None: ...
 
 
 class SentRun:
-    """Messages that the fast lane sent together: their PUBLISH packets, some acknowledged already.
+    """In-flight messages with consecutive packet IDs.
 
-    Those that are left have the identifiers from *first_packet_id* on and take *cost* of the byte budget.
-    *stored_part* is what a durable store knows them by, or None. Going through one gives it and the runs that
-    were sent after it: a deque of them would take 760 bytes, and most sessions have one run at a time.
+    `first_packet_id`, `count`, `cost` and `sequence` describe the messages that are still unacknowledged.
     """
 
     __slots__ = (
-        *(
-            "client_id",
-            "cost",
-            "count",
-            "acked_count",
-            "first_packet_id",
-            "is_v5",
-            "sequence",
-            "packets",
-            "stored_part",
-            "sent_at",
-        ),
-        "next",
-    )
+        "acked_count", "client_id", "cost", "count", "first_packet_id", "is_v5", "next", "packets",
+        "sent_at", "sequence", "stored_part",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -54,103 +78,105 @@ class SentRun:
     ) -> None:
         self.first_packet_id = first_packet_id
         self.count = count
-        self.acked_count = 0  # packets at the beginning that were acknowledged
+        self.acked_count = 0  # acknowledged packets at the start of `packets`
         self.packets = packets
         self.cost = cost
-        self.client_id = client_id
+        self.client_id = client_id  # of the publisher
         self.is_v5 = is_v5
-        self.sent_at = sent_at  # seconds, when Message Expiry Interval began
-        self.sequence = 0  # of the first, as in Delivery
-        self.stored_part: Any = None
+        self.sent_at = sent_at  # the start of any Message Expiry Interval in the packets
+        self.sequence = 0  # `Delivery.sequence` of the first message
+        self.stored_part: RunRecorder | None = None
         self.next: SentRun | None = None
 
     def __iter__(self) -> Iterator[SentRun]:
+        """Yield this run and the runs linked after it."""
         run: SentRun | None = self
         while run is not None:
             yield run
             run = run.next
 
     def remove_first(self, count: int) -> int:
-        """The first *count* messages, fewer than there are, leave it; gives what they took of the budget."""
-        given = self.cost * count // self.count
+        """Remove the first *count* messages and return their share of the cost. At least one must remain."""
+        removed_cost = self.cost * count // self.count
         self.first_packet_id += count
         self.sequence += count
         self.count -= count
         self.acked_count += count
-        self.cost -= given
-        return given
+        self.cost -= removed_cost
+        return removed_cost
 
     def split(self, count: int) -> SentRun:
-        """The first *count* messages, fewer than there are, as a run of their own."""
-        taken = SentRun(
+        """Remove the first *count* messages and return them as a run. At least one must remain."""
+        front = SentRun(
             self.first_packet_id, count, self.packets, 0, self.client_id, self.is_v5, self.sent_at
         )
-        taken.acked_count, taken.sequence = self.acked_count, self.sequence
-        taken.cost = self.remove_first(count)
-        return taken
+        front.acked_count = self.acked_count
+        front.sequence = self.sequence
+        front.cost = self.remove_first(count)
+        return front
 
     def deliveries(self, state: DeliveryState = WAIT_PUBACK) -> Iterator[Delivery]:
-        """Those that are left, as the readable lane knows them."""
-        sent = islice(
-            decode_publishes(self.packets, self.is_v5), self.acked_count, self.acked_count + self.count
-        )
-        for number, packet in enumerate(sent, self.sequence):
-            qos, properties = packet.qos, packet.properties
+        """Yield a Delivery for each unacknowledged message."""
+        packets = decode_publishes(self.packets, self.is_v5)
+        unacknowledged = islice(packets, self.acked_count, self.acked_count + self.count)
+        for sequence, packet in enumerate(unacknowledged, self.sequence):
+            properties = packet.properties
             message = Message(
-                packet.topic_name, packet.payload, qos, properties=properties, client_id=self.client_id
+                packet.topic_name, packet.payload, packet.qos, properties=properties, client_id=self.client_id
             )
             interval = properties.get("message_expiry_interval")
             message.expires_at = None if interval is None else self.sent_at + interval
-            delivery = Delivery(
-                message, qos, False, packet_id=packet.packet_id, holds_slot=True, sequence=number
+            yield Delivery(
+                message,
+                packet.qos,
+                False,
+                packet_id=packet.packet_id,
+                state=state,
+                holds_slot=True,
+                sequence=sequence,
             )
-            delivery.state = state
-            yield delivery
 
 
 class SentQos2Runs:
-    """QoS 2 messages that the fast lane sent, in runs and in the order of sending.
+    """In-flight QoS 2 runs, oldest first. PUBREC moves messages from one linked list to the other."""
 
-    What *awaiting_pubcomp* begins with was received, as PUBREC said, and waits for PUBCOMP; *awaiting_pubrec*
-    waits for PUBREC.
-    """
-
-    __slots__ = ("_last_received", "_last_sent", "awaiting_pubcomp", "awaiting_pubrec")
+    __slots__ = ("_pubcomp_tail", "_pubrec_tail", "awaiting_pubcomp", "awaiting_pubrec")
 
     def __init__(self) -> None:
         self.awaiting_pubrec: SentRun | None = None
-        self._last_sent: SentRun | None = None
+        self._pubrec_tail: SentRun | None = None
         self.awaiting_pubcomp: SentRun | None = None
-        self._last_received: SentRun | None = None
+        self._pubcomp_tail: SentRun | None = None
 
     def __iter__(self) -> Iterator[SentRun]:
         yield from self.awaiting_pubcomp or ()
         yield from self.awaiting_pubrec or ()
 
     def add(self, run: SentRun) -> None:
-        """*run* was sent now."""
-        if self.awaiting_pubrec is None or self._last_sent is None:
+        """Append a run that was just sent."""
+        if self.awaiting_pubrec is None or self._pubrec_tail is None:
             self.awaiting_pubrec = run
         else:
-            self._last_sent.next = run
-        self._last_sent = run
+            self._pubrec_tail.next = run
+        self._pubrec_tail = run
 
     def on_pubrec(self, count: int) -> None:
-        """PUBREC for the first *count* messages of the oldest run in `awaiting_pubrec`."""
+        """Advance the first *count* messages of the oldest run that awaits PUBREC."""
         run = self.awaiting_pubrec
         assert run is not None
         if count < run.count:
             run = run.split(count)
         else:
-            self.awaiting_pubrec, run.next = run.next, None
-        if self.awaiting_pubcomp is None or self._last_received is None:
+            self.awaiting_pubrec = run.next
+            run.next = None
+        if self.awaiting_pubcomp is None or self._pubcomp_tail is None:
             self.awaiting_pubcomp = run
         else:
-            self._last_received.next = run
-        self._last_received = run
+            self._pubcomp_tail.next = run
+        self._pubcomp_tail = run
 
     def on_pubcomp(self, count: int) -> int:
-        """PUBCOMP for the first *count* of the oldest run in `awaiting_pubcomp`; gives what they took."""
+        """Remove the first *count* messages of the oldest run that awaits PUBCOMP. Return their cost."""
         run = self.awaiting_pubcomp
         assert run is not None
         if count < run.count:
@@ -159,46 +185,30 @@ class SentQos2Runs:
         return run.cost
 
     def deliveries(self) -> Iterator[Delivery]:
-        """All of them, as the readable lane knows them."""
+        """Yield a Delivery for each message, in sending order."""
         for run in self.awaiting_pubcomp or ():
-            yield from run.deliveries(DeliveryState.WAIT_PUBCOMP)
+            yield from run.deliveries(WAIT_PUBCOMP)
         for run in self.awaiting_pubrec or ():
-            yield from run.deliveries(DeliveryState.WAIT_PUBREC)
+            yield from run.deliveries(WAIT_PUBREC)
 
 
 def decode_publishes(packets: bytes, is_v5: bool) -> Iterator[Publish]:
-    """PUBLISH packets of ours, one by one."""
+    """Decode the packets of a run, which have already been validated."""
     reader = PacketReader(strict=False, from_client=False)
     reader.version = Version.MQTT_5 if is_v5 else Version.MQTT_3_1_1
     return (packet for packet in reader.feed(packets) if isinstance(packet, Publish))
 
 
 class QueuedRun:
-    """QoS 1 messages that wait together, as the PUBLISH packets that one publisher sent: QoS 2 see HeldRun.
+    """Queued QoS 1 packets as the publisher sent them, without properties, expiry or subscription options.
 
-    None has a property, an expiry or a subscription option. Each takes *overhead* of the byte budget besides
-    its own size; *cost* is all of that. *packet_size* is that of each packet if all are equal but for payload
-    and identifier, which stands at *packet_id_offset* then; else 0. *stored_part* is what a durable store
-    knows them by, or None.
+    The run is *uniform* if its packets differ only in packet ID and payload content.
     """
 
     __slots__ = (
-        "_at",
-        "client_id",
-        "cost",
-        "count",
-        "is_v5",
-        "overhead",
-        "packet_id_offset",
-        "packet_size",
-        "packets",
-        "stored_part",
+        "_start", "client_id", "cost", "count", "is_v5", "overhead", "packet_id_offset", "packet_size",
+        "packets", "stored_part",
     )  # fmt: skip
-
-    # What a Delivery says of itself.
-    qos: ClassVar[int] = 1
-    shared_filter: ClassVar[str] = ""
-    can_join_run: ClassVar[bool] = False
 
     def __init__(
         self,
@@ -212,100 +222,98 @@ class QueuedRun:
         packet_id_offset: int = 0,
     ) -> None:
         self.packets = packets
-        self._at = 0  # where the first of them begins
+        self._start = 0  # offset of the first packet that is still queued
         self.count = count
         self.is_v5 = is_v5
-        self.client_id = client_id
+        self.client_id = client_id  # of the publisher
         self.cost = cost
-        self.overhead = overhead
-        self.packet_size = packet_size
-        self.packet_id_offset = packet_id_offset
-        self.stored_part: Any = None
+        self.overhead = overhead  # bytes per message, included in `cost`
+        self.packet_size = packet_size  # 0 unless the run is uniform
+        self.packet_id_offset = packet_id_offset  # within each packet of a uniform run
+        self.stored_part: RunRecorder | None = None
 
     def extend(self, other: QueuedRun) -> bool:
-        """Take *other*, which came right behind, in; False: it is not like this one, or it is too much."""
-        mine = (self.is_v5, self.client_id, self.packet_size, self.packet_id_offset)
-        if (
-            mine != (other.is_v5, other.client_id, other.packet_size, other.packet_id_offset)
-            or self.stored_part
-            or other.stored_part
-        ):
+        """Append another run's messages. Return False if the runs are stored, incompatible or too large."""
+        if self.stored_part is not None or other.stored_part is not None:
             return False
-        count, cost = self.count + other.count, self.cost + other.cost
-        if (
-            count > MAX_RUN_MESSAGES
-            or cost > MAX_RUN_BYTES
-            or (self.packet_size and cost * self.count != self.cost * count)
-        ):
+        if self.is_v5 != other.is_v5 or self.client_id != other.client_id:
             return False
-        self.packets = self.packets[self._at :] + other.packets
-        self._at = 0
+        if self.packet_size != other.packet_size or self.packet_id_offset != other.packet_id_offset:
+            return False
+        count = self.count + other.count
+        cost = self.cost + other.cost
+        if count > MAX_RUN_MESSAGES or cost > MAX_RUN_BYTES:
+            return False
+        if self.packet_size and cost * self.count != self.cost * count:
+            return False  # `split` assumes that the messages of a uniform run cost the same
+        self.packets = self.packets[self._start :] + other.packets
+        self._start = 0
         self.count = count
         self.cost = cost
         return True
 
     def split(self, count: int) -> QueuedRun:
-        """The first *count* messages, fewer than there are, which leave this run."""
-        if self.packet_size:
-            end, cost = self._at + count * self.packet_size, self.cost // self.count * count
-        else:
-            end, cost = self._measure(count)
-        taken = QueuedRun(
-            self.packets[self._at : end], count, self.is_v5, self.client_id, cost, self.overhead,
-            self.packet_size, self.packet_id_offset,
-        )  # fmt: skip
-        self._at = end
+        """Remove the first *count* messages and return them as a run. At least one must remain."""
+        end, cost = self._measure(count)
+        packets = self.packets[self._start : end]
+        front = QueuedRun(
+            packets,
+            count,
+            self.is_v5,
+            self.client_id,
+            cost,
+            self.overhead,
+            self.packet_size,
+            self.packet_id_offset,
+        )
+        self._start = end
         self.count -= count
         self.cost -= cost
         if self.stored_part is not None:
-            taken.stored_part = self.stored_part
-            self.stored_part = taken.stored_part.split(count)
-        return taken
+            front.stored_part = self.stored_part
+            self.stored_part = self.stored_part.split(count)
+        return front
 
     def _measure(self, count: int) -> tuple[int, int]:
-        """Where the first *count* packets end, and what they cost."""
-        packets, end, cost = self.packets, self._at, count * (self.overhead - self.is_v5)
+        """Return the end offset and the cost of the first *count* packets."""
+        if self.packet_size:
+            return self._start + count * self.packet_size, self.cost // self.count * count
+        end = self._start
+        cost = count * self.overhead
         for _ in range(count):
-            start, end = packet_bounds(packets, end)
-            topic_end = start + 2 + (packets[start] << 8 | packets[start + 1])
-            cost += text_size(packets[start + 2 : topic_end].decode()) + end - topic_end - 2
+            end, message_size = measure_publish(self.packets, end, self.is_v5)
+            cost += message_size
         return end, cost
 
-    def with_packet_ids(self, is_v5: bool, first: int) -> bytes:
-        """The packets for a 5.0 client or another, with the identifiers from *first* on."""
-        packets = self.packets[self._at :] if self._at else self.packets
+    def with_packet_ids(self, is_v5: bool, first_packet_id: int) -> bytes:
+        """Return the packets in the recipient's protocol version, with consecutive packet IDs."""
+        packets = self.packets[self._start :] if self._start else self.packets
         if self.packet_size:
-            packets = renumber(packets, self.packet_size, self.packet_id_offset, first)
+            packets = renumber(packets, self.packet_size, self.packet_id_offset, first_packet_id)
         else:
-            packets = renumber_each(packets, first)
+            packets = renumber_each(packets, first_packet_id)
         return packets if is_v5 == self.is_v5 else convert_publishes(packets, self.is_v5, 1, is_v5, 1)
 
+    def to_sent_run(self, is_v5: bool, first_packet_id: int) -> SentRun:
+        """Return the in-flight form of this run, which takes over its cost and its row in the store."""
+        packets = self.with_packet_ids(is_v5, first_packet_id)
+        sent = SentRun(first_packet_id, self.count, packets, self.cost, self.client_id, is_v5, 0.0)
+        sent.stored_part = self.stored_part
+        return sent
+
     def deliveries(self) -> Iterator[Delivery]:
-        """The messages as the readable lane queues them."""
-        for packet in decode_publishes(self.packets[self._at :], self.is_v5):
+        """Yield a queued Delivery for each message."""
+        for packet in decode_publishes(self.packets[self._start :], self.is_v5):
             message = Message(packet.topic_name, packet.payload, 1, client_id=self.client_id)
             yield Delivery(message, 1, False)
 
 
 class HeldRun:
-    """QoS 2 messages that came together and are held until their PUBRELs, which are expected as *pubrels*.
-
-    In order: *heads* are their PUBLISH packets up to the identifier, *tails* what is behind it. They take
-    *cost* of the byte budget, with *overhead* for each. *recipient_lists* are who gets them, as far as the
-    fast lane knew in its generation *cache_clear_count*.
-    """
+    """Incoming QoS 2 messages without properties that arrived together and wait for their PUBRELs."""
 
     __slots__ = (
-        "cache_clear_count",
-        "client_id",
-        "cost",
-        "heads",
-        "is_v5",
-        "next",
-        "overhead",
-        "pubrels",
-        "recipient_lists",
-        "tails",
+        "cache_clear_count", "client_id", "cost", "heads", "is_v5", "next", "overhead", "pubrels",
+        "recipient_lists", "tails",
     )  # fmt: skip
 
     def __init__(
@@ -319,15 +327,15 @@ class HeldRun:
         overhead: int,
         cost: int,
     ) -> None:
-        self.heads = heads
-        self.tails = tails
-        self.pubrels = pubrels
-        self.recipient_lists = recipient_lists
+        self.heads = heads  # each packet before its packet ID
+        self.tails = tails  # each packet after its packet ID
+        self.pubrels = pubrels  # the expected PUBREL packets, concatenated
+        self.recipient_lists = recipient_lists  # one per message; only the fast lane looks inside
         self.is_v5 = is_v5
         self.client_id = client_id
-        self.overhead = overhead
+        self.overhead = overhead  # bytes per message, included in `cost`
         self.cost = cost
-        self.cache_clear_count = 0
+        self.cache_clear_count = 0  # the route cache's `clear_count` for which the recipients are valid
         self.next: HeldRun | None = None
 
     @property
@@ -335,24 +343,33 @@ class HeldRun:
         return len(self.heads)
 
     def split(self, count: int) -> HeldRun:
-        """The first *count* messages, fewer than there are, as a run of their own."""
-        heads, tails, pubrels = self.heads[:count], self.tails[:count], self.pubrels[: 4 * count]
-        cost = count * (self.overhead - self.is_v5) + sum(map(len, tails))
-        cost += sum(topic_size(_name(head)) for head in heads)
-        recipient_lists, is_v5, client_id = self.recipient_lists[:count], self.is_v5, self.client_id
-        taken = HeldRun(heads, tails, pubrels, recipient_lists, is_v5, client_id, self.overhead, cost)
+        """Remove the first *count* messages and return them as a run. At least one must remain."""
+        heads = self.heads[:count]
+        tails = self.tails[:count]
+        pubrels = self.pubrels[: PUBREL_BYTES * count]
+        recipient_lists = self.recipient_lists[:count]
+        property_bytes = 1 if self.is_v5 else 0
+        cost = count * (self.overhead - property_bytes) + sum(map(len, tails))
+        cost += sum(topic_size(_topic_name(head)) for head in heads)
         self.cost -= cost
-        self.pubrels = self.pubrels[4 * count :]
-        del self.heads[:count], self.tails[:count], self.recipient_lists[:count]
-        return taken
+        self.pubrels = self.pubrels[PUBREL_BYTES * count :]
+        del self.heads[:count]
+        del self.tails[:count]
+        del self.recipient_lists[:count]
+        return HeldRun(
+            heads, tails, pubrels, recipient_lists, self.is_v5, self.client_id, self.overhead, cost
+        )
 
     def messages(self) -> Iterator[tuple[int, Message]]:
-        """Those that are left, as the readable lane knows them, with their Packet Identifiers."""
-        for place, (head, tail) in enumerate(zip(self.heads, self.tails, strict=True)):
-            packet_id = self.pubrels[4 * place + 2] << 8 | self.pubrels[4 * place + 3]
-            yield packet_id, Message(_name(head).decode(), tail[self.is_v5 :], 2, client_id=self.client_id)
+        """Yield the packet ID and the Message of each held packet."""
+        property_bytes = 1 if self.is_v5 else 0
+        for index, (head, tail) in enumerate(zip(self.heads, self.tails, strict=True)):
+            offset = PUBREL_BYTES * index
+            packet_id = self.pubrels[offset + 2] << 8 | self.pubrels[offset + 3]
+            topic_name = _topic_name(head).decode()
+            yield packet_id, Message(topic_name, tail[property_bytes:], 2, client_id=self.client_id)
 
 
-def _name(head: bytes) -> bytes:
-    """The Topic Name with which *head*, of a PUBLISH of less than 16 KiB, ends."""
+def _topic_name(head: bytes) -> bytes:
+    """Return the topic name from the head of a PUBLISH that is shorter than 16 KiB."""
     return head[5 if head[1] > 0x7F else 4 :]

@@ -10,14 +10,14 @@ from broker.packet.packets import Connect
 
 @dataclass(slots=True)
 class PendingWill:
-    """A will that is stored with a session. *delay* is in seconds; 0 for 3.x."""
+    """An unpublished will. *delay* is the Will Delay Interval in seconds, which is 0 for MQTT 3."""
 
     message: Message
     delay: int = 0
 
 
 def will_from_connect(packet: Connect) -> PendingWill | None:
-    """The will that *packet* carries. Its message expiry starts at publication, not here."""
+    """Return the packet's will, if any. Its message expiry starts only when it is published."""
     will = packet.will
     if will is None:
         return None
@@ -33,6 +33,6 @@ def will_from_connect(packet: Connect) -> PendingWill | None:
     return PendingWill(message, delay)
 
 
-def will_deadline(will: PendingWill, left_at: float, session_ends_at: float) -> float:
-    """When the will is to be published: after its delay, or with the session if that ends earlier."""
-    return min(left_at + will.delay, session_ends_at)
+def will_deadline(will: PendingWill, disconnected_at: float, session_expires_at: float) -> float:
+    """Return the time to publish the will: after its delay, or when the session expires if sooner."""
+    return min(disconnected_at + will.delay, session_expires_at)

@@ -11,11 +11,11 @@ from broker.store.journal import Journal
 
 @dataclass(slots=True)
 class Note:
-    """One note. Its row is made of what it says when the batch is closed."""
+    """One key and its value. The journal encodes the latest value when it closes the batch."""
 
     key: str
     value: bytes
-    number: int  # of its row; 0: there is no durable store
+    row_id: int  # 0 without a durable store
 
 
 def note_row(source: Note) -> Row:
@@ -23,10 +23,10 @@ def note_row(source: Note) -> Row:
 
 
 class NoteStore:
-    """What hooks want to remember: small values by key, in one table for all owners.
+    """The notes of all hooks, in one table.
 
-    Every change goes into the open batch of *journal*, so that it is committed together with all else that
-    changed in the same turn of the loop.
+    Each change joins the journal's open batch, so it is committed atomically with the other changes from
+    the same iteration of the event loop.
     """
 
     def __init__(self, budget: ByteBudget, journal: Journal, overhead: int = 0) -> None:
@@ -37,18 +37,18 @@ class NoteStore:
 
     @property
     def durable(self) -> bool:
-        """Whether they outlive the process."""
+        """True if notes survive a restart."""
         return self._journal.has_store
 
-    def restore(self, number: int, key: str, value: bytes) -> None:
-        """A note that the durable store has in row *number*. Raises ValueError for a second one of *key*."""
+    def restore(self, row_id: int, key: str, value: bytes) -> None:
+        """Add a note that was read from the store. Raise ValueError if the key already exists."""
         if key in self._notes:
-            raise ValueError(f"a second note {key!r:.100}")
-        self._notes[key] = Note(key, value, number)
+            raise ValueError(f"duplicate note {key!r:.100}")
+        self._notes[key] = Note(key, value, row_id)
         self._budget.reserve(self._cost(key, value))
 
     def check(self) -> None:
-        """Raises StoreUnavailable while the store cannot be written."""
+        """Raise StoreUnavailable while the store cannot be written."""
         self._journal.check_writable()
 
     def get(self, key: str) -> bytes | None:
@@ -56,43 +56,44 @@ class NoteStore:
         return None if note is None else note.value
 
     def items_with_prefix(self, prefix: str) -> list[tuple[str, bytes]]:
-        """All whose key begins with *prefix*, as they were put first. Cost: a look at all there are."""
+        """Return the matching keys and values in insertion order. This scans all notes."""
         return [(key, note.value) for key, note in self._notes.items() if key.startswith(prefix)]
 
     def put(self, key: str, value: bytes) -> None:
-        """Store or replace."""
+        """Add or replace a note."""
         journal = self._journal
         note = self._notes.get(key)
+        is_new = note is None
         if note is None:
-            number = journal.new_id() if journal.has_store else 0
-            note = self._notes[key] = Note(key, value, number)
+            row_id = journal.new_id() if journal.has_store else 0
+            note = Note(key, value, row_id)
+            self._notes[key] = note
             self._budget.reserve(self._cost(key, value))
-            new = True
         else:
             self._budget.reserve(len(value) - len(note.value))
-            note.value, new = value, False
+            note.value = value
         if journal.has_store:
-            journal.put(Table.NOTE, note.number, note_row, note, new=new)
+            journal.put(Table.NOTE, note.row_id, note_row, note, new=is_new)
 
     def delete(self, key: str) -> None:
-        """Forget it, if it is there."""
+        """Delete a note, if it exists."""
         note = self._notes.pop(key, None)
         if note is not None:
             self._budget.release(self._cost(key, note.value))
             if self._journal.has_store:
-                self._journal.delete(Table.NOTE, note.number)
+                self._journal.delete(Table.NOTE, note.row_id)
 
     def _cost(self, key: str, value: bytes) -> int:
         return len(key) + len(value) + self._overhead
 
 
 class ScopedNotes:
-    """The notes of one *owner* in the table of all."""
+    """One owner's view of the NoteStore, with keys prefixed by its name. Implements `hook.base.Notes`."""
 
     def __init__(self, store: NoteStore, owner: str) -> None:
         """*owner* is a short name without a slash."""
         if not owner or "/" in owner:
-            raise ValueError(f"notes belong to a name without a slash, not to {owner!r}")
+            raise ValueError(f"the owner of notes must be a non-empty name without a slash, got {owner!r}")
         self._store = store
         self._prefix = owner + "/"
 
@@ -113,5 +114,5 @@ class ScopedNotes:
         self._store.delete(self._prefix + key)
 
     def items(self) -> list[tuple[str, bytes]]:
-        at = len(self._prefix)
-        return [(key[at:], value) for key, value in self._store.items_with_prefix(self._prefix)]
+        items = self._store.items_with_prefix(self._prefix)
+        return [(key.removeprefix(self._prefix), value) for key, value in items]

@@ -1,4 +1,12 @@
-"""The built-in store for retained messages."""
+"""The built-in store for retained messages [MQTT5 3.3.1.3].
+
+All retained messages are in memory, in an index that is searched by topic filter. Each is a `Message`, or a
+`Plain` tuple with the encoded packet if the fast lane stored it. With a durable store, each change also goes
+to the journal, and is undone if the write fails.
+
+Every `put` has a sequence number. It lets a search skip messages that are newer than the search, and
+identifies expiry deadlines of messages that have since been replaced.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +25,16 @@ from broker.topic.index import TopicIndex
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class RetainedRow:
-    """What a durable store is told of one retained message. *before* comes back if it is refused."""
+    """A retained message on its way to the disk."""
 
     store: MemoryRetainedStore
     message: Message
-    before: Message | None
+    previous: Message | None
     batch: int
 
     def revoke(self) -> None:
-        """The durable store refused the message: the one before is the retained one still."""
-        self.store.revoke(self.message, self.before)
+        """Bring the previous message back, because the write failed."""
+        self.store.revoke(self.message, self.previous)
 
 
 def retained_row(source: RetainedRow) -> Row:
@@ -38,12 +46,7 @@ def _is_live(message: Message, now: float) -> bool:
 
 
 class MemoryRetainedStore:
-    """Retained messages in a TopicIndex: found by filter without a look at all of them.
-
-    Each is kept with the number of the change that put it, so that a walk that was begun earlier
-    knows what is newer than itself. Deadlines wait in a heap; stale entries of it are skipped. With a
-    *journal* that writes, every change is told to it.
-    """
+    """The latest retained message of each topic. Implements RetainedStore."""
 
     def __init__(
         self,
@@ -53,160 +56,191 @@ class MemoryRetainedStore:
         journal: Journal | None = None,
         overhead: int = 0,
     ) -> None:
-        """*overhead* is what a message takes of *budget* besides its own bytes."""
         self._journal = journal if journal is not None and journal.has_store else None
-        self._rows: dict[str, int] = {}  # in the journal, by Topic Name
-        self._unstored = WeakValueDictionary[str, RetainedRow]()  # while the journal has them
+        self._row_ids: dict[str, int] = {}  # by topic name
+        self._unstored = WeakValueDictionary[str, RetainedRow]()  # alive until the journal commits them
         self._maximum_messages = maximum_messages
         self._maximum_bytes = maximum_bytes
         self._budget = budget
-        self._overhead = overhead
-        self._index: TopicIndex[tuple[int, Retained]] = TopicIndex()
-        self._deadlines: list[tuple[float, int, str]] = []
-        self._changes = 0
-        self.size = 0
+        self._overhead = overhead  # bytes budgeted per message, in addition to its size
+        self._index: TopicIndex[tuple[int, Retained]] = TopicIndex()  # of (sequence, message)
+        self._deadlines: list[tuple[float, int, str]] = []  # a heap of (expires_at, sequence, topic name)
+        self._sequence = 0
+        self.size = 0  # total bytes, without overhead
 
     def __len__(self) -> int:
         return len(self._index)
 
-    def put(self, message: Message, *, owned: bool = False) -> None:
-        """Store or replace; see RetainedStore."""
-        stored = self._index.get(message.topic_name)
-        growth = message.size - (0 if stored is None else retained_size(stored[1]))
-        if not owned:
-            self._check(growth, stored is None)
-        if self._journal is not None:
-            self._note(self._journal, message)
-        self._keep(message, growth, stored is None)
-
-    def free_slots(self, size: int) -> int:
-        """How many more messages of *size* bytes together can be put without asking for each; 0: ask."""
-        free = self._budget.maximum - self._budget.used - size
-        if self._journal is not None or self.size + size > self._maximum_bytes or free < 0:
-            return 0
-        return min(self._maximum_messages - len(self._index), free // (self._overhead or 1))
-
-    def put_encoded(self, messages: list[Plain]) -> None:
-        """As `put` of each of *messages*, for which there is `free_slots`."""
-        index, changes, growth, count = self._index, self._changes, 0, len(self._index)
-        for message in messages:
-            changes += 1
-            before = index.set(message[1], (changes, message))
-            growth += plain_size(message[0])
-            if before is not None:
-                growth -= retained_size(before[1])
-        self._budget.reserve(growth + (len(index) - count) * self._overhead)
-        self._changes = changes
-        self.size += growth
-
-    def _keep(self, message: Message, growth: int, is_new: bool) -> None:
-        self._budget.reserve(growth + is_new * self._overhead)
-        self._changes += 1
-        self._index.set(message.topic_name, (self._changes, message.bare()))
-        self.size += growth
-        if message.expires_at is not None:
-            self._note_deadline(message.expires_at, message.topic_name)
-
-    def _note(self, journal: Journal, message: Message) -> None:
-        """Tell the journal that *message* takes the place of what is there."""
-        topic_name = message.topic_name
-        number, old = self._rows.get(topic_name), self._index.get(topic_name)
-        new = number is None
-        if number is None:
-            number = self._rows[topic_name] = journal.new_id()
-        journal.add_reference(message)
-        before, last = as_message(old[1]) if old else None, self._unstored.get(topic_name)
-        if last is not None and last.batch == journal.open_batch and last.message.qos == 1:
-            before = last.before  # they are refused together
-        source = self._unstored[topic_name] = RetainedRow(self, message.bare(), before, journal.open_batch)
-        journal.put(Table.RETAINED, number, retained_row, source, new=new)
-        if old is not None:
-            journal.remove_reference(as_message(old[1]))
+    # ---- reading
 
     def has_topic(self, topic_name: str) -> bool:
-        """Whether *topic_name* has a retained message."""
         return topic_name in self._index
 
-    def restore(self, number: int, message: Message) -> None:
-        """A message that the durable store has in row *number*."""
-        self._rows[message.topic_name] = number
-        stored = self._index.get(message.topic_name)
-        self._keep(message, message.size - (retained_size(stored[1]) if stored else 0), stored is None)
+    def _get(self, topic_name: str) -> Retained | None:
+        entry = self._index.get(topic_name)
+        return None if entry is None else entry[1]
 
-    def revoke(self, message: Message, before: Message | None) -> None:
-        """Put *before* in the place of *message*, if that is there still."""
-        stored, last = self._index.get(message.topic_name), self._unstored.get(message.topic_name)
-        if stored is None or as_message(stored[1]).record is not message.record:
-            if last is not None and last.before is not None and last.before.record is message.record:
-                last.before = before
-        elif before is None:
-            self.delete(message.topic_name)
-        else:
-            self.put(before, owned=True)
+    def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
+        """Iterate over unexpired matches. Later messages are skipped, since the subscriber gets them live."""
+        return self._find_up_to(topic_filter, now, self._sequence)
 
-    def _note_deadline(self, when: float, topic_name: str) -> None:
-        heapq.heappush(self._deadlines, (when, self._changes, topic_name))
+    def _find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
+        for chunk in self._index.slices(topic_filter):
+            yield [
+                message
+                for sequence, message in chunk
+                if sequence <= last_sequence and (isinstance(message, tuple) or _is_live(message, now))
+            ]
+
+    def is_current(self, message: Retained) -> bool:
+        """Return True if a message found earlier has not been replaced or deleted."""
+        if isinstance(message, Message):
+            return self._get(message.topic_name) is message
+        packet, topic_name, _ = message
+        current = self._get(topic_name)
+        # Compare the packets, because compiled code does not preserve the identity of tuples.
+        return isinstance(current, tuple) and current[0] is packet
+
+    # ---- limits
+
+    def check_quota(self, message: Message) -> int:
+        """Return the bytes that `put` would add. Raise QuotaExceeded if they exceed a limit."""
+        growth, is_new = self._measure(message)
+        self._check_limits(growth, is_new)
+        return growth
+
+    def _measure(self, message: Message) -> tuple[int, bool]:
+        """Return the bytes that storing the message would add, and whether its topic is new."""
+        entry = self._index.get(message.topic_name)
+        if entry is None:
+            return message.size, True
+        return message.size - retained_size(entry[1]), False
+
+    def _check_limits(self, growth: int, is_new: bool) -> None:
+        if is_new and len(self._index) >= self._maximum_messages:
+            raise _store_full_error("maximum_retained_messages", self._maximum_messages)
+        if growth > 0 and self.size + growth > self._maximum_bytes:
+            raise _store_full_error("maximum_retained_bytes", self._maximum_bytes)
+        if growth > 0 and not self._budget.has_room(growth + is_new * self._overhead):
+            raise self._budget.limit_error()
+
+    def free_slots(self, size: int) -> int:
+        """Return how many messages that total *size* bytes `put_encoded` may store. If 0, use `put`."""
+        free_bytes = self._budget.maximum - self._budget.used - size
+        if self._journal is not None or self.size + size > self._maximum_bytes or free_bytes < 0:
+            return 0
+        return min(self._maximum_messages - len(self._index), free_bytes // (self._overhead or 1))
+
+    # ---- storing
+
+    def put(self, message: Message, *, owned: bool = False) -> None:
+        """Store a message. Raise QuotaExceeded at a limit, unless it is *owned* (already acknowledged)."""
+        growth, is_new = self._measure(message)
+        if not owned:
+            self._check_limits(growth, is_new)
+        if self._journal is not None:
+            self._write_row(self._journal, message)
+        self._add_to_index(message, growth, is_new)
+
+    def put_encoded(self, messages: list[Plain]) -> None:
+        """Store encoded messages. The caller checks `free_slots` first."""
+        index = self._index
+        sequence = self._sequence
+        count_before = len(index)
+        growth = 0
+        for message in messages:
+            packet, topic_name, _ = message
+            sequence += 1
+            replaced = index.set(topic_name, (sequence, message))
+            growth += plain_size(packet)
+            if replaced is not None:
+                growth -= retained_size(replaced[1])
+        self._budget.reserve(growth + (len(index) - count_before) * self._overhead)
+        self._sequence = sequence
+        self.size += growth
+
+    def restore(self, row_id: int, message: Message) -> None:
+        """Add a message that was read from the durable store, without checking limits."""
+        self._row_ids[message.topic_name] = row_id
+        growth, is_new = self._measure(message)
+        self._add_to_index(message, growth, is_new)
+
+    def _add_to_index(self, message: Message, growth: int, is_new: bool) -> None:
+        self._budget.reserve(growth + is_new * self._overhead)
+        self._sequence += 1
+        self._index.set(message.topic_name, (self._sequence, message.bare()))
+        self.size += growth
+        if message.expires_at is not None:
+            self._schedule_expiry(message.expires_at, message.topic_name)
+
+    def _write_row(self, journal: Journal, message: Message) -> None:
+        topic_name = message.topic_name
+        is_new = topic_name not in self._row_ids
+        if is_new:
+            self._row_ids[topic_name] = journal.new_id()
+        journal.add_reference(message)
+        replaced = self._get(topic_name)
+        previous = None if replaced is None else as_message(replaced)
+        pending = self._unstored.get(topic_name)
+        if pending is not None and pending.batch == journal.open_batch and pending.message.qos == 1:
+            previous = pending.previous  # if this batch fails, both messages are refused
+        row = RetainedRow(self, message.bare(), previous, journal.open_batch)
+        self._unstored[topic_name] = row
+        journal.put(Table.RETAINED, self._row_ids[topic_name], retained_row, row, new=is_new)
+        if replaced is not None:
+            journal.remove_reference(as_message(replaced))
+
+    # ---- removing
+
+    def delete(self, topic_name: str) -> None:
+        """Delete the topic's retained message, if it has one."""
+        entry = self._index.pop(topic_name)
+        if entry is None:
+            return
+        _, message = entry
+        if self._journal is not None:
+            self._journal.delete(Table.RETAINED, self._row_ids.pop(topic_name))
+            self._journal.remove_reference(as_message(message))
+        size = retained_size(message)
+        self.size -= size
+        self._budget.release(size + self._overhead)
+
+    def revoke(self, message: Message, previous: Message | None) -> None:
+        """Undo the `put` that replaced *previous* with *message*."""
+        current = self._get(message.topic_name)
+        if current is not None and as_message(current).record is message.record:
+            if previous is None:
+                self.delete(message.topic_name)
+            else:
+                self.put(previous, owned=True)
+            return
+        # A newer message has replaced it. If that one fails too, it must not bring this one back.
+        pending = self._unstored.get(message.topic_name)
+        if pending is not None and pending.previous is not None and pending.previous.record is message.record:
+            pending.previous = previous
+
+    def _schedule_expiry(self, expires_at: float, topic_name: str) -> None:
+        heapq.heappush(self._deadlines, (expires_at, self._sequence, topic_name))
         if len(self._deadlines) > 2 * len(self._index) + 1000:
-            # Messages replaced long before their deadline leave entries behind.
+            # Messages replaced long before their deadline leave stale entries behind.
             self._deadlines = [
-                (message.expires_at, number, name)
-                for name, (number, message) in self._index.items()
+                (message.expires_at, sequence, name)
+                for name, (sequence, message) in self._index.items()
                 if isinstance(message, Message) and message.expires_at is not None
             ]
             heapq.heapify(self._deadlines)
 
-    def check_quota(self, message: Message) -> int:
-        """The bytes by which `put` would grow the store. Raises QuotaExceeded if that is too much."""
-        stored = self._index.get(message.topic_name)
-        growth = message.size - (0 if stored is None else retained_size(stored[1]))
-        self._check(growth, stored is None)
-        return growth
-
-    def _check(self, growth: int, is_new: bool) -> None:
-        if is_new and len(self._index) >= self._maximum_messages:
-            raise QuotaExceeded(f"{self._maximum_messages} retained messages are stored")
-        if growth > 0 and self.size + growth > self._maximum_bytes:
-            raise QuotaExceeded(f"{self._maximum_bytes} bytes of retained messages are stored")
-        if growth > 0 and not self._budget.has_room(growth + is_new * self._overhead):
-            raise QuotaExceeded("the byte budget of the broker is spent")
-
-    def delete(self, topic_name: str) -> None:
-        """Forget the message of *topic_name*, if there is one."""
-        old = self._index.pop(topic_name)
-        if old is not None:
-            if self._journal is not None:
-                self._journal.delete(Table.RETAINED, self._rows.pop(topic_name))
-                self._journal.remove_reference(as_message(old[1]))
-            self.size -= retained_size(old[1])
-            self._budget.release(retained_size(old[1]) + self._overhead)
-
-    def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
-        """See RetainedStore. What is changed from now on is left out: a subscriber has it as a live one."""
-        return self._stretches(topic_filter, now, self._changes)
-
-    def _stretches(self, topic_filter: str, now: float, newest: int) -> Iterator[list[Retained]]:
-        for stretch in self._index.slices(topic_filter):
-            yield [
-                message
-                for number, message in stretch
-                if number <= newest and (isinstance(message, tuple) or _is_live(message, now))
-            ]
-
-    def is_current(self, message: Retained) -> bool:
-        """See RetainedStore."""
-        if isinstance(message, Message):
-            stored = self._index.get(message.topic_name)
-            return stored is not None and stored[1] is message
-        stored = self._index.get(message[1])
-        return stored is not None and not isinstance(stored[1], Message) and stored[1][0] is message[0]
-
     def clean_expired(self, now: float) -> int:
-        """Delete what has expired by *now*; how many. Costs nothing when nothing has."""
+        """Delete the expired messages, without visiting the others. Return how many were deleted."""
         deleted = 0
         while self._deadlines and self._deadlines[0][0] <= now:
-            _, number, topic_name = heapq.heappop(self._deadlines)
-            stored = self._index.get(topic_name)
-            if stored is not None and stored[0] == number:
+            _, sequence, topic_name = heapq.heappop(self._deadlines)
+            entry = self._index.get(topic_name)
+            if entry is not None and entry[0] == sequence:
                 self.delete(topic_name)
                 deleted += 1
         return deleted
+
+
+def _store_full_error(setting: str, value: int) -> QuotaExceeded:
+    return QuotaExceeded(f"the retained store is full (capacity.{setting} = {value})")

@@ -184,9 +184,9 @@ def test_a_million_moves_leave_a_small_heap() -> None:
     for number in range(1_000_000):
         session = sessions[number % 100]
         session.expires_at = 1e6 + choose.random()
-        manager._ends.schedule(session, sessions)
+        manager._session_deadlines.schedule(session, sessions)
         if number % 97 == 0:
-            largest = max(largest, len(manager._ends._heap))
+            largest = max(largest, len(manager._session_deadlines._heap))
     assert largest <= 2 * 100 + 1001
     assert manager.clean_expired(1e6) == []
     assert sorted(names(manager.clean_expired(2e6)), key=int) == [str(number) for number in range(100)]
@@ -197,7 +197,7 @@ def test_reminders_of_connected_clients_are_swept_out_too() -> None:
     for number in range(5000):
         end_at(manager, "a", 1e6 + number)
         end_at(manager, "a", NEVER)
-    assert len(manager._ends._heap) <= 1002
+    assert len(manager._session_deadlines._heap) <= 1002
     assert manager.clean_expired(2e6) == []
 
 
@@ -211,7 +211,7 @@ def test_a_look_at_deadlines_costs_what_is_due() -> None:
         return session.expires_at
 
     manager = manager_with(*map(str, range(10_000)))
-    manager._ends = DeadlineHeap(when)
+    manager._session_deadlines = DeadlineHeap(when)
     for number, session in enumerate(manager):
         end_at(manager, session.client_id, 1000 + number)
     asked = 0
