@@ -1,4 +1,14 @@
-"""Client: one connection that speaks MQTT."""
+"""One MQTT connection: its identity, its read loop, and the packets sent to it.
+
+An idle client has no task and no buffers. When bytes arrive, the transport calls `Client.take`, which offers
+them to the fast lane. The read coroutine, `Client.read_loop`, decodes the remainder and calls the packet
+handlers one at a time. It returns as soon as there is no more input.
+
+Sending never waits: packets go to `client.output` (see output.py, which has the write coroutine). While that
+queue is full, QoS 0 messages are dropped and QoS 1 and 2 messages stay in the session.
+
+The rules of the protocol are in handlers/, and state that outlives the connection is in the `Session`.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +25,7 @@ from typing import Any, Final
 
 from broker.config import Protocol
 from broker.errors import (
+    DisconnectedByClient,
     ImplementationSpecificError,
     MqttError,
     PacketTooLarge,
@@ -22,10 +33,17 @@ from broker.errors import (
     QuotaExceeded,
     StreamEnded,
 )
+from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
-from broker.mqtt.identity import EMPTY_CLIENT_STATE, HANDLER_RUNNING, NO_BACKPRESSURE, READ_FINISHED
-from broker.mqtt.identity import Phase as Phase
-from broker.mqtt.output import OutputContext, OutputQueue
+from broker.hook.eager import PendingResult
+from broker.mqtt.client_state import (
+    EMPTY_CLIENT_STATE,
+    OPTIONS_BEFORE_CONNECT,
+    OptionalClientState,
+    ReadState,
+)
+from broker.mqtt.client_state import Phase as Phase
+from broker.mqtt.output import NO_BACKPRESSURE, AckSubject, OutputContext, OutputQueue
 from broker.mqtt.refusal import check_first_bytes, encode_connack_refusal, encode_disconnect, error_properties
 from broker.packet.codec import fit
 from broker.packet.enums import Version
@@ -35,106 +53,286 @@ from broker.packet.reader import PacketReader, Readers
 from broker.session.alias import encode_aliased
 from broker.session.session import Session
 from broker.stats import Stats
-from broker.transport.base import Connection, FramingError
+from broker.transport.base import Connection, FramingError, Peer
 
 log = logging.getLogger("broker.client")
 
-ACK: Final = Struct(">BBH")  # PUBACK, PUBREC, PUBREL and PUBCOMP with Reason Code 0x00, in every version
-EMPTY_DISCONNECT: Final = b"\xe0\0"  # DISCONNECT with nothing in it
-UPLOAD_STEP_BYTES: Final = 1024
-# seconds of packets of one client, or of all that are as busy, until everybody has a turn
-TIME_SLICE_SECONDS = 0.01
-# bytes of an unfinished packet that are too many when memory is short
-LOW_MEMORY_PARTIAL_BYTES: Final = 64 * 1024
+SUCCESS_ACK: Final = Struct(">BBH")  # PUBACK, PUBREC, PUBREL or PUBCOMP, in every protocol version
+EMPTY_DISCONNECT: Final = b"\xe0\0"
+UPLOAD_STEP_BYTES: Final = 1024  # progress on an incomplete packet that restarts the timeouts
+LOW_MEMORY_PARTIAL_BYTES: Final = 64 * 1024  # the largest incomplete packet to keep when memory is short
+HANDLER_RUNNING: Final = inf  # a value of `last_packet_at` that suspends the client's timeouts
+ACTIVITY_TICKS_PER_SECOND: Final = 8
+TIME_SLICE_SECONDS = 0.01  # how long all busy read loops together run before they yield to the event loop
+
+# Looking up an enum member is slow on Python 3.11, and these are needed for every message.
+NEW: Final = Phase.NEW
+CLOSED: Final = Phase.CLOSED
 
 
 @dataclass(slots=True, kw_only=True)
 class ClientContext(OutputContext):
-    """What all clients of one broker share."""
+    """The objects and callbacks that all clients of one broker share."""
 
     protocol: Protocol
     readers: Readers
+    # Reports a dropped message, given the client_id, the message and the reason.
     dropped: Callable[[str, Message | None, str], None]
+    # Calls the handler of a packet, and returns an awaitable if the handler has to wait.
     dispatch: Callable[[Client, Packet], Awaitable[None] | None]
-    serve: Callable[[Client, bytes], None]  # runs a client that has this to read, or more, or is at its end
-    fast_lane: Callable[[Client, bytes], bytes]  # the fast lane: gives what it does not take
-    retry_fast_lane_in_task: bool = False  # in a task it takes more
-    coarse_time: float = -inf  # when somebody was heard last, rounded up
-    on_delivered: Callable[[str, Message, int], None] | None = None  # a PUBLISH is on its way
-    # the same for CONNECT and DISCONNECT; whether it took it
+    # Starts `Client.run` with the given bytes, and cleans up if the connection ends.
+    serve: Callable[[Client, bytes], None]
+    # Handles leading packets without decoding them, and returns the remaining bytes.
+    fast_lane: Callable[[Client, bytes], bytes]
+    # Handles a simple CONNECT or DISCONNECT, and returns whether it did.
     fast_connect: Callable[[Client, bytes], bool] | None
-    # what an acknowledgement becomes
-    reject_unstored: Callable[[Client, bytes, Any, Exception], bytes | None]
+    # Revokes a message that could not be stored, and returns the negative acknowledgement.
+    reject_unstored: Callable[[Client, bytes, Message | None, Exception], bytes | None]
+    on_delivered: Callable[[str, Message, int], None] | None = None
+    retry_fast_lane_in_task: bool = False  # the fast lane can run async hooks only in the client's task
+    coarse_time: float = -inf  # see `Client.record_activity`
 
 
 def no_fast_lane(client: Client, data: bytes) -> bytes:
-    """The fast lane while it is closed."""
+    """Stand in for the fast lane when it is disabled."""
     return data
 
 
-class Client(OutputQueue[ClientContext]):
-    """One connection that speaks MQTT.
-
-    What arrives is offered to the fast lane; `read_loop` alone decodes the rest and runs handlers, one packet
-    after the other. What is to be sent is put into the OutputQueue that it is; nothing that sends ever waits.
-    While the socket takes no more, QoS 0 is dropped and counted when `full`, QoS 1 and 2 stay in the session;
-    who leaves too many control packets unread is not read.
-    """
+class Client:
+    """One MQTT connection. Use it only in the event loop's thread."""
 
     __slots__ = (
-        "quota_user_name",
-        "reader",
-        "session",
-        "task",
-    )
+        "_client_id", "_connection", "_context", "_user_name", "cached_info", "close_reason",
+        "last_packet_at", "optional", "options", "output", "phase", "quota_user_name", "read_state", "reader",
+        "session", "task", "version",
+    )  # fmt: skip
+
+    origin: Final = "client"  # for the publish pipeline
 
     def __init__(self, connection: Connection, context: ClientContext) -> None:
-        super().__init__(connection, context)
-        self.task: asyncio.Task[Any] | None = None  # what reads, unless the loop itself does
-        self.record_activity()  # until it is connected: when it was accepted
-        self.reader: PacketReader | None = None  # while something is read, or a packet is not whole
+        self._connection = connection
+        self._context = context
+        self._client_id = ""
+        self._user_name: str | None = None
+        # Once this exists it holds the client_id and the user_name, because hooks may change them there.
+        self.cached_info: ClientInfo | None = None
+        self.quota_user_name: str | None = None  # the user whose connection quota this client uses
+        self.version = Version.MQTT_5
+        self.options = OPTIONS_BEFORE_CONNECT
+        self.optional = EMPTY_CLIENT_STATE
         self.session: Session | None = None
-        self.quota_user_name: str | None = None  # the User Name that it counts for
+        self.phase = Phase.NEW
+        self.close_reason: MqttError | None = None  # the first reason wins
+        self.read_state: int = ReadState.IDLE
+        self.reader: PacketReader | None = None  # borrowed from a pool while there is input to decode
+        self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
+        self.last_packet_at = 0.0  # before CONNECT, the time at which the connection was accepted
+        self.output = OutputQueue(connection, context, self)
+        self.record_activity()
+
+    # ---- identity
+
+    @property
+    def client_id(self) -> str:
+        return self._client_id if self.cached_info is None else self.cached_info.client_id
+
+    @client_id.setter
+    def client_id(self, client_id: str) -> None:
+        self._client_id = client_id
+        if self.cached_info is not None:
+            self.cached_info.client_id = client_id
+
+    @property
+    def user_name(self) -> str | None:
+        return self._user_name if self.cached_info is None else self.cached_info.user_name
+
+    @user_name.setter
+    def user_name(self, user_name: str | None) -> None:
+        self._user_name = user_name
+        if self.cached_info is not None:
+            self.cached_info.user_name = user_name
+
+    @property
+    def peer(self) -> Peer:
+        """The remote end of the connection."""
+        return self._connection.peer
+
+    @property
+    def info(self) -> ClientInfo:
+        """The view of this client that hooks receive. It is created on first use to save memory."""
+        return self.create_info(self.peer) if self.cached_info is None else self.cached_info
+
+    def create_info(self, peer: Peer) -> ClientInfo:
+        """Create `info`. Its traffic counters start now."""
+        self.cached_info = ClientInfo(
+            self._client_id, self.version, self._user_name, None, self.options.clean_start,
+            self.options.keep_alive, peer.address, peer.transport, peer.listener, peer.local,
+            peer.certificate, authenticated=self.phase is Phase.CONNECTED, dropped=self.dropped,
+        )  # fmt: skip
+        return self.cached_info
+
+    def mark_authenticated(self) -> None:
+        """Record for hooks that the connection was accepted, and forget the password."""
+        if self.cached_info is not None:
+            self.cached_info.authenticated = True
+            self.cached_info.password = None
+
+    # ---- state
 
     @property
     def is_closing(self) -> bool:
-        """Asked anew after each packet: of `close_reason` itself mypyc would not believe that it changes."""
+        """True once there is a `close_reason`. Unlike the attribute, mypyc does not narrow this."""
         return self.close_reason is not None
 
-    def count_drop(self, reason: str) -> None:
-        """A message to or from this client was dropped."""
-        optional = self.ensure_optional()
-        optional.dropped = optional.dropped or Counter()
-        optional.dropped[reason] += 1
-        if self._info is not None:
-            self._info.dropped += 1
+    @property
+    def disconnected_normally(self) -> bool:
+        """True if the client sent DISCONNECT with Reason Code 0x00."""
+        return isinstance(self.close_reason, DisconnectedByClient) and self.close_reason.reason == 0
+
+    @property
+    def read_finished(self) -> bool:
+        return self.read_state is ReadState.FINISHED
+
+    @property
+    def handler_running(self) -> bool:
+        """True while the broker is busy with this client's packets and reads no further ones."""
+        return self.last_packet_at == HANDLER_RUNNING
+
+    @property
+    def full(self) -> bool:
+        """True while the output queue has no room for messages."""
+        return self.output.backpressure.full
+
+    @property
+    def needs_own_encoding(self) -> bool:
+        """True if a Maximum Packet Size or Topic Aliases rule out sharing packets with other clients."""
+        return self.options.maximum_packet_size is not None or self.optional.outbound_aliases is not None
+
+    @property
+    def supports_retain_as_published(self) -> bool:
+        return self.version is Version.MQTT_5 or self.options.is_bridge
+
+    @property
+    def idle_memory_bytes(self) -> int:
+        """The approximate memory that the connection uses while idle."""
+        return self._connection.cost
+
+    @property
+    def memory_is_low(self) -> bool:
+        """True while the broker is short of memory, which shortens this client's timeouts."""
+        return self._context.budget.is_low
+
+    def ensure_optional(self) -> OptionalClientState:
+        """Return this client's optional state, allocating it on first use."""
+        if self.optional is EMPTY_CLIENT_STATE:
+            self.optional = OptionalClientState()
+        return self.optional
+
+    def release_idle_state(self) -> None:
+        """Free the buffers and tables that an idle client does not need."""
+        self.output.release_idle_state()
+        if self.session is not None and self.session.client is self:
+            self.session.release_idle_state()
 
     def record_activity(self) -> None:
-        """A packet of it was read now. Who is heard in the same eighth of a second has the same 32 bytes."""
-        context, now = self._context, self._context.clock()
+        """Restart the Keep Alive timeout.
+
+        Clients that are active in the same tick share one float object. Rounding up ensures that no
+        timeout fires early.
+        """
+        context = self._context
+        now = context.clock()
         if now > context.coarse_time:
-            context.coarse_time = ceil(8 * now) / 8  # none is ever thought to be silent too early
+            context.coarse_time = ceil(now * ACTIVITY_TICKS_PER_SECOND) / ACTIVITY_TICKS_PER_SECOND
         self.last_packet_at = context.coarse_time
 
-    # ---- the life of the connection
+    # ---- counters
+
+    @property
+    def dropped(self) -> int:
+        """The number of messages to or from this connection that have been dropped."""
+        return 0 if self.optional.dropped is None else self.optional.dropped.total()
+
+    def count_drop(self, reason: str) -> None:
+        """Count a dropped message to or from this client."""
+        optional = self.ensure_optional()
+        if optional.dropped is None:
+            optional.dropped = Counter()
+        optional.dropped[reason] += 1
+        if self.cached_info is not None:
+            self.cached_info.dropped += 1
+
+    def count_bytes_received(self, size: int) -> None:
+        """Add *size* to the counters of the broker and of this client."""
+        self._context.stats.bytes_received += size
+        if self.cached_info is not None:
+            self.cached_info.bytes_received += size
+
+    def count_publish_received(self) -> None:
+        if self.cached_info is not None:
+            self.cached_info.publish_received += 1
+
+    def count_publish_sent(self, count: int) -> None:
+        if self.cached_info is not None:
+            self.cached_info.publish_sent += count
+
+    # ---- reading
+
+    def take(self, data: bytes) -> bytes:
+        """Handle bytes from the transport. Return those that it must buffer for a running read loop."""
+        if self.read_state:
+            return data
+        if self.phase is NEW or data == EMPTY_DISCONNECT:
+            fast_connect = self._context.fast_connect
+            if fast_connect is not None and fast_connect(self, data):
+                return b""
+        remainder = self._offer_to_fast_lane(data)
+        self.count_bytes_received(len(data) - len(remainder))
+        if remainder and self._start_reading(remainder):
+            return b""
+        return remainder
+
+    def left(self) -> None:
+        """Start the read loop, because the transport has buffered input or has reached its end."""
+        self._start_reading(b"")
+
+    def _start_reading(self, data: bytes) -> bool:
+        """Start the read loop with *data*. Return False if it is already running or has finished."""
+        if self.read_state:
+            return False
+        self.read_state = ReadState.READING
+        self._context.serve(self, data)
+        return True
+
+    def _offer_to_fast_lane(self, data: bytes) -> bytes:
+        """Return the part of *data* that the fast lane does not handle."""
+        try:
+            return self._context.fast_lane(self, data)
+        except Exception as error:
+            self.abort_on_internal_error(error, "fast lane")
+        return b""
 
     async def run(self, data: bytes = b"") -> bool:
-        """Read *data* and all there is: True. Or until the connection ends: `close_reason` tells why."""
-        self.task, ended = asyncio.current_task(), True
+        """Run the read loop and handle its errors.
+
+        Return True if the client is idle again, or False if the connection ended for `close_reason`.
+        """
+        self.task = asyncio.current_task()
+        ended = True
         try:
             ended = await self.read_loop(data)
         except MqttError as error:
             self.fail(error)
         except FramingError as error:
-            self.close_reason = self.close_reason or StreamEnded(f"connection lost: {error}")
+            self._set_close_reason(StreamEnded(f"connection lost: {error}"))
         except ConnectionError as error:
-            self.close_reason = self.close_reason or self._stream_ended(f"connection lost: {error}")
+            self._record_end_of_stream(f"connection lost: {error}")
         except asyncio.CancelledError:
             if self.close_reason is None:
                 self.end(MqttError("cancelled"))
                 raise
-            if self_task := asyncio.current_task():
-                self_task.uncancel()  # it was `end` that stopped the loop
+            if task := asyncio.current_task():
+                task.uncancel()  # `end` only meant to stop the loop; the task still has to clean up
         except Exception:
             log.exception("client %r from %s: unexpected error", self.client_id, self.peer.address)
             self.fail(ImplementationSpecificError("unexpected error in the read loop"))
@@ -144,326 +342,221 @@ class Client(OutputQueue[ClientContext]):
                 self.end_reading()
         self.release_reader()
         if not ended:
-            self.read_state = 0
+            self.read_state = ReadState.IDLE
         return not ended
 
-    def _stream_ended(self, text: str) -> StreamEnded:
-        is_probe = self.phase is Phase.NEW and not self.partial_bytes
-        return ProbeEnded(text) if is_probe else StreamEnded(text)
-
-    def end_reading(self) -> None:
-        """Nothing more is read."""
-        self.read_state = READ_FINISHED
-        self.discard_prechecked()
-        if self.optional.write_task:
-            self.optional.write_task.cancel()
-        if not self.closed:
-            self._close()
-        self._connection.attach(None)
-
-    def left(self) -> None:
-        """Something must be read, or it is the end: see transport.Reader."""
-        if not self.read_state:
-            self.read_state = 1
-            self._context.serve(self, b"")
-
     async def read_loop(self, data: bytes = b"") -> bool:
-        """Bytes in, packets to their handlers, until all is read or the stream has ended; whether it has.
+        """Decode and handle *data* and all buffered input. Return True if the connection has ended.
 
-        Whoever sends much, or what takes long, goes on after everybody else had a turn.
+        *data* has already been offered to the fast lane.
         """
-        connection, reader, context = self._connection, self.ensure_reader(), self._context
-        stats, dispatch = context.stats, context.dispatch
-        offer = None if context.fast_lane is no_fast_lane else self._offer
+        context = self._context
+        stats = context.stats
+        dispatch = context.dispatch
+        reader = self.ensure_reader()
+        fast_lane = None if context.fast_lane is no_fast_lane else self._offer_to_fast_lane
         while not self.is_closing:
-            if not data and not connection.has_unread():
-                return False
-            fresh = not data or context.retry_fast_lane_in_task  # else what was given was offered before
-            data = data or await connection.read()
+            should_offer = not data or context.retry_fast_lane_in_task
             if not data:
-                self.close_reason = self.close_reason or self._stream_ended(
-                    "closed by the client without DISCONNECT"
-                )
+                if not self._connection.has_unread():
+                    return False
+                data = await self._connection.read()
+            if not data:
+                self._record_end_of_stream("closed by the client without DISCONNECT")
                 return True
-            stats.bytes_received += len(data)
             self.count_bytes_received(len(data))
-            if self.phase is Phase.NEW and not reader.partial:
+            if self.phase is NEW and not reader.partial:
                 check_first_bytes(data)
-            turn_ends, progressed = time_slice_deadline(stats), False
-            for packets in reader.parts(offer(data) if fresh and offer else data, offer):
+            deadline = time_slice_deadline(stats)
+            if should_offer and fast_lane is not None:
+                data = fast_lane(data)
+            completed_packet = False
+            for packets in reader.parts(data, fast_lane):
+                completed_packet = True
                 stats.messages_received += len(packets)
-                self.last_packet_at, progressed = HANDLER_RUNNING, True
+                self.last_packet_at = HANDLER_RUNNING
                 if self.optional.partial_reserved_bytes:
-                    self._count_partial(0)  # it is whole: whoever keeps it counts it
+                    self._reserve_partial(0)  # the session or store that keeps the message reserves it now
                 for packet in packets:
-                    waits = dispatch(self, packet)
-                    if waits is not None:
-                        await waits
+                    pending = dispatch(self, packet)
+                    if pending is not None:
+                        await pending
                     if self.close_reason is not None:
                         return True
-                    if monotonic() > turn_ends:
-                        turn_ends = await yield_time_slice(stats)
-                del packet, packets  # or they would be held until something comes again
-                if self.should_pause_reading:
-                    await self._until_taken()
-            if progressed:
-                self.record_activity()  # our own time is not the client's silence [B08]
+                    if monotonic() > deadline:
+                        deadline = await yield_time_slice(stats)
+                del packet, packets  # do not keep payloads alive while waiting
+                if self.output.should_pause_reading:
+                    await self._pause_reading()
+            if completed_packet:
+                self.record_activity()  # time spent in handlers does not count against the Keep Alive
             if reader.error is not None:
                 raise reader.error
             data = b""
-            self.track_partial_packet(progressed)
-            if self.should_pause_reading:
-                await self._until_taken()
+            self.track_partial_packet(completed_packet)
+            if self.output.should_pause_reading:
+                await self._pause_reading()
         return True
 
-    def take(self, data: bytes) -> bytes:
-        """*data* arrived: the read loop has what the fast lane leaves. See transport.Reader."""
-        if self.read_state:
-            return data
-        connect_path = self._context.fast_connect
-        if (
-            connect_path is not None
-            and (self.phase is Phase.NEW or data == EMPTY_DISCONNECT)
-            and connect_path(self, data)
-        ):
-            return b""
-        rest = self._offer(data)
-        self._context.stats.bytes_received += len(data) - len(rest)
-        self.count_bytes_received(len(data) - len(rest))
-        if rest and not self.read_state:
-            self.read_state, data, rest = 1, rest, b""
-            self._context.serve(self, data)
-        return rest
-
-    def _offer(self, data: bytes) -> bytes:
-        """The fast lane takes what it can of *data*; gives the rest."""
-        try:
-            return self._context.fast_lane(self, data)
-        except Exception as error:
-            self.abort_on_internal_error(error, "fast lane")
-        return b""
-
-    def track_partial_packet(self, progressed: bool) -> None:
-        """What came was read as far as it is whole; *progressed* says that some was. Raises QuotaExceeded."""
-        held, budget = self.partial_bytes, self._context.budget
-        if not held and self.optional is EMPTY_CLIENT_STATE:
-            return
-        optional = self.ensure_optional()
-        if not held:
-            optional.partial_since = None
-        elif progressed or optional.partial_since is None:
-            optional.partial_since = self._context.clock()
-        elif self._is_steady_upload(held):
-            optional.partial_since = self._context.clock()
-            self.record_activity()
-        self._count_partial(held)
-        if held > LOW_MEMORY_PARTIAL_BYTES and (
-            budget.is_exhausted or (budget.is_low and self.phase is not Phase.CONNECTED)
-        ):
-            raise QuotaExceeded("no memory for the rest of a large packet (capacity.maximum_bytes)")
-
-    def _is_steady_upload(self, held: int) -> bool:
-        """Return True if an unfinished packet has grown enough to restart the client's timeouts."""
-        if self.phase is not Phase.CONNECTED or self.memory_is_low:
-            return False
-        return held // UPLOAD_STEP_BYTES > self.optional.partial_reserved_bytes // UPLOAD_STEP_BYTES
-
-    def _count_partial(self, held: int) -> None:
-        held, counted = 0 if self.closed else held, self.optional.partial_reserved_bytes
-        if held != counted:
-            self._context.budget.reserve(held - counted)
-            self.ensure_optional().partial_reserved_bytes = held
-
-    # ---- its reader: an idle connection has none
-
-    @property
-    def partial_bytes(self) -> int:
-        """Bytes of an unfinished packet that are held."""
-        return 0 if self.reader is None else self.reader.partial
+    async def _pause_reading(self) -> None:
+        """Wait for the client's replies to drain. The pause does not count against its Keep Alive."""
+        self.last_packet_at = HANDLER_RUNNING
+        await self.output.wait_to_resume_reading()
+        self.record_activity()
 
     def ensure_reader(self) -> PacketReader:
-        """Its reader, to read or to hold something."""
+        """Return this client's packet reader, borrowing one from the pool if necessary."""
         if self.reader is None:
-            self.reader = self._context.readers.take(None if self.phase is Phase.NEW else self.version)
+            self.reader = self._context.readers.take(None if self.phase is NEW else self.version)
         return self.reader
 
     def release_reader(self) -> None:
-        """Nobody reads: one that holds nothing is for whoever needs one next."""
+        """Return the packet reader to the pool, unless it holds an incomplete packet."""
         reader = self.reader
         if reader is not None and self.phase > Phase.AUTHENTICATING and self._context.readers.give(reader):
             self.reader = None
 
-    @property
-    def memory_is_low(self) -> bool:
-        """Whether memory is short: an unfinished packet has a moment only."""
-        return self._context.budget.is_low
-
-    async def _until_taken(self) -> None:
-        """The client reads nothing of what it asks for: read no more of it until it does."""
-        self.last_packet_at = HANDLER_RUNNING  # the time we do not read is not held against the client
-        await self.wait_to_resume_reading()
-        self.record_activity()
-
-    def fail(self, error: MqttError) -> None:
-        """A breach by the client, or our own failure: say the Reason Code where the version has a way."""
-        error.__traceback__ = error.__context__ = error.__cause__ = None  # their frames hold what was read
-        if self.phase in (Phase.NEW, Phase.AUTHENTICATING):
-            self.refuse_connect(error)
-        else:
-            self.end(error)
+    # ---- incomplete packets
 
     @property
-    def _version_said(self) -> Version | None:
-        """The version that CONNECT names; None while that is not known."""
-        if self.reader is not None:
-            return self.reader.version
-        return None if self.phase is Phase.NEW else self.version
+    def partial_bytes(self) -> int:
+        """The number of bytes received so far of an incomplete packet."""
+        return 0 if self.reader is None else self.reader.partial
 
-    def refuse_connect(self, error: MqttError) -> None:
-        """Answer CONNECT with *error*, or with nothing where the standard has no answer, and close."""
-        protocol = self._context.protocol
-        data = encode_connack_refusal(error, self._version_said, self.options.maximum_packet_size, protocol)
-        if self.phase is not Phase.CLOSED:
-            self._context.stats.connections_refused += 1
-            self.phase = Phase.CLOSED
-            self.close_reason = self.close_reason or error
-            if data:
-                self.write(data)
-            self._close()
+    def track_partial_packet(self, completed_packet: bool) -> None:
+        """Update the timeout and the reserved memory of an incomplete packet after a read.
 
-    def end(self, error: MqttError, *, flush: bool = False) -> None:
-        """Close from our side: DISCONNECT with the Reason Code to a 5.0 client, nothing to 3.x [4.13].
-
-        What collected in this turn leaves first; what waits for a socket that takes no more is thrown
-        away, unless *flush*. May be called from anywhere; the read loop is stopped where it stands.
+        *completed_packet* says whether the read completed an earlier packet. Raise QuotaExceeded if there
+        is no memory for the incomplete one.
         """
-        if self.phase is Phase.CLOSED:
+        size = self.partial_bytes
+        if not size and self.optional is EMPTY_CLIENT_STATE:
             return
-        connected = self.phase is Phase.CONNECTED
-        self.close_reason = self.close_reason or error
-        if flush or not self.blocked:
-            self.release_acknowledgements()
-            self.flush()
-        self.discard_output()
-        if connected and self.version is Version.MQTT_5:
-            self._say_disconnect(error)
-        self.phase = Phase.CLOSED
-        self._close()
-        if self.task is not None and self.task is not asyncio.current_task():
-            cancel_task(self.task)
+        optional = self.ensure_optional()
+        if not size:
+            optional.partial_since = None
+        elif completed_packet or optional.partial_since is None:
+            optional.partial_since = self._context.clock()
+        elif self._is_steady_upload(size):
+            optional.partial_since = self._context.clock()
+            self.record_activity()
+        self._reserve_partial(size)
+        if size > LOW_MEMORY_PARTIAL_BYTES:
+            budget = self._context.budget
+            if budget.is_exhausted or (budget.is_low and self.phase is not Phase.CONNECTED):
+                raise QuotaExceeded("no memory for the rest of a large packet (capacity.maximum_bytes)")
 
-    def _say_disconnect(self, error: MqttError) -> None:
-        data = encode_disconnect(error, self.options.maximum_packet_size, self._context.protocol)
-        if data and not self.corked:  # a CONNACK that was not sent comes before everything
-            self._context.stats.messages_sent += 1
-            self.write(data)
+    def _is_steady_upload(self, size: int) -> bool:
+        """Return True if an incomplete packet has grown enough to restart the client's timeouts."""
+        if self.phase is not Phase.CONNECTED or self.memory_is_low:
+            return False
+        return size // UPLOAD_STEP_BYTES > self.optional.partial_reserved_bytes // UPLOAD_STEP_BYTES
 
-    def flush_and_close(self) -> None:
-        """The client said DISCONNECT: send what is queued, read no more, close [MQTT-3.14.4-2]."""
-        self.flush()
-        self.phase = Phase.CLOSED
-        self._close()
-
-    def abort(self, error: MqttError) -> None:
-        """Give the connection up at once, as after a network failure."""
-        self.close_reason = self.close_reason or error
-        self.phase = Phase.CLOSED
-        self._connection.abort()
-
-    def _close(self) -> None:
-        if self.phase is not Phase.CLOSED:
-            self.flush()
-            self.phase = Phase.CLOSED
-        self.close_output()
-        if self.reader is not None:
-            self.reader.discard()
-        self._count_partial(0)
-        if self.optional.inbound_aliases is not None:
-            self.optional.inbound_aliases.clear()
-        self._connection.close()
-
-    async def wait_closed(self) -> None:
-        """Wait until the bytes are gone and the connection with them."""
-        await self._connection.wait_closed()
-
-    def cancel(self) -> None:
-        """Stop the read loop where it stands."""
-        if self.task is not None:
-            cancel_task(self.task)
+    def _reserve_partial(self, size: int) -> None:
+        """Set the incomplete packet's share of the memory budget to *size* bytes."""
+        if size and self.output.closed:
+            size = 0
+        reserved = self.optional.partial_reserved_bytes
+        if size != reserved:
+            self._context.budget.reserve(size - reserved)
+            self.ensure_optional().partial_reserved_bytes = size
 
     # ---- sending
 
     def publish(
-        self, message: Message, qos: int, retain: bool, identifiers: tuple[int, ...],
-        packet_id: int = 0, dup: bool = False, after: int = 0,
-    ) -> bool:  # fmt: skip
-        """Queue a PUBLISH; False: dropped and counted. See terms.Link, and Message.frame for its bytes."""
-        if (
-            qos == 0
-            and self.backpressure is not NO_BACKPRESSURE
-            and (self.full or (self.blocked and self.budget.is_low))
-        ):
-            reason = "outbound_full" if self.full else "memory"
-            self._context.dropped(self.client_id, message, reason)
+        self,
+        message: Message,
+        qos: int,
+        retain: bool,
+        identifiers: tuple[int, ...],
+        packet_id: int = 0,
+        dup: bool = False,
+        after: int = 0,
+    ) -> bool:
+        """Queue a PUBLISH with these Subscription Identifiers, to leave once journal batch *after* commits.
+
+        Return False if the message was dropped, and reported as such.
+        """
+        context = self._context
+        output = self.output
+        if qos == 0 and output.backpressure is not NO_BACKPRESSURE and self._drop_if_congested(message):
             return False
         if message.expires_at is not None:
-            message.count_down(self._context.clock())  # the frame says what is left, for all in this second
+            message.count_down(context.clock())  # updates the Message Expiry Interval in the shared frames
         if identifiers or dup or self.needs_own_encoding:
-            data = self._encode(message, qos, retain, identifiers, packet_id, dup)
+            data = self._encode_publish(message, qos, retain, identifiers, packet_id, dup)
             if data is None:
-                self._context.dropped(self.client_id, message, "packet_too_large")
+                context.dropped(self.client_id, message, "packet_too_large")
                 return False
         elif qos:
             head, tail = message.frame(self.version, qos, retain)
             data = b"".join((head, packet_id.to_bytes(2, "big"), tail))
         else:
             data = message.frame(self.version, 0, retain)[0]
-        self._context.stats.publish_sent += 1
+        context.stats.publish_sent += 1
         self.count_publish_sent(1)
-        if self.phase is Phase.CLOSED:
+        if self.phase is CLOSED:
             return True
-        if self._context.on_delivered is not None:
-            self._context.on_delivered(self.client_id, message, qos)
-        journal = self._context.journal
-        after = after or journal.delivery_gate_batch
-        if after or (qos and self.backpressure.gate and journal.failure is None):
-            self.put_after_commit(after, data)
+        if context.on_delivered is not None:
+            context.on_delivered(self.client_id, message, qos)
+        batch = after or context.journal.delivery_gate_batch
+        if batch or (qos and output.backpressure.gate and context.journal.failure is None):
+            output.put_after_commit(batch, data)
         else:
-            self.put(data)
+            output.put(data)
+        return True
+
+    def _drop_if_congested(self, message: Message) -> bool:
+        """Drop a QoS 0 message that has no room to wait for the socket. Return True if it was dropped."""
+        if self.output.full:
+            reason = "outbound_full"
+        elif self.output.blocked and self.memory_is_low:
+            reason = "memory"
+        else:
+            return False
+        self._context.dropped(self.client_id, message, reason)
         return True
 
     def publish_queued_run(self, session: Session) -> bool:
-        """See terms.Link. Runs are the fast lane's: it knows what to do with their PUBACKs."""
+        """Send the front of the session's queue as one run. Return False if it must be sent one by one."""
         context = self._context
+        # Only the fast lane can acknowledge a run without expanding it again.
         if (
             self.needs_own_encoding
             or context.fast_lane is no_fast_lane
             or context.journal.delivery_gate_batch
         ):
             return False
-        run, after = session.start_queued_run(self.version)
-        if run is not None and (after or (self.gate and context.journal.failure is None)):
-            self.put_after_commit(after, run.packets, None, run.count)
-        elif run is not None:
-            self.put(run.packets, run.count)
-        context.stats.publish_sent += 0 if run is None else run.count
-        return run is not None
+        run, batch = session.start_queued_run(self.version)
+        if run is None:
+            return False
+        if batch or (self.output.gate and context.journal.failure is None):
+            self.output.put_after_commit(batch, run.packets, None, run.count)
+        else:
+            self.output.put(run.packets, run.count)
+        context.stats.publish_sent += run.count
+        return True
 
-    def _encode(
-        self, message: Message, qos: int, retain: bool, identifiers: tuple[int, ...],
-        packet_id: int, dup: bool,
-    ) -> bytes | None:  # fmt: skip
-        """The PUBLISH for this client alone; None: it may not be sent that much [MQTT-3.1.2-24]."""
-        left = message.count_down(self._context.clock())
+    def _encode_publish(
+        self,
+        message: Message,
+        qos: int,
+        retain: bool,
+        identifiers: tuple[int, ...],
+        packet_id: int,
+        dup: bool,
+    ) -> bytes | None:
+        """Encode a PUBLISH for this client alone. Return None if it is too large [MQTT-3.1.2-24]."""
+        seconds_left = message.count_down(self._context.clock())
         encode = partial(
-            encode_publish, message, self.version, qos, retain,
-            dup=dup, packet_id=packet_id, subscription_identifiers=identifiers, message_expiry_interval=left,
+            encode_publish, message, self.version, qos, retain, dup=dup, packet_id=packet_id,
+            subscription_identifiers=identifiers, message_expiry_interval=seconds_left,
         )  # fmt: skip
         aliases = self.optional.outbound_aliases
         return encode_aliased(encode, message.topic_name, aliases, self.options.maximum_packet_size)
 
     def fits_packet_size(self, message: Message, qos: int, identifiers: tuple[int, ...]) -> bool:
-        """Whether its PUBLISH is within the client's Maximum Packet Size; see terms.Link."""
+        """Return True if the PUBLISH for *message* is within the client's Maximum Packet Size."""
         if self.options.maximum_packet_size is None:
             return True
         data = encode_publish(
@@ -471,91 +564,208 @@ class Client(OutputQueue[ClientContext]):
         )
         return len(data) <= self.options.maximum_packet_size
 
-    def release_idle_state(self) -> None:
-        super().release_idle_state()
-        if self.session is not None and self.session.client is self:
-            self.session.release_idle_state()
-
-    def on_writable(self) -> None:
-        """The socket takes data again: so may the session."""
-        if self.session is not None and self.session.client is self:
-            self.session.send_pending()
-
     def send(self, packet: Packet, after: int = 0) -> None:
-        """Queue a control packet; never dropped for data. One that cannot be made small enough ends us.
+        """Queue a control packet, to leave once journal batch *after* commits, or at once if that is 0.
 
-        It leaves when batch *after* is committed; 0: at once.
+        Close the connection if the packet cannot be made to fit the client's Maximum Packet Size.
         """
-        if self.phase is Phase.CLOSED:
+        if self.phase is CLOSED:
             return
         data = fit(packet, self.version, self.options.maximum_packet_size)
         if data is not None and after:
-            self.put_after_commit(after, data)
+            self.output.put_after_commit(after, data)
         elif data is not None:
-            self.put_control(data)
+            self.output.put_control(data)
         elif isinstance(packet, Connack):
             self.abort(PacketTooLarge("CONNACK does not fit the client's Maximum Packet Size"))
         else:
             self.end(PacketTooLarge(f"{type(packet).__name__} does not fit the client's Maximum Packet Size"))
 
-    def send_success_ack(self, first_byte: int, packet_id: int, after: int = 0, message: Any = None) -> None:
-        """PUBACK 0x40, PUBREC 0x50, PUBREL 0x62 or PUBCOMP 0x70 of success; see
-        OutputQueue.put_after_commit.
-        """
-        if self.phase is Phase.CLOSED:
-            return
-        if after or self.backpressure.gate:
-            self.put_after_commit(after, ACK.pack(first_byte, 2, packet_id), message)
-        else:
-            self.put_control(ACK.pack(first_byte, 2, packet_id))
+    def send_success_ack(
+        self, first_byte: int, packet_id: int, after: int = 0, subject: AckSubject = None
+    ) -> None:
+        """Queue a successful PUBACK, PUBREC, PUBREL or PUBCOMP without creating a packet object."""
+        self._queue_ack(SUCCESS_ACK.pack(first_byte, 2, packet_id), after, subject)
 
-    def send_ack(self, packet: Packet, after: int, message: Any = None) -> None:
-        """As `send_success_ack`, for one with another Reason Code."""
+    def send_ack(self, packet: Packet, after: int, subject: AckSubject = None) -> None:
+        """Queue an acknowledgement with any Reason Code. See `OutputQueue.put_after_commit`."""
         data = fit(packet, self.version, self.options.maximum_packet_size)
-        if data is None or self.phase is Phase.CLOSED:
+        if data is not None:
+            self._queue_ack(data, after, subject)
+
+    def _queue_ack(self, data: bytes, batch: int, subject: AckSubject) -> None:
+        if self.phase is CLOSED:
             return
-        if after or self.backpressure.gate:
-            self.put_after_commit(after, data, message)
+        if batch or self.output.backpressure.gate:  # acknowledgements must stay in order [MQTT5 4.6]
+            self.output.put_after_commit(batch, data, subject)
         else:
-            self.put_control(data)
-
-    # ---- what OutputQueue needs of it
-
-    def start_write_loop(self) -> None:
-        self.ensure_optional().write_task = asyncio.create_task(self._guarded_write_loop())
-
-    async def _guarded_write_loop(self) -> None:
-        try:
-            await self.write_loop()
-        except Exception as error:
-            self.on_write_error(error)
-
-    def on_write_error(self, error: Exception) -> None:
-        self.abort_on_internal_error(error, "write loop")
-
-    def abort_on_internal_error(self, error: Exception, where: str) -> None:
-        """A bug of ours, outside of the read loop: it costs this client its connection."""
-        log.error("client %r from %s: unexpected error", self.client_id, self.peer.address, exc_info=error)
-        self.abort(MqttError(f"unexpected error in the {where}: {error}"))
-        self.cancel()
-
-    def build_negative_ack(self, acknowledgement: bytes, about: Any, failure: Exception) -> bytes | None:
-        return self._context.reject_unstored(self, acknowledgement, about, failure)
+            self.output.put_control(data)
 
     def error_properties(self, error: MqttError) -> Properties:
-        """Reason String and User Properties for an acknowledgement; none if the client wants none."""
+        """Return the Reason String and User Properties for an acknowledgement, if the client wants them."""
         if self.version is not Version.MQTT_5 or not self.options.request_problem_information:
             return NO_PROPERTIES
         return error_properties(error, self._context.protocol)
 
+    # ---- callbacks from the output queue; see `OutputOwner`
+
+    def start_write_loop(self) -> None:
+        self.ensure_optional().write_task = asyncio.create_task(self._run_write_loop())
+
+    async def _run_write_loop(self) -> None:
+        try:
+            await self.output.write_loop()
+        except Exception as error:
+            self.on_write_error(error)
+
+    def on_writable(self) -> None:
+        if self.session is not None and self.session.client is self:
+            self.session.send_pending()
+
+    def on_write_error(self, error: Exception) -> None:
+        self.abort_on_internal_error(error, "write loop")
+
+    def build_negative_ack(self, ack: bytes, message: Message | None, failure: Exception) -> bytes | None:
+        return self._context.reject_unstored(self, ack, message, failure)
+
+    # ---- closing
+
+    def fail(self, error: MqttError) -> None:
+        """Close the connection, reporting *error* in CONNACK or DISCONNECT as the phase requires."""
+        # The error is kept as `close_reason`, and its frames would keep the received packets alive.
+        error.__traceback__ = None
+        error.__context__ = None
+        error.__cause__ = None
+        if self.phase in (Phase.NEW, Phase.AUTHENTICATING):
+            self.refuse_connect(error)
+        else:
+            self.end(error)
+
+    def refuse_connect(self, error: MqttError) -> None:
+        """Send a CONNACK for *error*, if the protocol has one, and close the connection."""
+        if self.phase is CLOSED:
+            return
+        connack = encode_connack_refusal(
+            error, self._requested_version(), self.options.maximum_packet_size, self._context.protocol
+        )
+        self._context.stats.connections_refused += 1
+        self.phase = CLOSED
+        self._set_close_reason(error)
+        if connack:
+            self.output.write(connack)
+        self._close()
+
+    def _requested_version(self) -> Version | None:
+        """Return the protocol version named in CONNECT, or None if it has not been read."""
+        if self.reader is not None:
+            return self.reader.version
+        return None if self.phase is NEW else self.version
+
+    def end(self, error: MqttError, *, flush: bool = False) -> None:
+        """Close the connection and stop the read loop. An MQTT 5 client is sent DISCONNECT [MQTT5 4.13].
+
+        Queued packets are sent first. If the socket is blocked they are discarded, unless *flush* is set.
+        """
+        if self.phase is CLOSED:
+            return
+        was_connected = self.phase is Phase.CONNECTED
+        self._set_close_reason(error)
+        if flush or not self.output.blocked:
+            self.output.release_acknowledgements()
+            self.output.flush()
+        self.output.discard()
+        if was_connected and self.version is Version.MQTT_5:
+            self._send_disconnect(error)
+        self.phase = CLOSED
+        self._close()
+        if self.task is not None and self.task is not asyncio.current_task():
+            cancel_task(self.task)
+
+    def _send_disconnect(self, error: MqttError) -> None:
+        data = encode_disconnect(error, self.options.maximum_packet_size, self._context.protocol)
+        if data and not self.output.corked:  # DISCONNECT must not precede CONNACK [MQTT-3.14.0-1]
+            self._context.stats.messages_sent += 1
+            self.output.write(data)
+
+    def flush_and_close(self) -> None:
+        """Send the queued packets and close, after the client's DISCONNECT [MQTT-3.14.4-2]."""
+        self.output.flush()
+        self.phase = CLOSED
+        self._close()
+
+    def abort(self, error: MqttError) -> None:
+        """Drop the connection without sending anything, as a network failure would."""
+        self._set_close_reason(error)
+        self.phase = CLOSED
+        self._connection.abort()
+
+    def abort_on_internal_error(self, error: Exception, where: str) -> None:
+        """Log an unexpected exception from outside the read loop, and drop this connection only."""
+        log.error("client %r from %s: unexpected error", self.client_id, self.peer.address, exc_info=error)
+        self.abort(MqttError(f"unexpected error in the {where}: {error}"))
+        self.cancel()
+
+    def cancel(self) -> None:
+        """Interrupt the read loop if it is waiting."""
+        if self.task is not None:
+            cancel_task(self.task)
+
+    def end_reading(self) -> None:
+        """Stop reading and writing for good, and detach from the transport."""
+        self.read_state = ReadState.FINISHED
+        self.discard_prechecked()
+        if self.optional.write_task is not None:
+            self.optional.write_task.cancel()
+        if not self.output.closed:
+            self._close()
+        self._connection.attach(None)
+
+    def discard_prechecked(self) -> None:
+        """Drop the hook results of packets that will never be handled, closing any suspended hooks."""
+        prechecked = self.optional.prechecked
+        while prechecked:
+            _, result = prechecked.popleft()
+            if isinstance(result, PendingResult):
+                result.close()
+
+    async def wait_closed(self) -> None:
+        """Wait until the transport has sent its remaining bytes and closed."""
+        await self._connection.wait_closed()
+
+    def _set_close_reason(self, error: MqttError) -> None:
+        if self.close_reason is None:
+            self.close_reason = error
+
+    def _record_end_of_stream(self, text: str) -> None:
+        is_probe = self.phase is NEW and not self.partial_bytes  # such as a TCP health check
+        self._set_close_reason(ProbeEnded(text) if is_probe else StreamEnded(text))
+
+    def _close(self) -> None:
+        """Release the buffers and close the transport."""
+        if self.phase is not CLOSED:
+            self.output.flush()
+            self.phase = CLOSED
+        self.output.close()
+        if self.reader is not None:
+            self.reader.discard()
+        self._reserve_partial(0)
+        if self.optional.inbound_aliases is not None:
+            self.optional.inbound_aliases.clear()
+        self._connection.close()
+
+    # ---- temporary: forwards the former methods of Client until all callers use `output`
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.output, name)
+
 
 def time_slice_deadline(stats: Stats) -> float:
-    """When a client that begins its turn now must give way, on the clock `time.monotonic`."""
+    """Return the `time.monotonic` value at which a time slice that starts now ends."""
     return monotonic() + TIME_SLICE_SECONDS / (1 + stats.busy)
 
 
 async def yield_time_slice(stats: Stats) -> float:
-    """Let everybody have a turn of the loop; when the next one ends."""
+    """Let other clients run, and return the deadline of the caller's next time slice."""
     stats.busy += 1
     try:
         await asyncio.sleep(0)

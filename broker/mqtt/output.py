@@ -1,80 +1,164 @@
-"""OutputQueue: what is on its way to one client's socket."""
+"""Buffers the packets that are on their way to one client's socket.
+
+Queuing a packet never waits. Packets collect during one iteration of the event loop, and the `Flusher` then
+writes them with one system call per client. Four things can delay a packet further:
+
+- The socket is *blocked*: it accepts no more bytes. Packets wait and count against the memory budget. Once
+  the queue is *full*, callers must stop adding messages. Control packets are always accepted.
+- The *gate* holds packets that promise durability, such as PUBACK, until their journal batch commits.
+  They leave in order. Packets that bypass the gate can overtake them.
+- The *cork* holds back every packet until a batch commits, so that nothing overtakes CONNACK.
+- Flow control *withholds* PUBACK and PUBCOMP to slow a publisher down.
+
+A *retained feed* sends the retained messages of a new subscription in small steps, as the client reads them.
+The write coroutine, `OutputQueue.write_loop`, runs only while there is a feed or the socket has unsent bytes.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from broker.config import Limits
-from broker.errors import MqttError
+from broker.hook.base import ClientInfo
 from broker.hook.validation import future_error
-from broker.mqtt.identity import NO_BACKPRESSURE, ClientIdentity
+from broker.packet.message import Message
+from broker.session.record import StoredRun
 from broker.stats import Stats
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from broker.transport.base import Connection, LoopIteration, Octets
 
-# bytes that may collect within one turn of the loop before they are written
-FLUSH_THRESHOLD_BYTES: Final = 256 * 1024
-MAX_UNREAD_CONTROL_BYTES: Final = 64 * 1024  # bytes of control packets for a socket that takes none: too many
-LOW_MEMORY_UNREAD_CONTROL_BYTES: Final = 1024  # the same when memory is short
-MAX_GATED_ACKS: Final = 4096  # acknowledgements that wait for a commit: enough not to read any more
-PUBLISH: Final = 0x30  # first byte, without the other flags
-QOS_1: Final = 0x32
-ACKNOWLEDGEMENTS: Final = (0x40, 0x50)  # first bytes of PUBACK and PUBREC
-FINAL_ACKNOWLEDGEMENTS: Final = (0x40, 0x70)  # first bytes of PUBACK and PUBCOMP
+FLUSH_THRESHOLD_BYTES: Final = 256 * 1024  # a larger burst is written before the loop iteration ends
+
+# The broker stops reading from a client whose replies pile up beyond these limits.
+MAX_UNREAD_CONTROL_BYTES: Final = 64 * 1024
+LOW_MEMORY_UNREAD_CONTROL_BYTES: Final = 1024
+MAX_GATED_ACKS: Final = 4096
+
 MAX_WITHHELD_BYTES: Final = 5 * 65535  # one acknowledgement for every Packet Identifier
 UNCHARGED_PACKETS: Final = 256  # beyond these, the budget also counts each waiting packet's object
 PACKET_OVERHEAD_BYTES: Final = 56
-# cost of the retained messages that a turn of the loop sends, one each, to all that are fed
+
+# One unit of cost is about one retained message. All clients with a feed share the allowance.
 FEED_COST_PER_ITERATION: Final = 64
-NO_PACKETS: Final[list[Octets]] = []  # of all that have none, as most do; nothing may be put into it
-# What waits in the gate: batch, packet, what is told of a refusal, how many packets; 0: it is no run.
-GateEntry = tuple[int, bytes, Any, int]
-MIN_FEED_COST_PER_CLIENT: Final = 4  # the same for one client, however many are fed
+MIN_FEED_COST_PER_CLIENT: Final = 4
+
+# First bytes of packets.
+TYPE_MASK: Final = 0xF0
+TYPE_AND_QOS_MASK: Final = 0xF6
+PUBLISH: Final = 0x30
+PUBLISH_QOS_1: Final = 0x32
+REFUSABLE_ACKS: Final = (0x40, 0x50)  # PUBACK and PUBREC
+FINAL_ACKS: Final = (0x40, 0x70)  # PUBACK and PUBCOMP
+
+NO_PACKETS: Final[list[Octets]] = []  # shared by all empty queues, so it must never be modified
+
+RetainedFeeds = dict[str, list[Iterator[int]]]  # by Topic Filter
 
 
 class HeldAck(NamedTuple):
-    """What stands in the gate *message* an acknowledgement that waits for more than a commit."""
+    """Makes a gated acknowledgement wait for a future as well as for its batch."""
 
-    future: asyncio.Future[None]  # an error in it refuses the acknowledgement
-    message: Any  # what is told of a refusal
+    future: asyncio.Future[None]  # if it fails, a negative acknowledgement is sent instead
+    message: Message | None
+
+
+# What an acknowledgement is for. It is revoked if the disk write fails.
+AckSubject = Message | StoredRun | HeldAck | None
+
+
+class GateEntry:
+    """A packet, or a run of packets, that waits for a journal batch."""
+
+    __slots__ = ("batch", "data", "run_length", "subject")
+
+    def __init__(self, batch: int, data: bytes, subject: AckSubject, run_length: int) -> None:
+        self.batch = batch
+        self.data = data
+        self.subject = subject
+        self.run_length = run_length  # 0 for a packet that is not part of a run
+
+
+class Backpressure:
+    """The state of an output queue in which something is delayed. It is allocated on first use."""
+
+    __slots__ = (
+        "blocked", "blocked_bytes", "blocked_since", "control_bytes", "cork_batch", "full", "gate",
+        "gated_bytes", "hold_future", "last_completed_count", "last_pending_bytes", "pending_reserved_bytes",
+        "read_waker", "retained_feeds", "withheld", "write_loop_running", "write_waker",
+    )  # fmt: skip
+
+    def __init__(self) -> None:
+        self.blocked = False
+        self.full = False
+        self.control_bytes = 0  # control packets queued since the socket blocked
+        self.cork_batch = 0
+        self.gate: deque[GateEntry] | None = None
+        self.hold_future: asyncio.Future[None] | None = None  # the first gate entry waits for it
+        self.withheld: bytearray | None = None
+        self.retained_feeds: RetainedFeeds | None = None
+
+        # Bytes reserved in the memory budget for the queue, the gate and the transport's buffer.
+        self.blocked_bytes = 0
+        self.gated_bytes = 0
+        self.pending_reserved_bytes = 0
+
+        # The latest sign of progress, for the send timeout.
+        self.blocked_since = 0.0
+        self.last_pending_bytes = 0
+        self.last_completed_count = 0
+
+        self.write_loop_running = False
+        self.write_waker: asyncio.Future[None] | None = None
+        self.read_waker: asyncio.Future[None] | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """True if nothing is delayed or reserved, so that this object can be released."""
+        if self.write_loop_running or self.hold_future or self.retained_feeds or self.withheld is not None:
+            return False
+        if self.blocked or self.full or self.cork_batch or self.gate:
+            return False
+        return not (self.blocked_bytes or self.gated_bytes or self.pending_reserved_bytes)
+
+
+NO_BACKPRESSURE: Final = Backpressure()  # shared, so it must never be modified
 
 
 class Flusher:
-    """Writes what the clients of a broker have collected: each once, at the end of the turn.
+    """Flushes output queues at the end of a loop iteration, which is cheaper than waking a task for each."""
 
-    One for all of them: to wake a write loop each costs 2 us a turn and client, this 0.3 (CPython 3.11).
-    """
+    __slots__ = ("_iteration", "_queues")
 
-    __slots__ = ("_dirty", "_turn")
+    def __init__(self, iteration: LoopIteration) -> None:
+        self._iteration = iteration
+        self._queues: list[OutputQueue] = []
 
-    def __init__(self, turn: LoopIteration) -> None:
-        self._turn = turn
-        self._dirty: list[OutputQueue[Any]] = []
-
-    def add(self, outbound: OutputQueue[Any]) -> None:
-        """Flush *outbound* when everybody who is ready now has been read."""
-        if not self._dirty:
-            self._turn.at_end(self._flush)
-        self._dirty.append(outbound)
+    def add(self, queue: OutputQueue) -> None:
+        """Flush *queue* once all sockets that are ready have been read."""
+        if not self._queues:
+            self._iteration.at_end(self._flush)
+        self._queues.append(queue)
 
     def _flush(self) -> None:
-        dirty, self._dirty = self._dirty, []
-        for outbound in dirty:
+        queues = self._queues
+        self._queues = []
+        for queue in queues:
             try:
-                outbound.flush_unless_blocked()
+                if not queue.backpressure.blocked:
+                    queue.flush()
             except Exception as error:
-                if not outbound.closed:
-                    outbound.on_write_error(error)
+                if queue.owner is not None:
+                    queue.owner.on_write_error(error)
 
 
 @dataclass(slots=True, kw_only=True)
 class OutputContext:
-    """What all Outbounds of one broker share."""
+    """The objects that all output queues of one broker share."""
 
     limits: Limits
     clock: Callable[[], float]
@@ -84,91 +168,132 @@ class OutputContext:
     flusher: Flusher = field(default_factory=lambda: Flusher(LoopIteration()))
 
 
-T = TypeVar("T", bound=OutputContext)
+class OutputOwner(Protocol):
+    """The part of `Client` that its output queue uses."""
 
-
-class OutputQueue(ClientIdentity, Generic[T]):
-    """Packets of one client that wait to be written; the part of Client that sees to it.
-
-    `put` never waits. Packets collect and are written once per turn of the loop by the Flusher, or
-    earlier when a burst grows large. While the socket takes no more (`blocked`) the queue is
-    bounded: `full` tells when 256 packets or the bytes allowed wait, and whoever sends data must ask
-    first. Control packets are always taken; `should_pause_reading` tells when too many of them go unread.
-    `write_loop` runs only while the socket is blocked or there is a feed.
-
-    What promises that something is stored goes through the `gate` (`put_after_commit`), in order, and leaves
-    when the journal has committed it, or when what it is HeldAck for is done; while anything is in it, what
-    must stay behind that goes there as well. `cork` holds back everything. Both are a CommitWaiter of the
-    journal.
-    """
-
-    __slots__ = ("_bytes", "_context", "_packets", "closed")
-
-    def __init__(self, connection: Connection, context: T) -> None:
-        super().__init__(connection)
-        self._context = context
-        self._packets = NO_PACKETS
-        self._bytes = 0
-        self.closed = False
-
-    @property
-    def budget(self) -> ByteBudget:
-        return self._context.budget
-
-    # ---- what Client does for it
-
-    def on_writable(self) -> None:
-        """The socket takes data again."""
+    cached_info: ClientInfo | None
 
     def start_write_loop(self) -> None:
-        """Run `write_loop`: the socket takes no more, or there is a feed."""
+        """Run `OutputQueue.write_loop` in a task."""
+
+    def on_writable(self) -> None:
+        """Resume sending, because the socket accepts data again."""
 
     def on_write_error(self, error: Exception) -> None:
-        """A bug of ours: nothing can be written any more."""
+        """Abort the connection after an unexpected exception."""
 
-    def build_negative_ack(self, acknowledgement: bytes, about: Any, failure: Exception) -> bytes | None:
-        """*acknowledgement* must not be sent; gives what is sent instead. *about* is what `put_after_commit`
-        got.
-        """
+    def build_negative_ack(self, ack: bytes, message: Message | None, failure: Exception) -> bytes | None:
+        """Return the packet to send instead of *ack*, if any. This may close the connection."""
 
-    # ---- taking
+
+class OutputQueue:
+    """The packets that wait to be written to one connection."""
+
+    __slots__ = ("_connection", "_context", "_packets", "_queued_bytes", "backpressure", "owner")
+
+    def __init__(self, connection: Connection, context: OutputContext, owner: OutputOwner) -> None:
+        self._connection = connection
+        self._context = context
+        self._packets = NO_PACKETS
+        self._queued_bytes = 0
+        self.backpressure = NO_BACKPRESSURE
+        # `close` clears this reference, so that a closed client is freed without the garbage collector.
+        self.owner: OutputOwner | None = owner
+
+    @property
+    def closed(self) -> bool:
+        return self.owner is None
+
+    @property
+    def blocked(self) -> bool:
+        """True while the socket accepts no more bytes."""
+        return self.backpressure.blocked
+
+    @property
+    def full(self) -> bool:
+        """True while the waiting packets have reached the outbound limits."""
+        return self.backpressure.full
+
+    @property
+    def corked(self) -> bool:
+        """True while all output waits for a commit."""
+        return self.backpressure.cork_batch > 0
+
+    @property
+    def gate(self) -> deque[GateEntry] | None:
+        """The packets that wait for a commit, oldest first."""
+        return self.backpressure.gate
+
+    def _ensure_backpressure(self) -> Backpressure:
+        if self.backpressure is NO_BACKPRESSURE:
+            self.backpressure = Backpressure()
+        return self.backpressure
+
+    def release_idle_state(self) -> None:
+        """Free the backpressure state if nothing is delayed."""
+        if self.backpressure is not NO_BACKPRESSURE and self.backpressure.is_idle:
+            self.backpressure = NO_BACKPRESSURE
+
+    # ---- queuing
 
     def put(self, data: Octets, count: int = 1) -> None:
-        """Take a packet for the socket, or *count* of them in one."""
-        packets, context = self._packets, self._context
+        """Queue *data*, and add *count* to the number of packets sent."""
+        packets = self._packets
         if packets is NO_PACKETS:
             packets = self._packets = []
         packets.append(data)
-        self._bytes += len(data)
-        context.stats.messages_sent += count
-        waiting = self.backpressure
-        if waiting is not NO_BACKPRESSURE and (waiting.blocked or waiting.cork_batch):
-            self._count_blocked(len(data))
+        self._queued_bytes += len(data)
+        self._context.stats.messages_sent += count
+        state = self.backpressure
+        if state is not NO_BACKPRESSURE and (state.blocked or state.cork_batch):
+            self._reserve_blocked(len(data))
         elif len(packets) == 1:
-            context.flusher.add(self)
-        elif self._bytes > FLUSH_THRESHOLD_BYTES:
+            self._context.flusher.add(self)
+        elif self._queued_bytes > FLUSH_THRESHOLD_BYTES:
             self.flush()
 
     def put_control(self, data: bytes, count: int = 1) -> None:
-        """Take a packet that is never dropped for data, or *count* of them in one."""
-        waiting = self.backpressure
-        if waiting is not NO_BACKPRESSURE:
-            if waiting.withheld is not None and data[0] in FINAL_ACKNOWLEDGEMENTS:
-                waiting.withheld += data
-                self.budget.reserve(len(data))
+        """Queue *count* control packets of one type, even if the queue is full."""
+        state = self.backpressure
+        if state is not NO_BACKPRESSURE:
+            if state.withheld is not None and data[0] in FINAL_ACKS:
+                state.withheld += data
+                self._context.budget.reserve(len(data))
                 self._context.stats.messages_sent += count
-                if len(waiting.withheld) > MAX_WITHHELD_BYTES:
+                if len(state.withheld) > MAX_WITHHELD_BYTES:
                     self.release_acknowledgements()
                 return
-            if waiting.blocked:
-                waiting.control_bytes += len(data)
+            if state.blocked:
+                state.control_bytes += len(data)
         self.put(data, count)
+
+    def _reserve_blocked(self, size: int) -> None:
+        """Charge a packet that has to wait to the memory budget, and update `full`."""
+        if self.closed:
+            self.discard()
+            return
+        if len(self._packets) > UNCHARGED_PACKETS:
+            size += PACKET_OVERHEAD_BYTES
+        state = self._ensure_backpressure()
+        state.blocked_bytes += size
+        self._context.budget.reserve(size)
+        limits = self._context.limits
+        unsent_bytes = self._queued_bytes + self._connection.pending()
+        too_many_packets = 0 < limits.maximum_outbound_packets <= len(self._packets)
+        state.full = too_many_packets or unsent_bytes >= limits.maximum_outbound_bytes
+
+    def _release_blocked(self) -> None:
+        if self.backpressure is not NO_BACKPRESSURE:
+            self._context.budget.release(self.backpressure.blocked_bytes)
+            self.backpressure.blocked_bytes = 0
+
+    # ---- slowing the client down
 
     @property
     def withholds_acknowledgements(self) -> bool:
         return self.backpressure.withheld is not None
 
-    def withhold_acknowledgements(self, until: asyncio.Future[Any]) -> None:
+    def withhold_acknowledgements(self, until: asyncio.Future[object]) -> None:
         """Delay PUBACK and PUBCOMP packets to slow the client down. Other packets overtake them."""
         if not self.closed:
             self._ensure_backpressure().withheld = bytearray()
@@ -179,273 +304,268 @@ class OutputQueue(ClientIdentity, Generic[T]):
         withheld = self.backpressure.withheld
         if withheld is not None:
             self.backpressure.withheld = None
-            self.budget.release(len(withheld))
+            self._context.budget.release(len(withheld))
             if withheld and not self.closed:
                 self.put_control(bytes(withheld), 0)
 
-    def _count_blocked(self, size: int) -> None:
-        if self.closed:
-            self._packets, self._bytes = NO_PACKETS, 0
-            return
-        limits = self._context.limits
-        waits = self._ensure_backpressure()
-        if len(self._packets) > UNCHARGED_PACKETS:
-            size += PACKET_OVERHEAD_BYTES
-        waits.blocked_bytes += size
-        self.budget.reserve(size)
-        waiting = self._bytes + self._connection.pending()
-        too_many = 0 < limits.maximum_outbound_packets <= len(self._packets)
-        waits.full = too_many or waiting >= limits.maximum_outbound_bytes
-
     @property
     def should_pause_reading(self) -> bool:
-        """Whether the peer leaves so many control packets unread that it must not be read any more."""
-        waiting = self.backpressure
-        if waiting is NO_BACKPRESSURE:
+        """True if so many replies are waiting that the broker must stop reading from the client."""
+        state = self.backpressure
+        if state is NO_BACKPRESSURE:
             return False
-        most = LOW_MEMORY_UNREAD_CONTROL_BYTES if self.budget.is_low else MAX_UNREAD_CONTROL_BYTES
-        unread: bool = waiting.control_bytes > most
-        if unread or waiting.gated_bytes <= MAX_GATED_ACKS:
-            return unread
-        gate: Iterable[GateEntry] = waiting.gate or ()
-        return sum(1 + count * (data[0] in ACKNOWLEDGEMENTS) for _, data, _, count in gate) > MAX_GATED_ACKS
+        limit = LOW_MEMORY_UNREAD_CONTROL_BYTES if self._context.budget.is_low else MAX_UNREAD_CONTROL_BYTES
+        if state.control_bytes > limit:
+            return True
+        if state.gate is None or state.gated_bytes <= MAX_GATED_ACKS:  # too few bytes to be worth counting
+            return False
+        acks_in_runs = sum(entry.run_length for entry in state.gate if entry.data[0] in REFUSABLE_ACKS)
+        return len(state.gate) + acks_in_runs > MAX_GATED_ACKS
 
-    # ---- the gate
+    async def wait_to_resume_reading(self) -> None:
+        """Wait until `should_pause_reading` is false or the queue is closed."""
+        while self.should_pause_reading and not self.closed:
+            waker = asyncio.get_running_loop().create_future()
+            self._ensure_backpressure().read_waker = waker
+            await waker
 
-    def put_after_commit(self, batch: int, data: bytes, about: Any = None, count: int = 0) -> None:
-        """Take a packet that leaves when *batch* is committed and all that was put here before has left.
+    # ---- waiting for the journal
 
-        With *about* a HeldAck it waits for that as well; *batch* is -1 if for nothing else. With a *count* it
-        is as many: PUBLISH, or PUBACKs, and *about* a StoredRun.
+    def put_after_commit(
+        self, batch: int, data: bytes, subject: AckSubject = None, run_length: int = 0
+    ) -> None:
+        """Queue *data* once *batch* has committed and all earlier gate entries have left.
+
+        A *batch* of 0 or -1 needs no commit. With a *run_length*, *data* holds that many PUBLISH packets,
+        or that many PUBACK packets whose *subject* is their `StoredRun`.
         """
         if self.closed:
             return
-        waiting = self._ensure_backpressure()
-        if waiting.gate is None:
-            waiting.gate = deque()
-        waiting.gate.append((batch, data, about, count))
-        self._count_gated(len(data))
+        state = self._ensure_backpressure()
+        if state.gate is None:
+            state.gate = deque()
+        state.gate.append(GateEntry(batch, data, subject, run_length))
+        self._adjust_gated_bytes(len(data))
         if batch > 0:
             self._context.journal.add_waiter(self)
-        elif len(waiting.gate) == 1:
+        elif len(state.gate) == 1:
             self._open_gate(self._context.journal.committed_batch)
 
     def cork(self, batch: int) -> None:
-        """Nothing leaves before *batch* is committed, unless that is 0; if it fails the connection ends."""
+        """Hold back all further output until *batch* commits. If it fails, the connection is aborted."""
         if batch > self.backpressure.cork_batch:
             self.flush()
             self._ensure_backpressure().cork_batch = batch
             self._context.journal.add_waiter(self)
 
     def on_commit(self, number: int) -> bool:
-        """See CommitWaiter."""
+        """Release the output that waited for batches up to *number*. Return True if more is waiting."""
         self._open_gate(number)
         if 0 < self.backpressure.cork_batch <= number:
             self._uncork()
-        return self._waits
+        return self._waits_for_commit()
 
     def on_commit_failed(self, number: int, failure: Exception) -> bool:
-        """See CommitWaiter: PUBACK and PUBREC are refused, QoS 1 goes out all the same, all else is owed
-        still.
+        """Handle a failed disk write. Return True if output is still waiting.
+
+        PUBACK and PUBREC become refusals. A QoS 1 PUBLISH is sent anyway, because it may be duplicated.
+        Everything else waits until the journal's retry succeeds.
         """
-        if self.backpressure.cork_batch and not self.closed:
+        if self.corked and not self.closed:
             self.backpressure.cork_batch = 0
             self._connection.abort()
             return False
-        kept: deque[GateEntry] = deque()
-        refuse = self.build_negative_ack  # which may close us
-        for batch, data, about, count in tuple(self.gate or ()):
-            if 0 < batch <= number and data[0] in ACKNOWLEDGEMENTS:
-                messages = (
-                    about.revoke() if count else (about.message if isinstance(about, HeldAck) else about,)
-                )
-                for at, message in enumerate(messages):
-                    single = data[4 * at : 4 * at + 4] if count else data
-                    refusal = refuse(single, message, failure)
-                    if refusal and not self.closed:  # it takes the place of what it refuses
-                        self._count_gated(len(refusal) - len(single))
-                        kept.append((0, refusal, None, 0))
-            elif data[0] & 0xF6 == QOS_1 and not self.closed:
-                self._leave(data, count)
+        owner = self.owner  # a refusal may close the queue, but the other messages must still be revoked
+        if owner is None:
+            return False
+        remaining: deque[GateEntry] = deque()
+        for entry in tuple(self.gate or ()):
+            if 0 < entry.batch <= number and entry.data[0] in REFUSABLE_ACKS:
+                remaining.extend(self._refuse_entry(owner, entry, failure))
+            elif entry.data[0] & TYPE_AND_QOS_MASK == PUBLISH_QOS_1 and not self.closed:
+                self._send_entry(entry)
             else:
-                kept.append((batch, data, about, count))
+                remaining.append(entry)
         if not self.closed:
-            self._ensure_backpressure().gate = kept
+            self._ensure_backpressure().gate = remaining
             self._open_gate(self._context.journal.committed_batch)
-        return self._waits
+        return self._waits_for_commit()
 
-    @property
-    def _waits(self) -> bool:
-        return bool(self.gate or self.backpressure.cork_batch) and not self.closed
+    def _refuse_entry(self, owner: OutputOwner, entry: GateEntry, failure: Exception) -> list[GateEntry]:
+        """Revoke the messages that *entry* acknowledges, and return the refusals that replace it."""
+        subject = entry.subject
+        messages: Sequence[Message | None]
+        if isinstance(subject, StoredRun):
+            messages = subject.revoke()
+        elif isinstance(subject, HeldAck):
+            messages = [subject.message]
+        else:
+            messages = [subject]
+        refusals = []
+        for index, message in enumerate(messages):
+            ack = entry.data[4 * index : 4 * index + 4] if entry.run_length else entry.data
+            refusal = owner.build_negative_ack(ack, message, failure) or b""
+            if not self.closed:
+                self._adjust_gated_bytes(len(refusal) - len(ack))
+                if refusal:
+                    refusals.append(GateEntry(0, refusal, None, 0))
+        return refusals
 
-    def _count_gated(self, size: int) -> None:
-        self._ensure_backpressure().gated_bytes += size
-        self.budget.reserve(size)
+    def _waits_for_commit(self) -> bool:
+        return bool(self.gate or self.corked) and not self.closed
 
-    def _open_gate(self, number: int) -> None:
-        """What waits for batch *number* or earlier leaves, in order."""
+    def _adjust_gated_bytes(self, change: int) -> None:
+        self._ensure_backpressure().gated_bytes += change
+        self._context.budget.reserve(change)
+
+    def _open_gate(self, committed_batch: int) -> None:
+        """Send gate entries in order, up to the first that still has to wait."""
         gate = self.gate
-        while gate and gate[0][0] <= number and not self.closed:
-            about = gate[0][2]
-            if isinstance(about, HeldAck):
-                if not about.future.done():
-                    self._watch(about.future)
+        while gate and gate[0].batch <= committed_batch and self.owner is not None:
+            subject = gate[0].subject
+            failure = None
+            if isinstance(subject, HeldAck):
+                if not subject.future.done():
+                    self._watch_hold(subject.future)
                     break
-                if (failure := future_error(about.future)) is not None:
-                    self._refuse_held(gate.popleft()[1], about.message, failure)
-                    continue
-            self._leave(*gate.popleft()[1::2])
+                failure = future_error(subject.future)
+            entry = gate.popleft()
+            if failure is None:
+                self._send_entry(entry)
+            else:
+                gate.extendleft(self._refuse_entry(self.owner, entry, failure))
         if gate is not None and not gate and self.gate is gate:
-            self._ensure_backpressure().gate = None  # an empty deque takes as much as three connections
-        self._tell_unblocked()
+            self.backpressure.gate = None  # an empty deque is nearly as large as an idle connection
+        _wake(self.backpressure.read_waker)
 
-    def _watch(self, until: asyncio.Future[None]) -> None:
-        if self._ensure_backpressure().hold_future is not until:
-            self._ensure_backpressure().hold_future = until
-            until.add_done_callback(self._held_no_more)
+    def _watch_hold(self, future: asyncio.Future[None]) -> None:
+        state = self._ensure_backpressure()
+        if state.hold_future is not future:
+            state.hold_future = future
+            future.add_done_callback(self._on_hold_done)
 
-    def _held_no_more(self, until: asyncio.Future[None]) -> None:
+    def _on_hold_done(self, future: asyncio.Future[None]) -> None:
         self._ensure_backpressure().hold_future = None
         if not self.closed:
             self._open_gate(self._context.journal.committed_batch)
 
-    def _refuse_held(self, data: bytes, about: Any, failure: MqttError) -> None:
-        refusal = self.build_negative_ack(data, about, failure)  # which may close us
-        if not self.closed:
-            self._count_gated(-len(data))
-            if refusal:
-                self.put_control(refusal)
-
-    def _leave(self, data: bytes, count: int) -> None:
-        self._count_gated(-len(data))
-        (self.put if data[0] & 0xF0 == PUBLISH else self.put_control)(data, count or 1)
+    def _send_entry(self, entry: GateEntry) -> None:
+        self._adjust_gated_bytes(-len(entry.data))
+        if entry.data[0] & TYPE_MASK == PUBLISH:
+            self.put(entry.data, entry.run_length or 1)
+        else:
+            self.put_control(entry.data, entry.run_length or 1)
 
     def _uncork(self) -> None:
-        self._ensure_backpressure().cork_batch = 0
+        self.backpressure.cork_batch = 0
         if not self.blocked:
             self._unblock()
         if self.backpressure.write_loop_running:
-            self._wake()
+            self._wake_write_loop()
 
     # ---- writing
 
-    def flush_unless_blocked(self) -> None:
-        """The turn of the loop is at its end."""
-        if not self.backpressure.blocked:
-            self.flush()
-
     def flush(self) -> None:
-        """Write all that has collected, in one call."""
+        """Write all queued packets in one call, unless the queue is corked."""
         packets = self._packets
         if packets and not self.backpressure.cork_batch:
-            self._packets, self._bytes = NO_PACKETS, 0
-            if not self.closed:
-                self.write(packets[0] if len(packets) == 1 else b"".join(packets))
+            self._packets = NO_PACKETS
+            self._queued_bytes = 0
+            self.write(packets[0] if len(packets) == 1 else b"".join(packets))
 
     def write(self, data: Octets) -> None:
-        """Write *data* now, behind what was written before."""
-        self._context.stats.bytes_sent += len(data)
-        if self._info is not None:
-            self._info.bytes_sent += len(data)
+        """Pass *data* to the transport now, ahead of any queued packets. Do nothing if closed."""
+        if self.owner is None:
+            return
+        context = self._context
+        context.stats.bytes_sent += len(data)
+        info = self.owner.cached_info
+        if info is not None:
+            info.bytes_sent += len(data)
         self._connection.write(data)
-        pending = self._count_pending()
-        if pending and not self.blocked:
-            if pending >= self._context.limits.maximum_outbound_bytes or self.budget.is_low:
-                self._block(pending)
-            self._wake()  # the write loop gives the socket a turn before it calls it blocked
+        pending_bytes = self._reserve_pending()
+        if pending_bytes and not self.blocked:
+            if pending_bytes >= context.limits.maximum_outbound_bytes or context.budget.is_low:
+                self._block(pending_bytes)
+            self._wake_write_loop()
 
-    def _block(self, pending: int) -> None:
-        waiting = self._ensure_backpressure()
-        waiting.blocked = True
-        waiting.blocked_since = self._context.clock()
-        waiting.last_pending_bytes = pending
-
-    def _count_pending(self) -> int:
-        """Keep what the connection holds in the budget; gives it, or 0 once it has ended: it lingers only."""
-        if self.closed:
+    def _reserve_pending(self) -> int:
+        """Charge the transport's unsent bytes to the memory budget. Return their number, or 0 if closed."""
+        if self.owner is None:
             return 0
-        pending: int = self._connection.pending()
-        if pending or self.backpressure is not NO_BACKPRESSURE:
-            waiting = self._ensure_backpressure()
-            if pending != waiting.pending_reserved_bytes:
-                self.budget.reserve(pending - waiting.pending_reserved_bytes)
-                waiting.pending_reserved_bytes = pending
-        return pending
+        pending_bytes = self._connection.pending()
+        if pending_bytes or self.backpressure is not NO_BACKPRESSURE:
+            state = self._ensure_backpressure()
+            if pending_bytes != state.pending_reserved_bytes:
+                self._context.budget.reserve(pending_bytes - state.pending_reserved_bytes)
+                state.pending_reserved_bytes = pending_bytes
+        return pending_bytes
+
+    def _block(self, pending_bytes: int) -> None:
+        state = self._ensure_backpressure()
+        state.blocked = True
+        state.blocked_since = self._context.clock()
+        state.last_pending_bytes = pending_bytes
+
+    def _unblock(self) -> None:
+        """Write the packets that waited, and let the read loop and the session continue."""
+        state = self._ensure_backpressure()
+        state.blocked = False
+        state.full = False
+        state.control_bytes = 0
+        self._release_blocked()
+        self._reserve_pending()
+        self.flush()
+        _wake(state.read_waker)
+        if self.owner is not None:
+            self.owner.on_writable()
 
     async def write_loop(self) -> None:
-        """See to a socket that takes no more, and to feeds, until there is nothing left of either."""
+        """Drain a blocked socket and run the retained feeds. Return when neither has work left."""
         try:
             while not self.closed:
-                if self.backpressure.cork_batch:
-                    await self._woken()
+                if self.corked:
+                    await self._sleep_until_woken()
                     continue
                 if not self.blocked:
-                    await self._write_turn()
+                    await self._flush_and_detect_blocking()
                 if self.blocked:
                     await self._connection.drain()
                     self._unblock()
-                elif feed := self._ensure_backpressure().retained_feeds:
-                    await self._send_feed(feed)
+                elif feeds := self.backpressure.retained_feeds:
+                    await self._run_feeds(feeds)
                 elif not self._connection.pending():
                     return
         finally:
             self._ensure_backpressure().write_loop_running = False
 
-    async def _write_turn(self) -> None:
-        """Write; a socket that still holds bytes one turn of the loop later takes no more."""
+    async def _flush_and_detect_blocking(self) -> None:
+        """Flush, and mark the socket as blocked if bytes are still unsent one loop iteration later."""
         self.flush()
         if self._connection.pending():
             await asyncio.sleep(0)
-            pending = self._count_pending()
-            if pending and not self.blocked:
-                self._block(pending)
+            pending_bytes = self._reserve_pending()
+            if pending_bytes and not self.blocked:
+                self._block(pending_bytes)
 
-    def _wake(self) -> None:
-        waiting = self._ensure_backpressure()
-        waker = waiting.waker
-        if not waiting.write_loop_running and not self.closed:
-            waiting.write_loop_running = True
-            self.start_write_loop()
-        elif waker is not None and not waker.done():
-            waker.set_result(None)
+    def _wake_write_loop(self) -> None:
+        state = self._ensure_backpressure()
+        if not state.write_loop_running and self.owner is not None:
+            state.write_loop_running = True
+            self.owner.start_write_loop()
+        else:
+            _wake(state.write_waker)
 
-    async def _woken(self) -> None:
-        waker = self._ensure_backpressure().waker = asyncio.get_running_loop().create_future()
+    async def _sleep_until_woken(self) -> None:
+        waker = asyncio.get_running_loop().create_future()
+        self._ensure_backpressure().write_waker = waker
         await waker
 
-    def _unblock(self) -> None:
-        """The socket has taken everything: what waited behind it goes on."""
-        waiting = self._ensure_backpressure()
-        waiting.blocked = waiting.full = False
-        waiting.control_bytes = 0
-        self._release()
-        self._count_pending()
-        self.flush()
-        self._tell_unblocked()
-        if not self.closed:
-            self.on_writable()
-
-    def _tell_unblocked(self) -> None:
-        unblocked = self.backpressure.unblocked
-        if unblocked is not None and not unblocked.done():
-            unblocked.set_result(None)
-
-    def _release(self) -> None:
-        if self.backpressure is not NO_BACKPRESSURE:
-            self.budget.release(self.backpressure.blocked_bytes)
-            self.backpressure.blocked_bytes = 0
-
-    async def wait_to_resume_reading(self) -> None:
-        """Wait while the peer leaves too many control packets unread."""
-        while self.should_pause_reading and not self.closed:
-            unblocked = self._ensure_backpressure().unblocked = asyncio.get_running_loop().create_future()
-            await unblocked
-
     async def wait_drained(self) -> None:
-        """Wait until the socket has taken all there is, or is lost."""
+        """Wait until the socket is no longer blocked, or is closed."""
         while self.blocked and not self.closed:
             await self._connection.drain()
-            await asyncio.sleep(0)  # the write loop goes on now
+            await asyncio.sleep(0)  # let the write loop run
 
     def is_stalled(self, now: float, seconds: float, completed: int = 0) -> bool:
         """Return True if bytes wait and the client has made no progress for *seconds*.
@@ -453,90 +573,102 @@ class OutputQueue(ClientIdentity, Generic[T]):
         A slow reader can take minutes to empty the kernel's buffers, so a change in the number of
         *completed* messages counts as progress too.
         """
-        if not self.blocked:
+        state = self.backpressure
+        if not state.blocked:
             return False
-        pending, waiting = self._connection.pending(), self._ensure_backpressure()
-        if pending != waiting.last_pending_bytes or completed != waiting.completed_seen:
-            waiting.completed_seen = completed
-            waiting.last_pending_bytes, waiting.blocked_since = pending, now
-        return now - waiting.blocked_since >= seconds
+        pending_bytes = self._connection.pending()
+        if pending_bytes != state.last_pending_bytes or completed != state.last_completed_count:
+            state.last_pending_bytes = pending_bytes
+            state.last_completed_count = completed
+            state.blocked_since = now
+        return now - state.blocked_since >= seconds
 
-    def discard_output(self) -> None:
-        """Throw away what was not written."""
-        self._packets, self._bytes = NO_PACKETS, 0
-        self._release()
+    def discard(self) -> None:
+        """Drop the queued packets."""
+        self._packets = NO_PACKETS
+        self._queued_bytes = 0
+        self._release_blocked()
 
-    def close_output(self) -> None:
-        """Nothing is written any more."""
-        if self.closed:
+    def close(self) -> None:
+        """Drop everything that waits and return its memory to the budget. The transport stays open."""
+        if self.owner is None:
             return
-        self.closed = True
-        self.discard_output()
-        waiting = self.backpressure
-        if waiting is not NO_BACKPRESSURE:
-            self.release_acknowledgements()
-            waiting.gate, waiting.cork_batch = None, 0
-            self.budget.release(waiting.gated_bytes + waiting.pending_reserved_bytes)
-            waiting.gated_bytes = waiting.pending_reserved_bytes = 0
-            if waiting.retained_feeds is not None:
-                waiting.retained_feeds.clear()  # a write loop that waits may hold it for a while
-                waiting.retained_feeds = None
-            self._tell_unblocked()
+        self.owner = None
+        self.discard()
+        state = self.backpressure
+        if state is NO_BACKPRESSURE:
+            return
+        self.release_acknowledgements()
+        state.gate = None
+        state.cork_batch = 0
+        self._context.budget.release(state.gated_bytes + state.pending_reserved_bytes)
+        state.gated_bytes = 0
+        state.pending_reserved_bytes = 0
+        if state.retained_feeds is not None:
+            state.retained_feeds.clear()  # a suspended write loop may still refer to the dictionary
+            state.retained_feeds = None
+        _wake(state.read_waker)
 
-    # ---- many retained messages: sent as the client takes them, never all at once
+    # ---- retained feeds
 
     @property
     def has_retained_feed(self) -> bool:
-        """Whether a feed is on its way: another one must not begin, only wait."""
+        """True while a feed is unfinished. Further retained messages must queue behind it."""
         return bool(self.backpressure.retained_feeds)
 
     def add_retained_feed(self, topic_filter: str, steps: Iterator[int]) -> None:
-        """Run *steps* little by little; each puts at most one message and gives its cost, or 0: not now.
+        """Run *steps* gradually. Each step yields its cost, or 0 if it has to wait for the client.
 
-        Feeds take their turns one after the other, and those that wait have not begun: a walk through
-        the retained messages holds memory only while it runs.
+        Feeds run one after another, so only one search of the retained store uses memory at a time.
         """
-        waiting = self._ensure_backpressure()
-        if waiting.retained_feeds is None:
-            waiting.retained_feeds = {}
-        waiting.retained_feeds.setdefault(topic_filter, []).append(steps)
-        self._wake()
+        state = self._ensure_backpressure()
+        if state.retained_feeds is None:
+            state.retained_feeds = {}
+        state.retained_feeds.setdefault(topic_filter, []).append(steps)
+        self._wake_write_loop()
 
     def cancel_retained_feed(self, topic_filter: str) -> None:
-        """What *topic_filter* was to bring is out of date."""
+        """Stop sending retained messages for *topic_filter*."""
         if self.backpressure.retained_feeds:
             self.backpressure.retained_feeds.pop(topic_filter, None)
 
     def resume_retained_feeds(self) -> None:
-        """Something was acknowledged: a feed that waits may go on."""
-        if self.has_retained_feed:
-            self._wake()
+        """Let a waiting feed try again, for example after an acknowledgement."""
+        if self.backpressure.retained_feeds:
+            self._wake_write_loop()
 
-    async def _send_feed(self, feed: dict[str, list[Iterator[int]]]) -> None:
-        """Some of it, and less the more clients are fed: then everybody else has a turn."""
+    async def _run_feeds(self, feeds: RetainedFeeds) -> None:
+        """Spend this client's share of the allowance, then yield to the event loop."""
         stats = self._context.stats
         stats.feeding += 1
         try:
-            if self._send_some(feed, max(MIN_FEED_COST_PER_CLIENT, FEED_COST_PER_ITERATION // stats.feeding)):
+            allowance = max(MIN_FEED_COST_PER_CLIENT, FEED_COST_PER_ITERATION // stats.feeding)
+            if self._advance_first_feed(feeds, allowance):
                 await asyncio.sleep(0)
                 return
         finally:
             stats.feeding -= 1
         self.flush()
-        if not self._connection.pending():  # else the write loop sees to the socket first
-            await self._woken()
+        if not self._connection.pending():  # otherwise the write loop must drain the socket first
+            await self._sleep_until_woken()
 
-    def _send_some(self, feed: dict[str, list[Iterator[int]]], left: int) -> bool:
-        """The first of *feed* until it has cost *left*; False when the client must take something first."""
-        topic_filter, waiting = next(iter(feed.items()))
-        while left > 0 and not self.blocked and feed.get(topic_filter) is waiting:
-            cost = next(waiting[0], None)
+    def _advance_first_feed(self, feeds: RetainedFeeds, allowance: int) -> bool:
+        """Run the oldest feed until it has cost *allowance*. Return False if it waits for the client."""
+        topic_filter, iterators = next(iter(feeds.items()))
+        # A step can call hooks, which may cancel or replace the feed.
+        while allowance > 0 and not self.blocked and feeds.get(topic_filter) is iterators:
+            cost = next(iterators[0], None)
             if cost is None:
-                waiting.pop(0)
-                if not waiting and feed.get(topic_filter) is waiting:
-                    del feed[topic_filter]
+                iterators.pop(0)
+                if not iterators and feeds.get(topic_filter) is iterators:
+                    del feeds[topic_filter]
                 break
             if cost == 0:
                 return False
-            left -= cost
+            allowance -= cost
         return True
+
+
+def _wake(waker: asyncio.Future[None] | None) -> None:
+    if waker is not None and not waker.done():
+        waker.set_result(None)

@@ -13,7 +13,7 @@ import pytest
 
 from broker import Broker, MqttError
 from broker.mqtt.client import Client
-from broker.mqtt.identity import NO_BACKPRESSURE
+from broker.mqtt.output import NO_BACKPRESSURE, GateEntry
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest, Will
 from broker.session.context import NEVER
@@ -152,24 +152,15 @@ async def test_an_idle_client_with_a_session_takes_few_bytes() -> None:
             taken = sum(each.size_diff for each in (await idle(count)).compare_to(before, "filename"))
         finally:
             tracemalloc.stop()
-        most = 900 if COMPILED else 680  # measured: 615
+        most = 900 if COMPILED else 680
         assert 300 < taken / count < most
 
 
 def traced() -> tracemalloc.Snapshot:
     """What the broker has made and still has, but for what it knows of Topic Names."""
-    filters = [
-        tracemalloc.Filter(True, f"*{path}")
-        for path in (
-            "/broker/mqtt/client.py",
-            "/broker/mqtt/server.py",
-            "/broker/session/*",
-            "/broker/mqtt/handlers/*",
-            "/broker/mqtt/session_lifecycle.py",
-            "/broker/mqtt/fastlane/connect.py",
-        )
-    ]
-    return tracemalloc.take_snapshot().filter_traces([*filters, tracemalloc.Filter(True, "*/broker/topic/*")])
+    packages = ("core", "mqtt", "session", "topic")
+    filters = [tracemalloc.Filter(True, f"*/broker/{package}/*") for package in packages]
+    return tracemalloc.take_snapshot().filter_traces(filters)
 
 
 @run_async
@@ -184,7 +175,7 @@ async def test_what_was_needed_for_messages_is_given_back_by_who_is_idle() -> No
         assert session is not None
         await broker.publish("t", b"1", qos=1)
         first = await peer.expect(Publish)
-        client._ensure_backpressure().control_bytes = 7  # as after a socket that took nothing for a moment
+        client.output._ensure_backpressure().control_bytes = 7  # left over from a blocked socket
 
         async def idle() -> tuple[bool, bool, bool]:
             clock.now += 1
@@ -192,7 +183,7 @@ async def test_what_was_needed_for_messages_is_given_back_by_who_is_idle() -> No
             return (
                 session.inflight.is_shared_empty,
                 session.queue is NO_DELIVERIES,
-                client.backpressure is NO_BACKPRESSURE,
+                client.output.backpressure is NO_BACKPRESSURE,
             )
 
         assert await idle() == (False, True, True), "one is not acknowledged"
@@ -207,9 +198,9 @@ async def test_what_was_needed_for_messages_is_given_back_by_who_is_idle() -> No
         assert (session.will, session.will_due, session.queued_count) == (None, NEVER, 0)
         await broker.publish("t", b"2", qos=1)
         assert (await peer.expect(Publish)).payload == b"2"
-        client._ensure_backpressure().gate = deque([(10**9, b"", None, 0)])
+        client.output._ensure_backpressure().gate = deque([GateEntry(10**9, b"", None, 0)])
         assert await idle() == (False, True, False), "something waits for a commit"
-        client._ensure_backpressure().gate = None
+        client.output._ensure_backpressure().gate = None
 
 
 # ---- in the loop

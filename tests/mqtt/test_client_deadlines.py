@@ -154,7 +154,7 @@ async def test_send_timeout_ends_a_socket_that_takes_nothing() -> None:
         for _ in range(3):
             await broker.publish("big", b"x" * 65536)
         await turns()
-        assert broker.clients["c"].blocked
+        assert broker.clients["c"].output.blocked
         await to_the_border(broker, clock, 30)
         await settle(broker, "c")
         assert (await anext(aiter(watcher))).topic_name == "will"

@@ -31,9 +31,9 @@ class Bench(Sending):
     async def block(self, data: bytes = b"first") -> None:
         """The socket takes no more, and the write loop knows it."""
         self.wire.stuck = True
-        self.outbound.put(data)
+        self.output.put(data)
         await turns()
-        assert self.outbound.blocked
+        assert self.output.blocked
         self.wire.sent()
 
 
@@ -54,13 +54,13 @@ async def running(**limits: Any) -> AsyncIterator[Bench]:
 async def test_what_collects_in_one_turn_is_one_write() -> None:
     async with running() as bench:
         for number in range(1000):
-            bench.outbound.put(b"%d;" % number)
+            bench.output.put(b"%d;" % number)
         assert bench.wire.writes == [], "put itself writes nothing"
         await turns(1)
         assert bench.wire.writes == [b"".join(b"%d;" % number for number in range(1000))]
         await turns()
         assert len(bench.wire.writes) == 1
-        bench.outbound.put(b"next")
+        bench.output.put(b"next")
         await turns()
         assert bench.wire.writes[1:] == [b"next"]
         assert bench.stats.messages_sent == 1001
@@ -71,7 +71,7 @@ async def test_what_collects_in_one_turn_is_one_write() -> None:
 async def test_a_packet_alone_is_written_as_it_is() -> None:
     async with running() as bench:
         packet = b"x" * 1000
-        bench.outbound.put(packet)
+        bench.output.put(packet)
         await turns()
         assert bench.wire.writes[0] is packet, "the bytes that all subscribers share are not copied"
 
@@ -81,7 +81,7 @@ async def test_a_long_burst_does_not_collect_without_bound() -> None:
     async with running() as bench:
         packet = b"x" * 1000
         for _ in range(3 * FLUSH_THRESHOLD_BYTES // len(packet)):
-            bench.outbound.put(packet)
+            bench.output.put(packet)
         sizes = [len(data) for data in bench.wire.writes]
         assert len(sizes) == 2 and all(
             FLUSH_THRESHOLD_BYTES < size <= FLUSH_THRESHOLD_BYTES + len(packet) for size in sizes
@@ -95,21 +95,21 @@ async def test_a_long_burst_does_not_collect_without_bound() -> None:
 async def test_a_burst_for_a_socket_that_is_slow_for_one_turn_is_no_block() -> None:
     async with running() as bench:
         bench.wire.stuck = True
-        bench.outbound.put(b"a")
+        bench.output.put(b"a")
         await turns(1)
         bench.wire.let_go()
-        bench.outbound.put(b"b")
+        bench.output.put(b"b")
         await turns()
-        assert (bench.wire.sent(), bench.outbound.blocked, bench.times_resumed) == (b"ab", False, 0)
+        assert (bench.wire.sent(), bench.output.blocked, bench.times_resumed) == (b"ab", False, 0)
 
 
 @run_async
 async def test_flush_writes_now_and_nothing_twice() -> None:
     async with running() as bench:
-        bench.outbound.put(b"a")
-        bench.outbound.put(b"b")
-        bench.outbound.flush()
-        bench.outbound.flush()
+        bench.output.put(b"a")
+        bench.output.put(b"b")
+        bench.output.flush()
+        bench.output.flush()
         assert bench.wire.writes == [b"ab"]
         await turns()
         assert bench.wire.writes == [b"ab"]
@@ -123,21 +123,22 @@ async def test_blocked_and_free_again() -> None:
     async with running() as bench:
         await bench.block()
         for number in range(10):
-            bench.outbound.put(b"%d" % number)
+            bench.output.put(b"%d" % number)
         await turns()
         assert bench.wire.sent() == b"", "nothing is written to a socket that takes no more"
         assert bench.budget.used == 10 + PENDING
         bench.wire.let_go()
         await turns()
         assert bench.wire.writes == [b"0123456789"]
-        assert (bench.outbound.blocked, bench.budget.used, bench.times_resumed) == (False, 0, 1)
+        assert (bench.output.blocked, bench.budget.used, bench.times_resumed) == (False, 0, 1)
 
 
 @pytest.mark.parametrize(
     ("packets", "size", "limits", "full"),
     [
-        (255, 1, {}, False),
-        (256, 1, {}, True),
+        (255, 1, {"maximum_outbound_packets": 256}, False),
+        (256, 1, {}, False),
+        (256, 1, {"maximum_outbound_packets": 256}, True),
         (9, 1, {"maximum_outbound_packets": 10}, False),
         (10, 1, {"maximum_outbound_packets": 10}, True),
         (4, 20, {"maximum_outbound_bytes": 100}, False),  # and five bytes that are pending
@@ -150,20 +151,20 @@ async def test_full(packets: int, size: int, limits: dict[str, int], full: bool)
     async with running(**limits) as bench:
         await bench.block()
         for _ in range(packets):
-            assert not bench.outbound.full
-            bench.outbound.put(b"x" * size)
-        assert bench.outbound.full is full
+            assert not bench.output.full
+            bench.output.put(b"x" * size)
+        assert bench.output.full is full
         bench.wire.let_go()
         await turns()
-        assert not bench.outbound.full
+        assert not bench.output.full
 
 
 @run_async
 async def test_while_the_socket_takes_everything_it_is_never_full() -> None:
     async with running() as bench:
         for _ in range(10_000):
-            bench.outbound.put(b"x" * 100)
-        assert not bench.outbound.full
+            bench.output.put(b"x" * 100)
+        assert not bench.output.full
         assert bench.budget.used == 0
 
 
@@ -172,10 +173,10 @@ async def test_a_connection_that_holds_the_allowed_bytes_is_blocked_within_the_t
     async with running(maximum_outbound_bytes=1000) as bench:
         bench.wire.stuck = True
         for _ in range(10 * FLUSH_THRESHOLD_BYTES // 100):
-            bench.outbound.put(b"x" * 100)
-            if bench.outbound.full:
+            bench.output.put(b"x" * 100)
+            if bench.output.full:
                 break
-        assert bench.outbound.blocked and bench.outbound.full
+        assert bench.output.blocked and bench.output.full
         assert bench.wire.held <= FLUSH_THRESHOLD_BYTES + 100, "and what is beyond is counted"
 
 
@@ -183,28 +184,28 @@ async def test_a_connection_that_holds_the_allowed_bytes_is_blocked_within_the_t
 async def test_blocked_again_by_what_had_waited() -> None:
     async with running() as bench:
         await bench.block()
-        bench.outbound.put(b"second")
+        bench.output.put(b"second")
         bench.wire.take(100)  # the first is gone, the second will not go
         await turns()
-        assert bench.outbound.blocked and bench.wire.sent() == b"second"
+        assert bench.output.blocked and bench.wire.sent() == b"second"
         assert bench.budget.used == 6, "what is in the connection's hands is counted once"
-        bench.outbound.put(b"third")
+        bench.output.put(b"third")
         assert bench.budget.used == 6 + 5
         bench.wire.let_go()
         await turns()
-        assert (bench.wire.sent(), bench.outbound.blocked) == (b"third", False)
+        assert (bench.wire.sent(), bench.output.blocked) == (b"third", False)
 
 
-@pytest.mark.parametrize("end", ["discard_output", "close_output"])
+@pytest.mark.parametrize("end", ["discard", "close"])
 @run_async
 async def test_what_is_thrown_away_is_given_back(end: str) -> None:
     async with running() as bench:
         await bench.block()
         for _ in range(20):
-            bench.outbound.put(b"x" * 10)
+            bench.output.put(b"x" * 10)
         assert bench.budget.used == 200 + PENDING
-        getattr(bench.outbound, end)()
-        assert bench.budget.used == (PENDING if end == "discard_output" else 0)
+        getattr(bench.output, end)()
+        assert bench.budget.used == (PENDING if end == "discard" else 0)
         bench.wire.let_go()
         await turns()
         assert bench.wire.sent() == b""
@@ -214,22 +215,22 @@ async def test_what_is_thrown_away_is_given_back(end: str) -> None:
 @run_async
 async def test_after_close_nothing_is_written() -> None:
     async with running() as bench:
-        bench.outbound.put(b"a")
-        bench.outbound.close_output()
-        bench.outbound.flush()
+        bench.output.put(b"a")
+        bench.output.close()
+        bench.output.flush()
         await turns()
         assert bench.wire.sent() == b""
 
 
 DOINGS: dict[str, Callable[[Bench], Any]] = {
     "nothing": lambda bench: None,
-    "a packet": lambda bench: bench.outbound.put(b"x" * 100),
-    "a long packet": lambda bench: bench.outbound.put(b"x" * 2 * FLUSH_THRESHOLD_BYTES),
-    "a packet, written at once": lambda bench: bench.outbound.write(b"x" * 100),
-    "a control packet": lambda bench: bench.outbound.put_control(b"x" * 100),
-    "an acknowledgement that waits": lambda bench: bench.outbound.put_after_commit(1, b"x" * 100),
-    "an acknowledgement that does not": lambda bench: bench.outbound.put_after_commit(0, b"x" * 100),
-    "the beginning of a packet": lambda bench: begin_packet(bench.outbound),
+    "a packet": lambda bench: bench.output.put(b"x" * 100),
+    "a long packet": lambda bench: bench.output.put(b"x" * 2 * FLUSH_THRESHOLD_BYTES),
+    "a packet, written at once": lambda bench: bench.output.write(b"x" * 100),
+    "a control packet": lambda bench: bench.output.put_control(b"x" * 100),
+    "an acknowledgement that waits": lambda bench: bench.output.put_after_commit(1, b"x" * 100),
+    "an acknowledgement that does not": lambda bench: bench.output.put_after_commit(0, b"x" * 100),
+    "the beginning of a packet": lambda bench: begin_packet(bench.client),
 }
 
 
@@ -246,10 +247,10 @@ async def test_who_has_ended_takes_nothing_of_the_budget(before: str, after: str
     """Whatever its loops are in the middle of, or is asked of it later, though bytes are still to leave."""
     bench = Bench()
     bench.wire.stuck = True
-    bench.outbound.put(b"first")
+    bench.output.put(b"first")
     DOINGS[before](bench)
     await turns(turn)
-    bench.outbound.flush_and_close()
+    bench.client.flush_and_close()
     assert bench.budget.used == 0
     DOINGS[after](bench)
     await turns()
@@ -268,8 +269,8 @@ async def test_control_packets_are_taken_however_full_it_is() -> None:
     async with running(maximum_outbound_packets=2) as bench:
         await bench.block()
         for number in range(100):
-            bench.outbound.put_control(b"%02d" % number)
-        assert bench.outbound.full
+            bench.output.put_control(b"%02d" % number)
+        assert bench.output.full
         assert bench.budget.used == 200 + PENDING
         bench.wire.let_go()
         await turns()
@@ -281,50 +282,50 @@ async def test_too_many_unread_acknowledgements_swamp_it() -> None:
     async with running() as bench:
         ack = b"\x40\x02\x00\x01"
         for _ in range(MAX_UNREAD_CONTROL_BYTES):
-            bench.outbound.put_control(ack)
-        assert not bench.outbound.should_pause_reading, "they leave"
+            bench.output.put_control(ack)
+        assert not bench.output.should_pause_reading, "they leave"
         await turns()
         await bench.block()
         for _ in range(MAX_UNREAD_CONTROL_BYTES // len(ack)):
-            bench.outbound.put_control(ack)
-        assert not bench.outbound.should_pause_reading
-        bench.outbound.put_control(ack)
-        assert bench.outbound.should_pause_reading
-        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
+            bench.output.put_control(ack)
+        assert not bench.output.should_pause_reading
+        bench.output.put_control(ack)
+        assert bench.output.should_pause_reading
+        waiting = asyncio.create_task(bench.output.wait_to_resume_reading())
         await turns()
         assert not waiting.done()
         bench.wire.let_go()
         await asyncio.wait_for(waiting, 1)
-        assert not bench.outbound.should_pause_reading
+        assert not bench.output.should_pause_reading
 
 
 @run_async
 async def test_data_alone_does_not_swamp_it() -> None:
     async with running() as bench:
         await bench.block()
-        bench.outbound.put(b"x" * 10 * MAX_UNREAD_CONTROL_BYTES)
-        assert not bench.outbound.should_pause_reading
-        await asyncio.wait_for(bench.outbound.wait_to_resume_reading(), 1)
+        bench.output.put(b"x" * 10 * MAX_UNREAD_CONTROL_BYTES)
+        assert not bench.output.should_pause_reading
+        await asyncio.wait_for(bench.output.wait_to_resume_reading(), 1)
 
 
 @run_async
 async def test_close_ends_the_wait_of_a_swamped_one() -> None:
     async with running() as bench:
         await bench.block()
-        bench.outbound.put_control(b"x" * (MAX_UNREAD_CONTROL_BYTES + 1))
-        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
+        bench.output.put_control(b"x" * (MAX_UNREAD_CONTROL_BYTES + 1))
+        waiting = asyncio.create_task(bench.output.wait_to_resume_reading())
         await turns()
-        bench.outbound.close_output()
+        bench.output.close()
         await asyncio.wait_for(waiting, 1)
 
 
 @run_async
 async def test_drained_waits_until_all_is_taken() -> None:
     async with running() as bench:
-        await asyncio.wait_for(bench.outbound.wait_drained(), 1)
+        await asyncio.wait_for(bench.output.wait_drained(), 1)
         await bench.block()
-        bench.outbound.put(b"more")
-        waiting = asyncio.create_task(bench.outbound.wait_drained())
+        bench.output.put(b"more")
+        waiting = asyncio.create_task(bench.output.wait_drained())
         await turns()
         assert not waiting.done()
         bench.wire.take(5)  # the first; now the second is pending
@@ -341,11 +342,11 @@ async def test_drained_waits_until_all_is_taken() -> None:
 @run_async
 async def test_stalled_when_nothing_is_taken_for_the_whole_send_timeout() -> None:
     async with running(send_timeout=30) as bench:
-        assert not bench.outbound.is_stalled(bench.clock() + 1e9, 30), "nothing waits, nothing stalls"
+        assert not bench.output.is_stalled(bench.clock() + 1e9, 30), "nothing waits, nothing stalls"
         await bench.block(b"x" * 100)
         began = bench.clock()
-        assert not bench.outbound.is_stalled(began + 29.999, 30)
-        assert bench.outbound.is_stalled(began + 30, 30)
+        assert not bench.output.is_stalled(began + 29.999, 30)
+        assert bench.output.is_stalled(began + 30, 30)
 
 
 @run_async
@@ -355,9 +356,9 @@ async def test_every_byte_that_is_taken_begins_the_time_anew() -> None:
         began = bench.clock()
         for step in range(1, 6):
             bench.wire.take(1)
-            assert not bench.outbound.is_stalled(began + 25 * step, 30)
-        assert not bench.outbound.is_stalled(began + 125 + 29, 30)
-        assert bench.outbound.is_stalled(began + 125 + 30, 30)
+            assert not bench.output.is_stalled(began + 25 * step, 30)
+        assert not bench.output.is_stalled(began + 125 + 29, 30)
+        assert bench.output.is_stalled(began + 125 + 30, 30)
 
 
 @run_async
@@ -365,10 +366,10 @@ async def test_bytes_that_collect_meanwhile_are_no_progress() -> None:
     async with running(send_timeout=30) as bench:
         await bench.block(b"x" * 100)
         for _ in range(10):
-            bench.outbound.put(b"y")
+            bench.output.put(b"y")
             await turns(1)
-            assert not bench.outbound.is_stalled(bench.clock() + 29, 30)
-        assert bench.outbound.is_stalled(bench.clock() + 30, 30)
+            assert not bench.output.is_stalled(bench.clock() + 29, 30)
+        assert bench.output.is_stalled(bench.clock() + 30, 30)
 
 
 @run_async
@@ -380,8 +381,8 @@ async def test_a_new_block_begins_a_new_time() -> None:
         await turns()
         bench.clock.now += 29
         await bench.block(b"x" * 100)
-        assert not bench.outbound.is_stalled(bench.clock() + 29, 30)
-        assert bench.outbound.is_stalled(bench.clock() + 30, 30)
+        assert not bench.output.is_stalled(bench.clock() + 29, 30)
+        assert bench.output.is_stalled(bench.clock() + 30, 30)
 
 
 # ---- feeds of retained messages
@@ -401,12 +402,12 @@ class Feeding:
             while self.wait:
                 self.asked += 1
                 yield 0
-            self.bench.outbound.put(b"%s%d;" % (self.name.encode(), self.given))
+            self.bench.output.put(b"%s%d;" % (self.name.encode(), self.given))
             self.given += 1
             yield 1
 
     def start(self, topic_filter: str | None = None) -> Feeding:
-        self.bench.outbound.add_retained_feed(topic_filter or self.name, iter(self))
+        self.bench.output.add_retained_feed(topic_filter or self.name, iter(self))
         return self
 
 
@@ -424,7 +425,7 @@ async def test_a_feed_is_sent_little_by_little_and_others_run_between() -> None:
         assert bench.wire.sent() == b"".join(
             b"a%d;" % number for number in range(10 * FEED_COST_PER_ITERATION)
         )
-        assert not bench.outbound.has_retained_feed
+        assert not bench.output.has_retained_feed
 
 
 @run_async
@@ -437,7 +438,7 @@ async def test_dear_steps_count_for_more() -> None:
             for given in range(1, 1001):  # noqa: B007
                 yield FEED_COST_PER_ITERATION // 4
 
-        bench.outbound.add_retained_feed("a", dear())
+        bench.output.add_retained_feed("a", dear())
         for turn in range(1, 50):
             await turns(1)
             assert given <= 4 * turn
@@ -448,7 +449,7 @@ async def test_live_packets_leave_during_a_feed() -> None:
     async with running() as bench:
         feeding = Feeding(bench, "a", 100 * FEED_COST_PER_ITERATION).start()
         await turns()
-        bench.outbound.put(b"LIVE")
+        bench.output.put(b"LIVE")
         await turns()
         assert feeding.given < feeding.count
         assert b"LIVE" in bench.wire.sent()
@@ -461,11 +462,11 @@ async def test_a_feed_waits_without_being_asked_all_the_time_and_goes_on_when_to
         feeding.wait = True
         await turns(50)
         assert (feeding.given, feeding.asked) == (0, 1), "waiting costs nothing"
-        bench.outbound.resume_retained_feeds()
+        bench.output.resume_retained_feeds()
         await turns(50)
         assert (feeding.given, feeding.asked) == (0, 2)
         feeding.wait = False
-        bench.outbound.resume_retained_feeds()
+        bench.output.resume_retained_feeds()
         await turns()
         assert bench.wire.sent() == b"a0;a1;a2;"
 
@@ -476,7 +477,7 @@ async def test_a_feed_does_not_fill_a_socket_that_takes_no_more() -> None:
         bench.wire.stuck = True
         feeding = Feeding(bench, "a", 100 * FEED_COST_PER_ITERATION).start()
         await turns(50)
-        assert bench.outbound.blocked and feeding.given <= 2 * FEED_COST_PER_ITERATION
+        assert bench.output.blocked and feeding.given <= 2 * FEED_COST_PER_ITERATION
         bench.wire.let_go()
         await until(lambda: feeding.given == feeding.count)
 
@@ -486,15 +487,15 @@ async def test_a_socket_that_is_stuck_while_a_feed_waits_is_noticed() -> None:
     async with running(send_timeout=30) as bench:
 
         def one_and_wait() -> Iterator[int]:
-            bench.outbound.put(b"unread")
+            bench.output.put(b"unread")
             yield 1
             while True:
                 yield 0
 
         bench.wire.stuck = True
-        bench.outbound.add_retained_feed("a", one_and_wait())
+        bench.output.add_retained_feed("a", one_and_wait())
         await turns(10)
-        assert bench.outbound.blocked and bench.outbound.is_stalled(bench.clock() + 30, 30)
+        assert bench.output.blocked and bench.output.is_stalled(bench.clock() + 30, 30)
 
 
 @run_async
@@ -503,7 +504,7 @@ async def test_a_feed_that_is_out_of_date_ends() -> None:
         old = Feeding(bench, "old", 10 * FEED_COST_PER_ITERATION).start("a/#")
         await turns(3)
         given = old.given
-        bench.outbound.cancel_retained_feed("a/#")
+        bench.output.cancel_retained_feed("a/#")
         new = Feeding(bench, "new", 5).start("a/#")
         await turns(10)
         assert 0 < given == old.given < old.count
@@ -537,7 +538,7 @@ async def test_a_feed_ends_with_its_connection() -> None:
     async with running() as bench:
         feeding = Feeding(bench, "a", 10 * FEED_COST_PER_ITERATION).start()
         await turns(3)
-        bench.outbound.close_output()
+        bench.output.close()
         given = feeding.given
         await turns(10)
         assert 0 < given == feeding.given
@@ -550,7 +551,7 @@ async def test_an_exception_in_a_step_ends_the_write_loop() -> None:
         raise RuntimeError("boom")
 
     bench = Bench()
-    loop = asyncio.create_task(bench.outbound.write_loop())
-    bench.outbound.add_retained_feed("a", failing())
+    loop = asyncio.create_task(bench.output.write_loop())
+    bench.output.add_retained_feed("a", failing())
     with pytest.raises(RuntimeError, match="boom"):
         await asyncio.wait_for(loop, 1)

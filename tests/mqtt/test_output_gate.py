@@ -35,7 +35,7 @@ class Bench(Journaled, Sending):
     def _refused(self, client: Client, data: bytes, about: Any, failure: Exception) -> bytes | None:
         self.refusals.append((data, about))
         if self.ends:
-            client.close_output()
+            client.output.close()
             return None
         return b"!" + data
 
@@ -46,7 +46,7 @@ class Bench(Journaled, Sending):
 
     def after(self, batch: int, *kinds: bytes, about: Any = None) -> None:
         for kind in kinds:
-            self.outbound.put_after_commit(batch, kind, about)
+            self.output.put_after_commit(batch, kind, about)
 
     async def sent(self) -> bytes:
         await turns()
@@ -84,7 +84,7 @@ async def test_what_promises_leaves_after_the_commit() -> None:
         assert bench.budget.used == len(PUBACK % 1) * 2
         await bench.commit()
         assert await bench.sent() == PUBACK % 1 + PUBACK % 2
-        assert bench.budget.used == 0 and not bench.outbound.gate
+        assert bench.budget.used == 0 and not bench.output.gate
         assert not bench.journal._waiting
 
 
@@ -110,8 +110,8 @@ async def test_it_leaves_in_the_order_in_which_it_came() -> None:
 async def test_what_promises_nothing_passes() -> None:
     async with running() as bench:
         bench.after(bench.change(), PUBACK % 1)
-        bench.outbound.put_control(PING)
-        bench.outbound.put(QOS_0 % 9)
+        bench.output.put_control(PING)
+        bench.output.put(QOS_0 % 9)
         assert await bench.sent() == PING + QOS_0 % 9
         await bench.commit()
         assert await bench.sent() == PUBACK % 1
@@ -124,11 +124,11 @@ async def test_it_leaves_into_a_socket_that_takes_no_more() -> None:
         batch = bench.change()
         bench.after(batch, QOS_2 % 1, PUBACK % 2)
         bench.wire.stuck = True
-        bench.outbound.put(b"first")
+        bench.output.put(b"first")
         await turns()
-        assert bench.outbound.blocked
+        assert bench.output.blocked
         await bench.commit()
-        assert bench.outbound.backpressure.control_bytes == len(PUBACK % 2)
+        assert bench.output.backpressure.control_bytes == len(PUBACK % 2)
         bench.wire.sent()
         bench.wire.let_go()
         assert await bench.sent() == QOS_2 % 1 + PUBACK % 2
@@ -140,15 +140,15 @@ async def test_a_peer_with_too_many_promises_is_not_read() -> None:
         batch = bench.change()
         for _ in range(MAX_GATED_ACKS):
             bench.after(batch, PUBACK % 1)
-        assert not bench.outbound.should_pause_reading
+        assert not bench.output.should_pause_reading
         bench.after(batch, PUBACK % 1)
-        assert bench.outbound.should_pause_reading
-        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
+        assert bench.output.should_pause_reading
+        waiting = asyncio.create_task(bench.output.wait_to_resume_reading())
         await turns()
         assert not waiting.done()
         await bench.commit()
         await turns()
-        assert waiting.done() and not bench.outbound.should_pause_reading
+        assert waiting.done() and not bench.output.should_pause_reading
 
 
 @run_async
@@ -157,9 +157,9 @@ async def test_close_lets_a_peer_go_that_waits_at_the_gate() -> None:
         batch = bench.change()
         for _ in range(MAX_GATED_ACKS + 1):
             bench.after(batch, PUBACK % 1)
-        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
+        waiting = asyncio.create_task(bench.output.wait_to_resume_reading())
         await turns()
-        bench.outbound.close_output()
+        bench.output.close()
         await turns()
         assert waiting.done() and bench.budget.used == 0
         await bench.commit()
@@ -175,7 +175,7 @@ async def test_what_is_held_keeps_its_place_and_what_waits_for_nothing_is_not_th
         until = asyncio.get_running_loop().create_future()
         bench.after(-1, PUBACK % 1, about=HeldAck(until, None))
         bench.after(0, PUBCOMP % 2)
-        bench.outbound.put(QOS_0 % 3)
+        bench.output.put(QOS_0 % 3)
         assert await bench.sent() == QOS_0 % 3
         assert not bench.journal._waiting, "without a store it would keep the connection for ever"
         bench.after(bench.change(), PUBACK % 4)
@@ -184,7 +184,7 @@ async def test_what_is_held_keeps_its_place_and_what_waits_for_nothing_is_not_th
         assert await bench.sent() == PUBACK % 1 + PUBCOMP % 2
         await bench.commit()
         assert await bench.sent() == PUBACK % 4 + PUBREC % 5
-        assert bench.budget.used == 0 and not bench.outbound.gate and not bench.journal._waiting
+        assert bench.budget.used == 0 and not bench.output.gate and not bench.journal._waiting
 
 
 @pytest.mark.parametrize("held_first", [True, False])
@@ -216,7 +216,7 @@ async def test_what_is_held_in_vain_is_refused_in_its_place(error: Exception | N
             until.set_exception(error)
         assert await bench.sent() == pack((b"!\x40%d", 1), (PUBACK, 2), (b"!\x50%d", 3))
         assert bench.refusals == [(PUBACK % 1, "one"), (PUBREC % 3, None)]
-        assert bench.budget.used == 0 and not bench.outbound.gate
+        assert bench.budget.used == 0 and not bench.output.gate
 
 
 @run_async
@@ -241,11 +241,11 @@ async def test_a_hook_that_never_answers_stops_the_reading_until_the_end(how: st
         until = asyncio.get_running_loop().create_future()
         for _ in range(MAX_GATED_ACKS + 1):
             bench.after(-1, PUBACK % 1, about=HeldAck(until, None))
-        waiting = asyncio.create_task(bench.outbound.wait_to_resume_reading())
+        waiting = asyncio.create_task(bench.output.wait_to_resume_reading())
         await turns()
-        assert bench.outbound.should_pause_reading and not waiting.done()
+        assert bench.output.should_pause_reading and not waiting.done()
         if how == "closed":
-            bench.outbound.close_output()
+            bench.output.close()
         else:
             until.set_exception(QuotaExceeded("full"))
         assert await bench.sent() == b"" and waiting.done() and bench.budget.used == 0
@@ -299,7 +299,7 @@ async def test_qos_1_goes_out_all_the_same() -> None:
         bench.after(batch, QOS_2 % 1, QOS_1 % 2, QOS_1_DUP % 3, PUBCOMP % 4)
         await bench.fails()
         assert await bench.sent() == pack((QOS_1, 2), (QOS_1_DUP, 3))
-        assert [data for _, data, *_ in bench.outbound.gate or ()] == [QOS_2 % 1, PUBCOMP % 4]
+        assert [entry.data for entry in bench.output.gate or ()] == [QOS_2 % 1, PUBCOMP % 4]
         await bench.quiet()
         assert await bench.sent() == pack((QOS_2, 1), (PUBCOMP, 4))
 
@@ -360,16 +360,16 @@ async def test_it_may_fail_again_and_again() -> None:
 @run_async
 async def test_nothing_leaves_a_corked_socket() -> None:
     async with running() as bench:
-        bench.outbound.put(QOS_0 % 1)
-        bench.outbound.cork(bench.change())
-        bench.outbound.put_control(b"SUBACK")
-        bench.outbound.put(QOS_0 % 2)
-        bench.outbound.put_control(PING)
-        bench.outbound.flush()
-        assert bench.outbound.corked
+        bench.output.put(QOS_0 % 1)
+        bench.output.cork(bench.change())
+        bench.output.put_control(b"SUBACK")
+        bench.output.put(QOS_0 % 2)
+        bench.output.put_control(PING)
+        bench.output.flush()
+        assert bench.output.corked
         assert await bench.sent() == QOS_0 % 1, "what was there before has left"
         await bench.commit()
-        assert not bench.outbound.corked
+        assert not bench.output.corked
         assert await bench.sent() == b"SUBACK" + QOS_0 % 2 + PING
         assert bench.times_resumed == 1 and bench.budget.used == 0
 
@@ -377,8 +377,8 @@ async def test_nothing_leaves_a_corked_socket() -> None:
 @run_async
 async def test_a_cork_of_nothing_is_none() -> None:
     async with running() as bench:
-        bench.outbound.cork(0)
-        bench.outbound.put(b"x")
+        bench.output.cork(0)
+        bench.output.put(b"x")
         assert await bench.sent() == b"x"
 
 
@@ -387,8 +387,8 @@ async def test_the_gate_opens_behind_the_cork() -> None:
     async with running() as bench:
         bench.after(bench.change(), PUBACK % 1)
         await bench.turn()
-        bench.outbound.cork(bench.change())
-        bench.outbound.put_control(b"SUBACK")
+        bench.output.cork(bench.change())
+        bench.output.put_control(b"SUBACK")
         bench.writer.finish()
         assert await bench.sent() == b"", "the batch of the cork is under way"
         bench.writer.finish()
@@ -398,12 +398,12 @@ async def test_the_gate_opens_behind_the_cork() -> None:
 @run_async
 async def test_corks_wait_for_the_latest() -> None:
     async with running() as bench:
-        bench.outbound.cork(bench.change())
-        bench.outbound.put_control(b"1")
+        bench.output.cork(bench.change())
+        bench.output.put_control(b"1")
         await bench.turn()
-        bench.outbound.cork(bench.change())
-        bench.outbound.put_control(b"2")
-        bench.outbound.cork(1)
+        bench.output.cork(bench.change())
+        bench.output.put_control(b"2")
+        bench.output.cork(1)
         bench.writer.finish()
         assert await bench.sent() == b""
         bench.writer.finish()
@@ -413,28 +413,28 @@ async def test_corks_wait_for_the_latest() -> None:
 @run_async
 async def test_a_corked_socket_is_full_like_one_that_takes_no_more() -> None:
     async with running(maximum_outbound_packets=5) as bench:
-        bench.outbound.cork(bench.change())
+        bench.output.cork(bench.change())
         for number in range(5):
-            assert not bench.outbound.full
-            bench.outbound.put(QOS_0 % number)
-        assert bench.outbound.full and bench.budget.used == 5 * len(QOS_0 % 0)
+            assert not bench.output.full
+            bench.output.put(QOS_0 % number)
+        assert bench.output.full and bench.budget.used == 5 * len(QOS_0 % 0)
         await bench.commit()
         await turns()
-        assert not bench.outbound.full and bench.budget.used == 0 and bench.times_resumed == 1
+        assert not bench.output.full and bench.budget.used == 0 and bench.times_resumed == 1
 
 
 @run_async
 async def test_a_feed_begins_behind_the_cork() -> None:
     async with running() as bench:
-        bench.outbound.cork(bench.change())
-        bench.outbound.put_control(b"SUBACK")
+        bench.output.cork(bench.change())
+        bench.output.put_control(b"SUBACK")
 
         def feed() -> Any:
             for number in range(3 * FEED_COST_PER_ITERATION):
-                bench.outbound.put(b"<%d>" % number)
+                bench.output.put(b"<%d>" % number)
                 yield 1
 
-        bench.outbound.add_retained_feed("#", feed())
+        bench.output.add_retained_feed("#", feed())
         assert await bench.sent() == b""
         await bench.commit()
         await turns(50)
@@ -449,12 +449,12 @@ async def test_a_socket_that_was_full_when_it_was_corked_goes_on(low: bool) -> N
     """What was flushed by the cork is more than the socket takes at once."""
     async with running(maximum_outbound_bytes=1024) as bench:
         bench.wire.stuck = True
-        bench.outbound.put(b"x" * (10 if low else 2000))
+        bench.output.put(b"x" * (10 if low else 2000))
         if low:
             bench.budget.reserve(bench.budget.maximum)
-        bench.outbound.cork(bench.change())
-        assert bench.outbound.blocked
-        bench.outbound.put_control(b"SUBACK")
+        bench.output.cork(bench.change())
+        assert bench.output.blocked
+        bench.output.put_control(b"SUBACK")
         await turns()
         bench.wire.sent()
         bench.wire.let_go()
@@ -464,8 +464,8 @@ async def test_a_socket_that_was_full_when_it_was_corked_goes_on(low: bool) -> N
         assert await bench.sent() == b"SUBACK"
         if low:
             bench.budget.release(bench.budget.maximum)
-        assert not bench.outbound.blocked
-        bench.outbound.put(b"more")
+        assert not bench.output.blocked
+        bench.output.put(b"more")
         assert await bench.sent() == b"more"
 
 
@@ -473,8 +473,8 @@ async def test_a_socket_that_was_full_when_it_was_corked_goes_on(low: bool) -> N
 async def test_a_commit_that_fails_ends_a_corked_connection() -> None:
     """What it was to hear cannot be said, and nothing may come before it."""
     async with running() as bench:
-        bench.outbound.cork(bench.change())
-        bench.outbound.put_control(b"CONNACK")
+        bench.output.cork(bench.change())
+        bench.output.put_control(b"CONNACK")
         bench.after(bench.journal.open_batch, PUBACK % 1)
         await bench.fails()
         assert bench.wire.aborted == 1 and await bench.sent() == b""
@@ -485,9 +485,9 @@ async def test_a_commit_that_fails_ends_a_corked_connection() -> None:
 @run_async
 async def test_close_while_corked() -> None:
     async with running() as bench:
-        bench.outbound.cork(bench.change())
-        bench.outbound.put_control(b"CONNACK")
-        bench.outbound.close_output()
+        bench.output.cork(bench.change())
+        bench.output.put_control(b"CONNACK")
+        bench.output.close()
         assert bench.budget.used == 0
         await bench.fails()
         assert bench.wire.aborted == 0 and await bench.sent() == b""

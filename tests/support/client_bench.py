@@ -11,7 +11,7 @@ from typing import Any
 from broker import Broker, Capacity, Config, HookBase, Limits, Message, MqttError, ReasonCode, Version
 from broker.config import Protocol
 from broker.mqtt.client import Client, ClientContext, Phase, no_fast_lane
-from broker.mqtt.identity import intern_connect_options
+from broker.mqtt.client_state import intern_connect_options
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet
 from broker.packet.reader import Readers, TopicNames

@@ -8,7 +8,7 @@ from typing import Any
 
 from broker.config import Limits, Protocol
 from broker.mqtt.client import Client, ClientContext, Phase, no_fast_lane
-from broker.mqtt.identity import intern_connect_options
+from broker.mqtt.client_state import intern_connect_options
 from broker.packet.message import Message
 from broker.packet.reader import Readers, TopicNames
 from broker.session.context import SessionContext
@@ -40,7 +40,7 @@ class Sending:
         self.times_resumed = 0
         Sending.alive += 1
         of_client, readers = Limits(**limits), Readers(Limits().maximum_packet_size, TopicNames(True))
-        self.outbound = Client(
+        self.client = Client(
             self.wire,
             ClientContext(
                 limits=of_client, protocol=Protocol(), clock=clock, stats=self.stats, budget=self.budget,
@@ -48,18 +48,19 @@ class Sending:
                 reject_unstored=refused, serve=lambda *_: None, fast_lane=no_fast_lane, fast_connect=None,
             ),
         )  # fmt: skip
-        self.outbound.phase, self.outbound.options = Phase.CONNECTED, intern_connect_options()
+        self.client.phase, self.client.options = Phase.CONNECTED, intern_connect_options()
+        self.output = self.client.output
         memory = ByteBudget(1 << 30)
         flow = FlowControl(memory, clock, 1 << 26, 30)
         context = SessionContext(clock=clock, budget=memory, flow=flow, dropped=self._resumed)
-        session = self.outbound.session = Session("c", context)
-        session.attach(self.outbound, 10)
+        session = self.client.session = Session("c", context)
+        session.attach(self.client, 10)
         session.enqueue(Delivery(EXPIRED, 1, False))
 
     def _resumed(self, client_id: str, message: Message | None, reason: str) -> None:
         """A client that goes on looks at what its session has: that has expired, and there is more."""
         self.times_resumed += 1
-        session = self.outbound.session
+        session = self.client.session
         assert session is not None
         asyncio.get_running_loop().call_soon(session.enqueue, Delivery(EXPIRED, 1, False))
 
@@ -73,7 +74,7 @@ class Sending:
         """Whatever happened, no byte of the budget is held then, and nothing went wrong."""
         assert len(self.loops) <= Sending.alive, "one each"
         Sending.alive -= 1
-        if self.outbound.optional.write_task is not None:
-            self.outbound.optional.write_task.cancel()
-        self.outbound.close_output()
-        assert self.budget.used == 0 and not isinstance(self.outbound.close_reason, AssertionError)
+        if self.client.optional.write_task is not None:
+            self.client.optional.write_task.cancel()
+        self.output.close()
+        assert self.budget.used == 0 and not isinstance(self.client.close_reason, AssertionError)

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from broker.core.state import Core
 from broker.errors import ImplementationSpecificError
 from broker.mqtt.client import EMPTY_DISCONNECT, Client, Phase
+from broker.mqtt.client_state import ConnectOptions, intern_connect_options
 from broker.mqtt.handlers.connect import connack_limit_properties, log_connected
-from broker.mqtt.identity import ConnectOptions, intern_connect_options
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connack
@@ -77,7 +77,6 @@ class ConnectPath:
     def _count(self, client: Client, size: int) -> None:
         client.count_bytes_received(size)
         stats = self._core.stats
-        stats.bytes_received += size
         stats.messages_received += 1
 
     def _take_connect(self, client: Client, data: bytes) -> bool:
@@ -142,6 +141,6 @@ class ConnectPath:
         client.phase = Phase.CONNECTED
         client.mark_authenticated()
         core.stats.messages_sent += 1
-        client.write(self._connack[client.version])  # nothing comes before it, and nothing with it
+        client.output.write(self._connack[client.version])  # nothing comes before it, and nothing with it
         log_connected(client, False)
         client.record_activity()

@@ -45,7 +45,7 @@ from broker.mqtt.fastlane.runs import (
     slice_or_view,
 )
 from broker.mqtt.fastlane.uniform import UniformPath
-from broker.mqtt.identity import NO_BACKPRESSURE
+from broker.mqtt.output import NO_BACKPRESSURE
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
 from broker.packet.raw import convert_publishes, packet_bounds
@@ -113,8 +113,8 @@ class FastLane:
         if client.session is None or client.phase is not CONNECTED or client.close_reason is not None:
             return data
         shut, at = False, 0
-        if client.backpressure is not NO_BACKPRESSURE or budget.used >= budget.low_threshold:
-            shut = client.blocked or budget.is_low or client.should_pause_reading
+        if client.output.backpressure is not NO_BACKPRESSURE or budget.used >= budget.low_threshold:
+            shut = client.output.blocked or budget.is_low or client.output.should_pause_reading
         if self.precheck.hook_running:  # a hook has done something that leads here
             self.precheck.flush_pending()
             return data
@@ -519,6 +519,6 @@ class FastLane:
         if found is None:
             return at
         count = (found.end() - at) // 2
-        client.put_control(PINGRESP * count, count)
+        client.output.put_control(PINGRESP * count, count)
         self._core.stats.messages_received += count
         return found.end()

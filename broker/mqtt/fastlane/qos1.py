@@ -31,11 +31,11 @@ class Qos1Path:
     def send_pubacks(self, client: Client, answer: bytes, stored: Any) -> None:
         """PUBACKs, which wait until the messages are *stored*, unless that is None."""
         count = len(answer) // 4
-        if stored is not None or client.backpressure.gate:
+        if stored is not None or client.output.backpressure.gate:
             after = 0 if stored is None else self._journal.require_commit(-1)
-            client.put_after_commit(after, answer, stored, count)
+            client.output.put_after_commit(after, answer, stored, count)
         else:
-            client.put_control(answer, count)
+            client.output.put_control(answer, count)
 
     def resume_after_acks(self, client: Client, session: Session, count: int) -> None:
         """*client* has acknowledged *count* messages of runs for good: what waited may go on."""
@@ -43,7 +43,7 @@ class Qos1Path:
             session.release_empty_inflight()
         session.send_pending()
         self._stats.messages_received += count
-        client.resume_retained_feeds()
+        client.output.resume_retained_feeds()
 
     def forward(self, recipients: AckedRecipients, stretch: MixedRun | UniformRun) -> Any:
         """A *stretch* to all of *recipients*, who have room; gives what was stored of it, or None."""

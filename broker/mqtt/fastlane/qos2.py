@@ -74,7 +74,7 @@ class Qos2Path:
     def consume(self, client: Client, data: bytes, at: int) -> int:
         """Packets like the one at *at*; where those end that were served."""
         session = client.session
-        if client.backpressure.gate or session is None:
+        if client.output.backpressure.gate or session is None:
             return at
         first = data[at]
         if first in (PUBLISH_2, PUBREL) and is_selective(session.context):
@@ -418,7 +418,7 @@ class Qos2Path:
             self._answer(client, _acknowledge(PUBREL, b"".join(answers)), len(answers))
         elif at > begin:
             self._core.stats.messages_received += (at - begin) // 4
-            client.resume_retained_feeds()
+            client.output.resume_retained_feeds()
         return at
 
     def _answer(self, client: Client, answers: bytes, count: int) -> None:
@@ -427,8 +427,8 @@ class Qos2Path:
             return
         self._core.stats.messages_received += count
         if client.phase is Phase.CONNECTED:
-            client.put_control(answers, count)
-        client.resume_retained_feeds()
+            client.output.put_control(answers, count)
+        client.output.resume_retained_feeds()
 
 
 def _head(data: bytes, at: int, is_v5: bool) -> tuple[int, int, int]:

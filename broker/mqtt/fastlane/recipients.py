@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
 from broker.mqtt.client import Client
-from broker.mqtt.identity import NO_BACKPRESSURE
-from broker.mqtt.output import OutputQueue
+from broker.mqtt.output import NO_BACKPRESSURE, OutputQueue
 from broker.packet.enums import Version
 from broker.session.session import Session
 from broker.topic.subscription import Subscription
@@ -24,14 +23,14 @@ class Recipient:
 
     __slots__ = ("client", "is_collecting", "is_v5", "must_queue", "output", "pending_packets", "session")
 
-    output: OutputQueue[Any]  # the same as link, which may be None
+    output: OutputQueue  # the same as link, which may be None
     is_v5: bool
 
     def __init__(self, session: Session, client: Client | None) -> None:
         self.session = session
         self.client = client
         if client is not None:
-            self.output = client
+            self.output = client.output
             self.is_v5 = client.version is Version.MQTT_5
         self.pending_packets: list[bytes | memoryview] = []  # QoS 0 packets
         self.is_collecting = False  # it was found to be ready in this read

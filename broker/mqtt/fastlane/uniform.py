@@ -9,7 +9,7 @@ from broker.mqtt.client import Client
 from broker.mqtt.fastlane.qos1 import Qos1Path
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import UniformRun, count_uniform, slice_or_view
-from broker.mqtt.identity import NO_BACKPRESSURE
+from broker.mqtt.output import NO_BACKPRESSURE
 from broker.packet.enums import Version
 from broker.packet.raw import convert_publishes
 

@@ -150,11 +150,13 @@ async def test_within_a_long_read_nobody_collects_answers_without_end() -> None:
         client, wire.stuck, pings = broker.clients["p"], True, 131_072
         wire.incoming.put_nowait(b"\xc0\0")
         await turns()
-        assert client.blocked
+        assert client.output.blocked
         before = broker.stats.messages_received
         wire.incoming.put_nowait(b"\xc0\0" * pings)
         await turns(20)
-        assert client.should_pause_reading and 30_000 < broker.stats.messages_received - before < 40_000
+        assert (
+            client.output.should_pause_reading and 30_000 < broker.stats.messages_received - before < 40_000
+        )
         while broker.stats.messages_received - before < pings:
             wire.let_go()
             await turns()
@@ -206,7 +208,7 @@ async def test_a_member_that_takes_nothing_is_the_readable_lane_s(why: str, qos:
     async with memory_broker(by_hand()) as broker:
         await joined(broker, "s", "t", qos=1)
         await joined(broker, "p")
-        waiting = broker.clients["s"]._ensure_backpressure()
+        waiting = broker.clients["s"].output._ensure_backpressure()
         waiting.blocked, waiting.cork_batch = why == "blocked", 10**9 * (why == "corked")
         assert take(broker, "p", publishes("t", qos=qos)) == publishes("t", qos=qos)
         waiting.blocked, waiting.cork_batch = False, 0
@@ -222,10 +224,10 @@ async def test_it_steps_aside(why: str) -> None:
         client, budget = broker.clients["p"], broker._core.budget
         taken = budget.maximum if why == "memory is short" else 0
         budget.reserve(taken)
-        client._ensure_backpressure().blocked = why == "it does not read its answers"
+        client.output._ensure_backpressure().blocked = why == "it does not read its answers"
         client.close_reason = MqttError("over") if why == "it is ending" else None
         assert take(broker, "p", publishes("t")) == publishes("t")
-        client._ensure_backpressure().blocked, client.close_reason = False, None
+        client.output._ensure_backpressure().blocked, client.close_reason = False, None
         budget.release(taken)
         assert take(broker, "p", publishes("t")) == b""
 

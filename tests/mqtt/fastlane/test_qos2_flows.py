@@ -239,7 +239,7 @@ async def test_what_is_not_so_any_more_at_pubrel_is_looked_at_one_by_one(why: st
         elif why == "came":
             wires.append(await joined(broker, "t", "t", qos=1))
         elif why == "blocked":
-            client(broker, "s")._ensure_backpressure().blocked = True
+            client(broker, "s").output._ensure_backpressure().blocked = True
         elif why == "window":
             session = client(broker, "s").session
             assert session is not None
@@ -249,7 +249,7 @@ async def test_what_is_not_so_any_more_at_pubrel_is_looked_at_one_by_one(why: st
         await turns(10)
         assert take(broker, "p", acks(0x62, *range(1, 16))) == b""
         if why == "blocked":
-            client(broker, "s")._unblock()
+            client(broker, "s").output._unblock()
         for wire in wires:
             got = await received(wire, V5)
             wanted = [b"%03d" % n for n in range(1, 5 if why == "window" else 16)]
@@ -386,12 +386,12 @@ async def test_one_of_several_audiences_has_no_room(why: str) -> None:
         elif why == "queue":
             session.enqueue(Delivery(Message("u", b"before", 2), 2, False))
         elif why == "blocked":
-            client(broker, "su")._ensure_backpressure().blocked = True
+            client(broker, "su").output._ensure_backpressure().blocked = True
         for _ in range(2):  # the second time after what the first left behind
             assert take(broker, "p", data) == b""
             assert take(broker, "p", acks(0x62, *numbers)) == b""
         if why == "blocked":
-            client(broker, "su")._unblock()
+            client(broker, "su").output._unblock()
         session.send_pending()
         even, odd = ([b"%03d" % n for n in numbers if n % 2 == side] * 2 for side in (0, 1))
         assert [p.payload for p in await received(wires[0], V5)] == even
