@@ -60,7 +60,7 @@ class Inflight:
         self._qos1_tail: SentRun | None = None
         self.qos2_runs: SentQos2Runs | None = None
         self._sequence = 0  # of the latest message; orders entries and runs relative to each other
-        self.ack_count = 0  # tells flow control that the client is making progress
+        self.ack_count = 0  # for flow control; `qos2_runs` counts its own PUBRECs while it exists
         self.last_packet_id = last_packet_id
         self._unused_to = 0  # the IDs strictly between `last_packet_id` and this one are known to be free
 
@@ -295,6 +295,7 @@ class Inflight:
         self.ack_count += count
         cost = runs.on_pubcomp(count)
         if runs.awaiting_pubcomp is None and runs.awaiting_pubrec is None:
+            self.ack_count += runs.pubrec_count
             self.qos2_runs = None
         return cost
 
@@ -308,6 +309,7 @@ class Inflight:
                 run.stored_part.replace_with_deliveries(deliveries)
             expanded += deliveries
         if self.qos2_runs is not None:
+            self.ack_count += self.qos2_runs.pubrec_count
             expanded += self.qos2_runs.deliveries()
         ordered = sorted(chain(self.entries.values(), expanded), key=attrgetter("sequence"))
         self.entries = {delivery.packet_id: delivery for delivery in ordered}

@@ -161,7 +161,8 @@ class SessionQueue:
 
     @property
     def completed_count(self) -> int:
-        return self.inflight.ack_count
+        qos2_runs = self.inflight.qos2_runs
+        return self.inflight.ack_count + (0 if qos2_runs is None else qos2_runs.pubrec_count)
 
     @property
     def waits_for_broker(self) -> bool:

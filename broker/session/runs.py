@@ -140,13 +140,14 @@ class SentRun:
 class SentQos2Runs:
     """In-flight QoS 2 runs, oldest first. PUBREC moves messages from one linked list to the other."""
 
-    __slots__ = ("_pubcomp_tail", "_pubrec_tail", "awaiting_pubcomp", "awaiting_pubrec")
+    __slots__ = ("_pubcomp_tail", "_pubrec_tail", "awaiting_pubcomp", "awaiting_pubrec", "pubrec_count")
 
     def __init__(self) -> None:
         self.awaiting_pubrec: SentRun | None = None
         self._pubrec_tail: SentRun | None = None
         self.awaiting_pubcomp: SentRun | None = None
         self._pubcomp_tail: SentRun | None = None
+        self.pubrec_count = 0
 
     def __iter__(self) -> Iterator[SentRun]:
         yield from self.awaiting_pubcomp or ()
@@ -162,6 +163,7 @@ class SentQos2Runs:
 
     def on_pubrec(self, count: int) -> None:
         """Advance the first *count* messages of the oldest run that awaits PUBREC."""
+        self.pubrec_count += count
         run = self.awaiting_pubrec
         assert run is not None
         if count < run.count:

@@ -38,26 +38,26 @@ def test_a_mapping_holds_until_it_is_replaced() -> None:
 
 @pytest.mark.parametrize("alias", [0, 3, 65535])
 @pytest.mark.parametrize("topic_name", ["a", ""])
-def test_out_of_range(topic_name: str, alias: int) -> None:
+def test_alias_out_of_range_is_invalid(topic_name: str, alias: int) -> None:
     with pytest.raises(TopicAliasInvalid, match=rf"{alias} is not in 1\.\.2"):
         InboundAliases(2, ByteBudget(1 << 20)).resolve(publish(topic_name, alias))
 
 
-def test_never_set() -> None:
+def test_undefined_alias_is_a_protocol_error() -> None:
     aliases = InboundAliases(2, ByteBudget(1 << 20))
     aliases.resolve(publish("a", 1))
     with pytest.raises(ProtocolError, match="topic alias 2 has no mapping"):
         aliases.resolve(publish("", 2))
 
 
-def test_the_border_is_allowed() -> None:
+def test_highest_alias_is_allowed() -> None:
     assert InboundAliases(65535, ByteBudget(1 << 20)).resolve(publish("a", 65535)) == "a"
 
 
 # ---- what we define
 
 
-def test_first_with_the_topic_then_without() -> None:
+def test_topic_is_sent_only_on_first_use() -> None:
     aliases = OutboundAliases(2)
     assert aliases.find("a") == (1, True)
     aliases.commit("a", 1)
@@ -74,7 +74,7 @@ def test_find_alone_defines_nothing() -> None:
     assert aliases.find("a") == (1, False)
 
 
-def test_the_least_recently_used_is_mapped_anew() -> None:
+def test_least_recently_used_alias_is_reused() -> None:
     aliases = OutboundAliases(2)
     for name in ("a", "b", "a"):  # a was used last
         alias, _ = aliases.find(name)
@@ -86,7 +86,7 @@ def test_the_least_recently_used_is_mapped_anew() -> None:
 
 
 @given(st.integers(1, 4), st.lists(st.tuples(st.sampled_from("abcdef"), st.booleans()), max_size=60))
-def test_a_client_that_follows_always_knows_the_topic(maximum: int, sendings: list[tuple[str, bool]]) -> None:
+def test_client_can_resolve_every_outbound_alias(maximum: int, sendings: list[tuple[str, bool]]) -> None:
     """What leaves is read by the inbound side; *False* is a packet that was dropped after `find`."""
     ours, theirs = OutboundAliases(maximum), InboundAliases(maximum, ByteBudget(1 << 20))
     for name, sent in sendings:
@@ -97,7 +97,7 @@ def test_a_client_that_follows_always_knows_the_topic(maximum: int, sendings: li
             assert theirs.resolve(publish(name if with_topic else "", alias)) == name
 
 
-def test_what_the_client_defines_is_counted_and_bounded() -> None:
+def test_inbound_aliases_count_toward_the_budget() -> None:
     budget = ByteBudget(10)
     aliases = InboundAliases(3, budget)
     aliases.resolve(publish("12345", 1))

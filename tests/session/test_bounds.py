@@ -33,7 +33,9 @@ SHARED = Subscription("$share/g/t", 2, share_name="g")
         ("disconnect", [b"1", b"2"], [b"3", b"4"]),
     ],
 )
-def test_a_full_queue(policy: str, kept: list[bytes], dropped: list[bytes], caps: dict[str, int]) -> None:
+def test_full_queue_applies_its_policy(
+    policy: str, kept: list[bytes], dropped: list[bytes], caps: dict[str, int]
+) -> None:
     bench = Bench(queue_full=policy, **caps)
     bench.attach(window=0)
     bench.deliver(b"1", b"2")
@@ -44,7 +46,7 @@ def test_a_full_queue(policy: str, kept: list[bytes], dropped: list[bytes], caps
     bench.check_balance()
 
 
-def test_a_queue_that_was_full_while_nobody_was_connected_does_not_end_the_next_connection() -> None:
+def test_offline_overflow_does_not_disconnect_the_next_client() -> None:
     bench = Bench(queue_full="disconnect", maximum_queued_messages=1)
     bench.deliver(b"1", b"2")
     bench.attach()
@@ -75,7 +77,7 @@ def test_drop_oldest_drops_as_many_as_it_takes() -> None:
 
 
 @pytest.mark.parametrize("policy", ["drop_newest", "drop_oldest", "disconnect"])
-def test_a_message_above_the_byte_cap_throws_nothing_else_out(policy: str) -> None:
+def test_oversized_message_evicts_nothing(policy: str) -> None:
     bench = Bench(queue_full=policy, maximum_queued_bytes=3 * SIZE)
     bench.deliver(b"1", b"2")
     bench.deliver(b"x" * 100)
@@ -86,7 +88,7 @@ def test_a_message_above_the_byte_cap_throws_nothing_else_out(policy: str) -> No
 # ---- the byte budget of the process
 
 
-def test_a_spent_budget_drops_and_takes_nothing() -> None:
+def test_exhausted_budget_drops_new_messages() -> None:
     bench = Bench(budget=2 * SIZE)
     link = bench.attach(window=1)
     bench.deliver(b"1", b"2", b"3")
@@ -102,7 +104,7 @@ def test_a_spent_budget_drops_and_takes_nothing() -> None:
     bench.check_balance()
 
 
-def test_a_low_budget_keeps_no_qos_0_and_everything_else() -> None:
+def test_low_budget_drops_only_qos_0() -> None:
     bench = Bench(budget=8 * SIZE, queue_qos_0=True)
     bench.deliver(b"1", b"2", b"3", qos=0)
     bench.deliver(b"4", b"5", b"6", b"7", qos=1)
@@ -113,7 +115,7 @@ def test_a_low_budget_keeps_no_qos_0_and_everything_else() -> None:
     bench.check_balance()
 
 
-def test_a_spent_budget_takes_back_queued_qos_0_for_the_rest() -> None:
+def test_exhausted_budget_evicts_queued_qos_0() -> None:
     bench = Bench(budget=4 * SIZE, queue_qos_0=True)
     bench.deliver(b"a", b"b", qos=0)
     bench.deliver(b"1", b"2", b"3", qos=1)
@@ -125,7 +127,7 @@ def test_a_spent_budget_takes_back_queued_qos_0_for_the_rest() -> None:
     bench.check_balance()
 
 
-def test_hold_and_let_go() -> None:
+def test_held_messages_reserve_and_release_memory() -> None:
     bench = Bench()
     held = message(b"mine", 2)
     assert bench.session.hold(7, held)
@@ -135,7 +137,7 @@ def test_hold_and_let_go() -> None:
     assert bench.budget.used == 0
 
 
-def test_clear_gives_back_what_is_queued_sent_and_held() -> None:
+def test_clear_releases_all_messages() -> None:
     bench = Bench()
     bench.attach(window=2)
     bench.deliver(b"1", b"2", b"3", qos=2)
@@ -215,9 +217,7 @@ def acknowledge_one(session: Session, number: int, code: int) -> None:
 
 @settings(max_examples=examples(300))
 @given(TERMS, st.lists(STEP, max_size=60))
-def test_whatever_happens_the_books_balance(
-    context: dict[str, Any], steps: list[tuple[str, int, int]]
-) -> None:
+def test_memory_accounting_stays_exact(context: dict[str, Any], steps: list[tuple[str, int, int]]) -> None:
     bench = Bench(**context)
     for step in steps:
         apply(bench, *step)

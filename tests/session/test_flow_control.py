@@ -9,6 +9,7 @@ from broker import Version
 from broker.errors import QuotaExceeded
 from broker.packet.codec import encode
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
+from tests.session.make import Bench
 from tests.support.broker_scenes import KEPT, config
 from tests.support.peer import Clock, Peer, memory_broker, message_bytes, run_async, settle
 from tests.support.wire import turns
@@ -297,3 +298,102 @@ async def test_repeated_failed_connections_are_logged_once(data, expected, caplo
             await turns()
     assert len(caplog.messages) == len(expected)
     assert all(text in line for text, line in zip(expected, caplog.messages, strict=True))
+
+
+async def connect_subscriber(broker, topic_filter=None):
+    peer = Peer(broker)
+    await peer.connect("s", clean_start=False, properties={**KEPT, "receive_maximum": 5})
+    if topic_filter:
+        await peer.subscribe(topic_filter, qos=2)
+    return peer
+
+
+async def publish_without_waiting(broker, count):
+    """Route *count* messages to "t". Twenty of them take a queue just over LIMIT."""
+    tasks = [asyncio.create_task(broker.publish("t", body, qos=1)) for body in payloads(count)]
+    await turns(20)
+    for task in tasks:
+        task.cancel()
+
+
+async def advance(broker, clock, seconds):
+    await turns(20)
+    clock.now += seconds
+    await broker.sweep()
+
+
+@pytest.mark.parametrize(("reconnects", "dropped"), [(1, {}), (2, {"queue_full": 1})])
+@run_async
+async def test_only_the_first_reconnect_restarts_the_stall_timeout(reconnects, dropped):
+    clock = Clock()
+    async with memory_broker(config(maximum_queued_bytes=LIMIT), clock=clock) as broker:
+        peer = await connect_subscriber(broker, "t")
+        await publish_without_waiting(broker, 22)
+        for _ in range(reconnects):
+            peer.drop()
+            await advance(broker, clock, 31)
+            assert not broker._core.flow.congested, "an offline session must not disable the QoS 2 fast lane"
+            peer = await connect_subscriber(broker)
+        await publish_without_waiting(broker, 1)
+        assert broker.stats.dropped == dropped
+
+        peer.drop()
+        await advance(broker, clock, 1)
+        await Peer(broker).connect("s", clean_start=True)
+        assert not broker._core.flow.offline
+
+
+@pytest.mark.parametrize("fast_lane", [True, False])
+@run_async
+async def test_pubrec_counts_as_progress(fast_lane):
+    clock = Clock()
+    async with memory_broker(config(maximum_queued_bytes=LIMIT, fast_lane=fast_lane), clock=clock) as broker:
+        peer = await connect_subscriber(broker, "t")
+        publisher = await Endpoint(broker).start("p")
+        await publisher.publish("t", payloads(5), qos=2)
+        await publish_without_waiting(broker, 17)
+        for _ in range(3):
+            peer.send(Pubrec((await peer.expect(Publish)).packet_id))
+            await advance(broker, clock, 20)
+        await publish_without_waiting(broker, 1)
+        assert not broker.stats.dropped
+
+
+@run_async
+async def test_worker_that_waits_for_a_withheld_puback_does_not_stall():
+    clock = Clock()
+    async with memory_broker(config(maximum_queued_bytes=LIMIT), clock=clock) as broker:
+        worker = await Endpoint(broker).start("w", "#")
+        await publish_without_waiting(broker, 40)
+
+        async def reply(packet):
+            if packet.topic_name == "t":
+                await worker.publish("reply", [packet.payload], window=1)
+
+        working = asyncio.create_task(worker.consume(80, reply))
+        await advance(broker, clock, 15)
+        assert await working == payloads(40) * 2
+
+
+def test_time_in_which_a_subscriber_is_not_read_does_not_count_as_stalling():
+    bench = Bench()
+    flow = bench.session.context.flow
+    client = bench.attach()
+    bench.deliver(b"unacknowledged")
+    flow.overflow(bench.session)
+    for handler_running, seconds, is_consuming in [(False, 20, True), (True, 100, True), (False, 10, False)]:
+        client.handler_running = handler_running
+        bench.clock.now += seconds
+        flow.sweep()
+        assert flow.is_consuming(bench.session) is is_consuming
+
+
+def test_long_full_queue_drops_its_oldest_qos_0_and_keeps_its_order():
+    bench = Bench(queue_qos_0=True, maximum_queued_messages=20_003)
+    backlog = payloads(20_000, 1)
+    bench.deliver(b"oldest", qos=0)
+    bench.deliver(*backlog)
+    bench.deliver(*backlog, qos=0)
+    bench.deliver(b"newest")
+    assert bench.queued() == [*backlog, *backlog[-2:], b"newest"]
+    bench.check_balance()

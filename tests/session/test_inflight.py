@@ -67,13 +67,15 @@ WAITING = (DeliveryState.WAIT_PUBACK, DeliveryState.WAIT_PUBREC, DeliveryState.W
 ILLEGAL = [(state, packet) for state in WAITING for packet in ACKS if (state, packet) not in LEGAL]
 
 
-def test_next_is_this_table() -> None:
+def test_transitions_match_the_standard() -> None:
     assert set(TRANSITIONS) == LEGAL
     assert {(state, packet): to for state, packet, code, to in STEPS if code == 0} == TRANSITIONS
 
 
 @pytest.mark.parametrize(("state", "packet", "code", "following"), STEPS)
-def test_a_legal_step(state: DeliveryState, packet: PacketType, code: int, following: DeliveryState) -> None:
+def test_valid_acknowledgement_advances_the_state(
+    state: DeliveryState, packet: PacketType, code: int, following: DeliveryState
+) -> None:
     inflight, made = at(state)
     assert inflight.acknowledge(made.packet_id, packet, code) is made
     assert made.state is following
@@ -85,9 +87,7 @@ def test_a_legal_step(state: DeliveryState, packet: PacketType, code: int, follo
 
 
 @pytest.mark.parametrize(("state", "packet"), ILLEGAL)
-def test_any_other_step_is_a_protocol_error_and_changes_nothing(
-    state: DeliveryState, packet: PacketType
-) -> None:
+def test_invalid_acknowledgement_raises_and_changes_nothing(state: DeliveryState, packet: PacketType) -> None:
     inflight, made = at(state)
     for code in (0x00, 0x80):
         with pytest.raises(
@@ -98,7 +98,7 @@ def test_any_other_step_is_a_protocol_error_and_changes_nothing(
 
 
 @pytest.mark.parametrize("packet", ACKS)
-def test_an_identifier_that_nobody_waits_for(packet: PacketType) -> None:
+def test_unknown_packet_id_is_ignored(packet: PacketType) -> None:
     inflight, _ = at(DeliveryState.WAIT_PUBREC)
     assert inflight.acknowledge(999, packet, 0) is None
     assert inflight.used_slots == 1
@@ -107,7 +107,7 @@ def test_an_identifier_that_nobody_waits_for(packet: PacketType) -> None:
 # ---- identifiers
 
 
-def test_identifiers_go_up_from_one_and_are_not_used_again_soon() -> None:
+def test_packet_ids_increase_without_early_reuse() -> None:
     inflight = opened()
     for expected in range(1, 100):
         made = started(inflight)
@@ -115,7 +115,7 @@ def test_identifiers_go_up_from_one_and_are_not_used_again_soon() -> None:
         inflight.acknowledge(expected, PUBACK, 0)
 
 
-def test_they_wrap_to_one_and_never_to_zero() -> None:
+def test_packet_ids_wrap_to_one() -> None:
     inflight = opened(2)
     seen = []
     for _ in range(2 * 65535):
@@ -125,7 +125,7 @@ def test_they_wrap_to_one_and_never_to_zero() -> None:
     assert seen == [*range(1, 65536)] * 2
 
 
-def test_one_in_use_is_passed_over() -> None:
+def test_packet_id_in_use_is_skipped() -> None:
     inflight = opened()
     held = [started(inflight) for _ in range(3)]  # 1, 2, 3
     inflight.last_packet_id = 65534
@@ -136,7 +136,7 @@ def test_one_in_use_is_passed_over() -> None:
 
 
 @pytest.mark.parametrize("free", [1, 2, 30000, 65534, 65535])
-def test_the_only_free_one_is_found_wherever_it_is(free: int) -> None:
+def test_last_free_packet_id_is_found(free: int) -> None:
     inflight = opened()
     everything = [started(inflight) for _ in range(65535)]
     assert not inflight.has_free_slot, "no identifier is free, whatever the window says"
@@ -147,7 +147,7 @@ def test_the_only_free_one_is_found_wherever_it_is(free: int) -> None:
     assert everything[free - 1].state is DeliveryState.DONE
 
 
-def test_a_wide_window_does_not_make_an_identifier_free() -> None:
+def test_free_slot_also_needs_a_free_packet_id() -> None:
     inflight = opened()
     for _ in range(65535):
         started(inflight)
@@ -161,7 +161,7 @@ def test_a_wide_window_does_not_make_an_identifier_free() -> None:
 # ---- the window, over connections
 
 
-def test_room_is_what_the_window_leaves() -> None:
+def test_window_limits_free_slots() -> None:
     inflight = opened(2)
     first = started(inflight)
     assert inflight.has_free_slot
@@ -175,14 +175,14 @@ def test_room_is_what_the_window_leaves() -> None:
     assert (inflight.used_slots, inflight.has_free_slot) == (0, True)
 
 
-def test_without_a_connection_there_is_no_room() -> None:
+def test_offline_table_has_no_free_slot() -> None:
     assert not Inflight().has_free_slot
     inflight = opened(5)
     inflight.close()
     assert not inflight.has_free_slot and not inflight.resend
 
 
-def test_the_quota_starts_afresh_and_counts_only_what_this_connection_sent() -> None:
+def test_new_connection_resets_the_window() -> None:
     inflight = opened(3)
     one, two, three = (started(inflight, qos) for qos in (1, 2, 1))
     inflight.acknowledge(two.packet_id, PUBREC, 0)
@@ -198,7 +198,7 @@ def test_the_quota_starts_afresh_and_counts_only_what_this_connection_sent() -> 
     assert (inflight.used_slots, inflight.has_free_slot, inflight.entries) == (0, True, {})
 
 
-def test_what_is_unfinished_is_resent_in_the_order_of_the_first_sending() -> None:
+def test_resends_keep_the_original_order() -> None:
     inflight = opened()
     inflight.last_packet_id = 65533
     made = [started(inflight, qos, payload) for qos, payload in ((1, b"a"), (2, b"b"), (2, b"c"), (1, b"d"))]

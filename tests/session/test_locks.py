@@ -43,7 +43,7 @@ async def breathe() -> None:
 
 
 @run_async
-async def test_one_at_a_time_in_order() -> None:
+async def test_lock_is_granted_in_order() -> None:
     room = Room()
     tasks = [room.enter("c", name) for name in ("first", "second", "third")]
     await breathe()
@@ -68,7 +68,7 @@ async def test_other_clients_do_not_wait() -> None:
 
 
 @run_async
-async def test_without_a_rival_nothing_waits() -> None:
+async def test_free_lock_does_not_suspend() -> None:
     turns = ClientIdLocks()
     entered = turns.lock("c").__aenter__()
     with pytest.raises(StopIteration):
@@ -76,7 +76,7 @@ async def test_without_a_rival_nothing_waits() -> None:
 
 
 @run_async
-async def test_whoever_gives_up_waiting_is_passed_over() -> None:
+async def test_cancelled_waiter_is_skipped() -> None:
     room = Room()
     first, second, third = (room.enter("c", name) for name in ("first", "second", "third"))
     await breathe()
@@ -92,7 +92,7 @@ async def test_whoever_gives_up_waiting_is_passed_over() -> None:
 
 
 @run_async
-async def test_cancelled_or_failing_inside_gives_the_turn_on() -> None:
+async def test_lock_is_released_on_error_or_cancellation() -> None:
     room = Room()
     first, second = room.enter("c", "first"), room.enter("c", "second")
     await breathe()
@@ -108,7 +108,7 @@ async def test_cancelled_or_failing_inside_gives_the_turn_on() -> None:
 
 
 @run_async
-async def test_cancelled_in_the_moment_its_turn_comes() -> None:
+async def test_waiter_cancelled_during_handover_releases_the_lock() -> None:
     room = Room()
     first, second, third = (room.enter("c", name) for name in ("first", "second", "third"))
     await breathe()

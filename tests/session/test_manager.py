@@ -57,7 +57,7 @@ def test_get_or_create() -> None:
     assert manager.get("a") is made and manager.get("A") is None, "ClientIDs are compared as they are"
 
 
-def test_create_takes_the_place_of_what_was_there() -> None:
+def test_create_replaces_an_existing_session() -> None:
     manager = manager_with("a")
     old = manager.get("a")
     new = manager.create("a")
@@ -75,7 +75,7 @@ def test_delete_is_by_identity() -> None:
     assert [session.client_id for session in manager] == ["b"]
 
 
-def test_it_may_change_while_it_is_walked() -> None:
+def test_sessions_may_change_during_iteration() -> None:
     manager = manager_with(*"abc")
     for session in manager:
         manager.delete(session)
@@ -86,7 +86,7 @@ def test_it_may_change_while_it_is_walked() -> None:
 # ---- the end of sessions
 
 
-def test_clean_expired_gives_those_that_are_due_once_and_full() -> None:
+def test_expired_sessions_are_returned_once_and_uncleared() -> None:
     manager = manager_with(*"abc")
     for client_id, when in (("a", 30), ("b", 10), ("c", 20)):
         session = end_at(manager, client_id, when)
@@ -111,7 +111,7 @@ def test_clean_expired_gives_those_that_are_due_once_and_full() -> None:
         ([20, 10, 12, 11], True),
     ],
 )
-def test_the_last_move_of_a_deadline_decides(moves: list[float], expired_at_15: bool) -> None:
+def test_latest_deadline_applies(moves: list[float], expired_at_15: bool) -> None:
     manager = manager_with("a", "b")
     for when in moves:
         end_at(manager, "a", when)
@@ -137,7 +137,7 @@ def test_a_session_that_was_deleted_or_replaced_does_not_expire() -> None:
 # ---- wills
 
 
-def test_due_wills_are_given_once() -> None:
+def test_due_wills_are_returned_once() -> None:
     manager = manager_with(*"abc")
     for client_id, when in (("a", 30), ("b", 10), ("c", 20)):
         will_at(manager, client_id, when)
@@ -148,7 +148,7 @@ def test_due_wills_are_given_once() -> None:
 
 
 @pytest.mark.parametrize("moves", [[10, 10], [20, 10], [5, NEVER, 5], [20, 5, 10, 15]])
-def test_a_will_with_several_reminders_is_given_once(moves: list[float]) -> None:
+def test_rescheduled_will_is_returned_once(moves: list[float]) -> None:
     manager = manager_with("a")
     for when in moves:
         will_at(manager, "a", when)
@@ -156,14 +156,14 @@ def test_a_will_with_several_reminders_is_given_once(moves: list[float]) -> None
     assert manager.pop_due_wills(100) == []
 
 
-def test_no_will_nothing_due() -> None:
+def test_session_without_a_will_is_not_due() -> None:
     manager = manager_with("a")
     session = will_at(manager, "a", 10)
     session.will = None
     assert manager.pop_due_wills(100) == []
 
 
-def test_will_and_end_do_not_disturb_each_other() -> None:
+def test_will_and_session_deadlines_are_independent() -> None:
     manager = manager_with("a")
     session = will_at(manager, "a", 10)
     end_at(manager, "a", 20)
@@ -176,7 +176,7 @@ def test_will_and_end_do_not_disturb_each_other() -> None:
 # ---- what deadlines cost
 
 
-def test_a_million_moves_leave_a_small_heap() -> None:
+def test_rescheduling_keeps_the_heap_small() -> None:
     manager = manager_with(*map(str, range(100)))
     sessions = list(manager)
     choose = random.Random(1)
@@ -192,7 +192,7 @@ def test_a_million_moves_leave_a_small_heap() -> None:
     assert sorted(names(manager.clean_expired(2e6)), key=int) == [str(number) for number in range(100)]
 
 
-def test_reminders_of_connected_clients_are_swept_out_too() -> None:
+def test_stale_deadlines_of_connected_clients_are_removed() -> None:
     manager = manager_with("a")
     for number in range(5000):
         end_at(manager, "a", 1e6 + number)
@@ -201,7 +201,7 @@ def test_reminders_of_connected_clients_are_swept_out_too() -> None:
     assert manager.clean_expired(2e6) == []
 
 
-def test_a_look_at_deadlines_costs_what_is_due() -> None:
+def test_sweep_visits_only_due_sessions() -> None:
     """Counted, not timed: how often the deadline of a session is asked for."""
     asked = 0
 
@@ -248,7 +248,7 @@ def test_deadlines_agree_with_a_dictionary(steps: list[tuple[str, float]]) -> No
 # ---- assigned ClientIDs [B04]
 
 
-def test_new_client_ids_are_of_the_kind_every_server_must_take() -> None:
+def test_assigned_client_ids_are_portable() -> None:
     made = {manager_with().new_client_id() for _ in range(1000)}
     assert len(made) == 1000
     for client_id in made:
@@ -256,7 +256,7 @@ def test_new_client_ids_are_of_the_kind_every_server_must_take() -> None:
     assert len(set(ALPHABET)) == len(ALPHABET) == 62
 
 
-def test_a_new_client_id_that_is_taken_is_drawn_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_assigned_client_id_avoids_collisions(monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = iter("x" * 22 + "y" * 22)
     monkeypatch.setattr(module.secrets, "choice", lambda letters: next(drawn))
     manager = manager_with("a" + "x" * 22)

@@ -50,7 +50,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["send", "receive", "complete"]), st.
 
 
 @given(STEPS)
-def test_they_step_on_as_those_that_stand_alone_would(steps: list[tuple[str, int]]) -> None:
+def test_runs_advance_like_individual_deliveries(steps: list[tuple[str, int]]) -> None:
     runs, last, taken, given_back = SentQos2Runs(), 0, 0, 0
     sent, received = deque[int](), deque[int]()
     for step, count in steps:
@@ -82,7 +82,7 @@ def test_they_step_on_as_those_that_stand_alone_would(steps: list[tuple[str, int
         assert sum(run.count for run in runs) == len(wanted)
 
 
-def test_a_table_with_both_kinds_has_one_numbering_and_thaws_in_the_order_of_sending() -> None:
+def test_mixed_runs_expand_in_sending_order() -> None:
     bench = Bench()
     bench.attach()
     session = bench.session
@@ -113,7 +113,7 @@ def test_a_table_with_both_kinds_has_one_numbering_and_thaws_in_the_order_of_sen
     assert table.used_slots == 4
 
 
-def test_a_message_that_stands_alone_passes_by_the_identifiers_of_runs() -> None:
+def test_individual_delivery_skips_packet_ids_of_runs() -> None:
     bench = Bench()
     bench.attach()
     bench.session.track_sent_run(sent_run(1, 3), 2)
@@ -123,7 +123,7 @@ def test_a_message_that_stands_alone_passes_by_the_identifiers_of_runs() -> None
 
 
 @pytest.mark.parametrize("version", [V3, V5])
-def test_what_is_held_is_told_apart_when_somebody_looks(version: Version) -> None:
+def test_reading_held_expands_held_runs(version: Version) -> None:
     bench = Bench()
     session, used = bench.session, bench.budget.used
     session.context.overhead = OVERHEAD
@@ -146,7 +146,7 @@ def test_what_is_held_is_told_apart_when_somebody_looks(version: Version) -> Non
     assert table.held is NO_HELD and session.message_bytes == 0 and bench.budget.used == used
 
 
-def test_what_is_held_goes_with_the_session() -> None:
+def test_clear_releases_held_runs() -> None:
     bench = Bench()
     used, bench.session.context.overhead = bench.budget.used, OVERHEAD
     assert bench.session.hold_run(held_run(1, 4))
@@ -155,7 +155,7 @@ def test_what_is_held_goes_with_the_session() -> None:
     assert bench.budget.used == used and bench.session.inflight.is_shared_empty
 
 
-def test_nothing_is_kept_of_a_run_that_is_done() -> None:
+def test_completed_run_is_freed() -> None:
     bench = Bench()
     for first in (1, 3):
         bench.session.hold_run(held_run(first, 2))
@@ -165,7 +165,7 @@ def test_nothing_is_kept_of_a_run_that_is_done() -> None:
     assert not any(isinstance(each, HeldRun) for each in gc.get_objects())
 
 
-def test_a_table_that_holds_runs_is_not_given_back() -> None:
+def test_table_with_held_runs_is_not_released() -> None:
     bench = Bench()
     session = bench.session
     session.hold_run(held_run(1, 2))
@@ -182,16 +182,14 @@ def test_a_table_that_holds_runs_is_not_given_back() -> None:
 
 
 @pytest.mark.parametrize(("count", "most", "held"), [(1, 5, True), (2, 5, False), (2, 5000, True)])
-def test_one_message_may_be_larger_than_a_session_may_hold_but_not_several(
-    count: int, most: int, held: bool
-) -> None:
+def test_only_a_single_held_message_may_exceed_the_limit(count: int, most: int, held: bool) -> None:
     bench = Bench()
     bench.session.context.maximum_queued_bytes = most
     assert bench.session.hold_run(held_run(1, count)) is held
     assert bench.session.hold_run(held_run(9, 1)) is (not held or most > 5), "if there is one already"
 
 
-def test_everybodys_table_takes_no_runs() -> None:
+def test_shared_empty_table_rejects_runs() -> None:
     bench = Bench()
     bench.attach(window=7)
     table: Inflight = bench.session.inflight

@@ -55,7 +55,7 @@ def will(payload: bytes = b"gone", delay: int = 0) -> PendingWill:
 # ---- the session itself
 
 
-def test_its_row_while_it_is_connected_and_afterwards(world: World) -> None:
+def test_session_row_before_and_after_disconnect(world: World) -> None:
     world.connect("c", interval=60, will=will(delay=7))
     session, message = world.session("c"), 1 + world.session("c").recorder.id  # type: ignore[union-attr]
     owner = ("c", "user of c", int(Version.MQTT_5), 60, 1)
@@ -70,7 +70,7 @@ def test_its_row_while_it_is_connected_and_afterwards(world: World) -> None:
     assert rows(world, Table.SESSION) == [(*owner[:3], NEVER_EXPIRES_INTERVAL, 1, 0, None, None, 0, None)]
 
 
-def test_one_that_ends_with_its_connection_has_none(world: World) -> None:
+def test_transient_session_has_no_row(world: World) -> None:
     world.connect("c", interval=0)
     world.subscribe("c", Subscription(ALL, 2))
     world.publish(Message("t", b"x", 2))
@@ -79,7 +79,7 @@ def test_one_that_ends_with_its_connection_has_none(world: World) -> None:
     assert world.core.journal.commits == 0
 
 
-def test_one_that_ends_with_its_connection_has_one_while_it_has_a_will(world: World) -> None:
+def test_transient_session_has_a_row_for_its_will(world: World) -> None:
     world.connect("c", interval=0, will=will())
     world.subscribe("c", Subscription(ALL, 2))
     world.publish(Message("t", b"x", 1))
@@ -100,7 +100,7 @@ def test_a_will_is_replaced_by_that_of_the_next_connection(world: World) -> None
     assert names(world) == {"SESSION"}
 
 
-def test_a_will_that_was_published_is_forgotten_with_it(world: World) -> None:
+def test_published_will_is_deleted(world: World) -> None:
     world.connect("watcher")
     world.subscribe("watcher", Subscription(ALL, 2))
     world.cut("watcher")
@@ -115,7 +115,7 @@ def test_a_will_that_was_published_is_forgotten_with_it(world: World) -> None:
     assert len(rows(world, Table.DELIVERY)) == 1
 
 
-def test_the_end_of_a_session_leaves_nothing(world: World) -> None:
+def test_ended_session_leaves_no_rows(world: World) -> None:
     world.connect("c")
     world.subscribe("c", Subscription(ALL, 2))
     for qos in (1, 2):
@@ -128,7 +128,7 @@ def test_the_end_of_a_session_leaves_nothing(world: World) -> None:
     assert names(world) == set()
 
 
-def test_a_session_that_is_to_end_with_its_next_connection_is_forgotten_at_once(world: World) -> None:
+def test_reconnect_with_zero_expiry_deletes_stored_state(world: World) -> None:
     """Its client said so in CONNECT; what is in it goes on in memory."""
     world.connect("c")
     world.subscribe("c", Subscription(ALL, 2))
@@ -171,7 +171,7 @@ def test_a_subscription_that_is_replaced_has_one_row(
     assert [values[1] for values in rows(world, Table.SUBSCRIPTION)] == ["#"]
 
 
-def test_a_delivery_step_by_step(world: World) -> None:
+def test_delivery_row_follows_its_state(world: World) -> None:
     link = world.connect("c", window=1)
     world.subscribe("c", Subscription("t", 2, False, True, 0, (7,)))
     world.publish(Message("t", b"first", 2, True))
@@ -194,7 +194,7 @@ def test_a_delivery_step_by_step(world: World) -> None:
     assert steps() == [] and len(rows(world, Table.MESSAGE)) == 1, "the retained one"
 
 
-def test_what_is_acknowledged_before_the_commit_costs_nothing(world: World) -> None:
+def test_delivery_acknowledged_before_commit_is_not_written(world: World) -> None:
     world.connect("c")
     world.subscribe("c", Subscription(ALL, 2))
     world.commit()
@@ -211,7 +211,7 @@ def test_what_is_acknowledged_before_the_commit_costs_nothing(world: World) -> N
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-def test_what_must_be_stored_before_it_leaves(world: World, qos: int) -> None:
+def test_which_packets_wait_for_a_commit(world: World, qos: int) -> None:
     """QoS 1 that nobody was promised yet goes out at once; QoS 2, and what was stored in the queue, wait."""
     journal = world.core.journal
     link = world.connect("c", window=1)
@@ -242,7 +242,7 @@ def test_what_must_be_stored_before_it_leaves(world: World, qos: int) -> None:
     assert link.take() == [Sent(b"now", qos, 1), Sent(b"waits", qos, 2)]
 
 
-def test_queued_qos_0_leaves_when_it_is_not_stored_any_more() -> None:
+def test_queued_qos_0_is_deleted_before_sending() -> None:
     """Else a crash would bring it twice."""
     world = World(FakeStore(), Clock(100.0), Clock(1e9), queue_qos_0=True)
     world.connect("c")
@@ -270,7 +270,7 @@ def test_queued_qos_0_leaves_when_it_is_not_stored_any_more() -> None:
     world.forget()
 
 
-def test_a_shared_message_that_is_handed_on_moves_with_its_row(world: World) -> None:
+def test_redistributed_message_moves_its_row(world: World) -> None:
     for client_id in ("one", "two"):
         world.connect(client_id)
         world.subscribe(client_id, Subscription("$share/g/t", 1, share_name="g"))
@@ -286,7 +286,7 @@ def test_a_shared_message_that_is_handed_on_moves_with_its_row(world: World) -> 
 
 
 @pytest.mark.parametrize("qos", [1, 2])
-def test_what_is_sent_again_before_it_is_stored(world: World, qos: int) -> None:
+def test_resend_of_an_uncommitted_delivery(world: World, qos: int) -> None:
     """A takeover while a commit is under way: exactly once needs the disk, at least once does not."""
     world.connect("c")
     world.subscribe("c", Subscription(ALL, 2))
@@ -317,7 +317,7 @@ def test_what_is_sent_again_before_it_is_stored(world: World, qos: int) -> None:
     assert (afters[-1] > journal.committed_batch) == (qos == 2)
 
 
-def test_all_identifiers_and_what_a_subscribe_asked_for(world: World) -> None:
+def test_subscription_ids_and_from_subscribe_are_stored(world: World) -> None:
     world.connect("c")
     world.subscribe("c", Subscription("t", 1, identifiers=(7,)))
     world.subscribe("c", Subscription("#", 1, identifiers=(268_435_455,)))
@@ -336,7 +336,7 @@ def test_all_identifiers_and_what_a_subscribe_asked_for(world: World) -> None:
     again.forget()
 
 
-def test_a_will_that_comes_and_goes_within_a_batch_costs_nothing(world: World) -> None:
+def test_will_removed_within_a_batch_is_not_written(world: World) -> None:
 
     async def scene() -> None:
         world.connect("c", interval=0, will=will())
@@ -350,7 +350,7 @@ def test_a_will_that_comes_and_goes_within_a_batch_costs_nothing(world: World) -
     assert world.core.journal.rows == 0
 
 
-def test_the_end_of_a_subscription_is_as_durable_as_an_acknowledgement(world: World) -> None:
+def test_unsubscribe_is_as_durable_as_an_acknowledgement(world: World) -> None:
     """Hooks may wait before UNSUBACK is put together, and it is committed meanwhile."""
     world.connect("c")
     world.subscribe("c", Subscription(ALL, 2))
@@ -368,7 +368,7 @@ def row_of(world: World, client_id: str) -> dict[str, Any]:
     return dict(zip(columns(Table.SESSION), found[0], strict=True))
 
 
-def test_a_connection_whose_end_was_not_seen_to_has_no_deadlines(world: World) -> None:
+def test_unprocessed_disconnect_stores_no_deadlines(world: World) -> None:
     """Hooks may hold it up: the row is made when the socket is gone and the deadlines are not set yet."""
     world.connect("c", interval=60, will=will(delay=10))
     world.connect("z", interval=0, will=will(b"at once"))
@@ -388,7 +388,7 @@ def test_a_connection_whose_end_was_not_seen_to_has_no_deadlines(world: World) -
     again.forget()
 
 
-def test_a_will_that_hooks_are_asked_about_is_due_and_still_stored(world: World) -> None:
+def test_will_stays_stored_and_due_while_hooks_run(world: World) -> None:
     world.connect("watcher")
     world.subscribe("watcher", Subscription(ALL, 2))
     world.cut("watcher")
@@ -409,7 +409,7 @@ def test_a_will_that_hooks_are_asked_about_is_due_and_still_stored(world: World)
     again.forget()
 
 
-def test_a_session_that_is_over_is_not_there_while_its_will_is_asked_about(
+def test_ended_session_is_not_persistent_while_will_hooks_run(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A crash then must not leave half a session, with Session Present 1 and nothing in it."""

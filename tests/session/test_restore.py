@@ -326,7 +326,7 @@ def anonymous(packet: Sent | Pubrel) -> Sent | Pubrel:
     return packet
 
 
-def test_whose_turn_it_was_is_not_remembered() -> None:
+def test_round_robin_position_is_not_restored() -> None:
     law = RestartLaw()
     law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
     options = {"as_published": False, "handling": 0, "identifier": (), "no_local": False, "number": 0}
@@ -338,7 +338,7 @@ def test_whose_turn_it_was_is_not_remembered() -> None:
     law.teardown()
 
 
-def test_a_subscription_that_was_replaced_stays_the_later_one() -> None:
+def test_replaced_subscription_keeps_its_order() -> None:
     law = RestartLaw()
     law.begin(queue_full="drop_newest", queue_qos_0=False, maximum=2)
     options = {"as_published": False, "handling": 0, "no_local": False, "number": 0, "qos": 1}
@@ -411,7 +411,7 @@ def test_nothing_is_written_because_of_a_restart(world: World) -> None:
     assert again.core.journal.commits == 0 and again.store.rows == world.store.rows
 
 
-def test_what_was_restored_can_be_ended(world: World) -> None:
+def test_restored_state_can_be_deleted(world: World) -> None:
     """Its rows are known by their numbers."""
     again = restarted(world)
     again.connect("c")
@@ -429,7 +429,7 @@ def test_what_was_restored_can_be_ended(world: World) -> None:
     assert not any(again.store.rows.values())
 
 
-def test_deadlines_go_on(world: World) -> None:
+def test_deadlines_survive_a_restart(world: World) -> None:
     world.pass_time(10.0)
     again = restarted(world, down=20.0)
     session = again.session("c")
@@ -453,7 +453,7 @@ def test_queued_messages_expire_by_themselves(world: World) -> None:
         assert len(session.queue) == left, "nobody has to come for it"
 
 
-def test_new_identifiers_are_new(world: World) -> None:
+def test_ids_are_not_reused_after_a_restart(world: World) -> None:
     used = {number for rows in world.store.rows.values() for number in rows}
     again = restarted(world)
     assert again.core.journal.new_id() > max(used)
@@ -462,7 +462,7 @@ def test_new_identifiers_are_new(world: World) -> None:
 @pytest.mark.parametrize(
     "table", [Table.SESSION, Table.MESSAGE, Table.SUBSCRIPTION, Table.DELIVERY, Table.HELD, Table.RETAINED]
 )
-def test_a_row_that_is_lost_takes_only_what_hangs_on_it(world: World, table: Table) -> None:
+def test_missing_row_affects_only_its_dependents(world: World, table: Table) -> None:
     """As after a salvage: what belongs to nothing goes, and the rest is there and in order."""
     world.publish(Message("t", b"x", 2, True))
     world.commit()
@@ -485,7 +485,7 @@ def copy_of(store: FakeStore) -> FakeStore:
     return copy
 
 
-def test_of_two_sessions_with_one_name_the_newer_counts(world: World) -> None:
+def test_newer_duplicate_session_wins(world: World) -> None:
     store = copy_of(world.store)
     [(number, row)] = store.rows[Table.SESSION].items()
     store.rows[Table.SESSION][number + 1000] = row._replace(values=(*row.values[:7], None, 0, None))

@@ -53,14 +53,14 @@ def test_retain_and_identifiers(qos: int, as_published: bool, retain: bool) -> N
     ]
 
 
-def test_identifiers_and_retain_wait_with_the_message() -> None:
+def test_queued_message_keeps_subscription_ids_and_retain() -> None:
     bench = Bench()
     subscription = Subscription("t", 1, retain_as_published=True, identifiers=(7,))
     bench.session.deliver(message(b"x", retain=True), subscription)
     assert bench.attach().take() == [Sent(b"x", 1, 1, retain=True, identifiers=(7,))]
 
 
-def test_qos_0_passes_by_what_waits() -> None:
+def test_qos_0_overtakes_queued_messages() -> None:
     bench = Bench()
     link = bench.attach(window=1)
     bench.deliver(b"1", b"2")
@@ -90,7 +90,7 @@ def test_qos_0_without_a_connection_waits_if_the_setting_says_so() -> None:
 # ---- the order of things
 
 
-def test_the_window_full_the_rest_waits_in_order() -> None:
+def test_full_window_queues_in_order() -> None:
     bench = Bench()
     link = bench.attach(window=2)
     bench.deliver(b"1", b"2", b"3", b"4")
@@ -102,7 +102,7 @@ def test_the_window_full_the_rest_waits_in_order() -> None:
     bench.check_balance()
 
 
-def test_a_socket_that_takes_no_more_keeps_them_in_the_session() -> None:
+def test_full_socket_leaves_messages_queued() -> None:
     bench = Bench()
     link = bench.attach()
     link.full = True
@@ -115,7 +115,7 @@ def test_a_socket_that_takes_no_more_keeps_them_in_the_session() -> None:
     assert link.payloads() == [b"1", b"2", b"3"]
 
 
-def test_after_a_cut_the_unfinished_come_first_then_the_queue() -> None:
+def test_reconnect_resends_before_the_queue() -> None:
     bench = Bench()
     link = bench.attach(window=3)
     bench.deliver(b"1")
@@ -130,7 +130,7 @@ def test_after_a_cut_the_unfinished_come_first_then_the_queue() -> None:
     bench.check_balance()
 
 
-def test_a_pubrel_waits_for_no_slot_not_even_behind_a_resend() -> None:
+def test_resent_pubrel_needs_no_slot() -> None:
     bench = Bench()
     bench.attach(window=4)
     bench.deliver(b"1", b"2", b"3", b"4", qos=2)
@@ -199,7 +199,7 @@ def test_a_new_message_does_not_overtake_what_is_to_be_resent() -> None:
     assert (link.payloads(), bench.queued()) == ([b"2"], [b"3"])
 
 
-def test_an_acknowledgement_before_the_resend_takes_it_out() -> None:
+def test_early_acknowledgement_cancels_the_resend() -> None:
     bench = Bench()
     bench.attach(window=3)
     bench.deliver(b"1", b"2", b"3")
@@ -212,7 +212,7 @@ def test_an_acknowledgement_before_the_resend_takes_it_out() -> None:
     bench.check_balance()
 
 
-def test_nothing_is_sent_before_pump() -> None:
+def test_attach_sends_nothing() -> None:
     bench = Bench()
     bench.deliver(b"1")
     link = FakeLink()
@@ -225,7 +225,7 @@ def test_nothing_is_sent_before_pump() -> None:
 # ---- too large for the client [MQTT-3.1.2-25]
 
 
-def test_too_large_is_as_good_as_sent() -> None:
+def test_oversized_message_counts_as_delivered() -> None:
     bench = Bench()
     link = bench.attach(window=1, too_large=[b"big"])
     bench.deliver(b"big", b"1")
@@ -234,7 +234,7 @@ def test_too_large_is_as_good_as_sent() -> None:
     bench.check_balance()
 
 
-def test_too_large_from_the_queue_and_too_large_to_resend() -> None:
+def test_oversized_queued_and_resent_messages_are_discarded() -> None:
     bench = Bench()
     bench.attach(window=2)
     bench.deliver(b"big", b"1")
@@ -250,7 +250,7 @@ def test_too_large_from_the_queue_and_too_large_to_resend() -> None:
 # ---- expiry [MQTT5 3.3.2.3.3]
 
 
-def test_expired_while_it_waited_for_the_window() -> None:
+def test_message_expires_in_the_queue() -> None:
     bench = Bench()
     link = bench.attach(window=1)
     bench.deliver(b"1", b"2", b"3")
@@ -264,7 +264,7 @@ def test_expired_while_it_waited_for_the_window() -> None:
     bench.check_balance()
 
 
-def test_expired_on_arrival_goes_at_once_or_not_at_all() -> None:
+def test_expired_message_is_never_queued() -> None:
     bench = Bench()
     link = bench.attach(window=1)
     bench.deliver(b"now", expires_at=bench.clock())
@@ -274,7 +274,7 @@ def test_expired_on_arrival_goes_at_once_or_not_at_all() -> None:
     bench.check_balance()
 
 
-def test_what_was_sent_once_does_not_expire() -> None:
+def test_in_flight_message_does_not_expire() -> None:
     bench = Bench()
     bench.attach()
     bench.deliver(b"1", expires_at=bench.clock() + 5)
@@ -310,13 +310,13 @@ def test_attach_stops_every_deadline() -> None:
     ("interval", "ends"),
     [(0, 100.0), (60, 160.0), (NEVER_EXPIRES_INTERVAL - 1, 100.0 + NEVER_EXPIRES_INTERVAL - 1)],
 )
-def test_when_a_session_ends(interval: int, ends: float) -> None:
+def test_session_expiry_deadline(interval: int, ends: float) -> None:
     session = Bench().session
     session.expiry_interval = interval
     assert session.expiry_deadline(100.0) == ends
 
 
-def test_an_interval_of_all_ones_never_ends() -> None:
+def test_maximum_interval_never_expires() -> None:
     session = Bench().session
     session.expiry_interval = NEVER_EXPIRES_INTERVAL
     assert session.expiry_deadline(100.0) == NEVER
@@ -335,7 +335,7 @@ def test_a_message_that_is_shared_is_not_changed() -> None:
 # ---- what most sessions do without
 
 
-def test_those_that_never_sent_share_one_table_and_the_first_message_gives_it_its_own() -> None:
+def test_sessions_share_an_empty_table_until_first_send() -> None:
     one, two = Bench(), Bench()
     one.attach(window=7)
     two.attach(window=7)
@@ -362,7 +362,7 @@ def test_those_that_never_sent_share_one_table_and_the_first_message_gives_it_it
     assert not two.session.inflight.has_free_slot and shared.window == 7
 
 
-def test_a_table_that_is_empty_again_holds_nothing() -> None:
+def test_emptied_table_frees_its_containers() -> None:
     bench = Bench()
     bench.attach()
     bench.deliver(b"x")
@@ -375,7 +375,7 @@ def test_a_table_that_is_empty_again_holds_nothing() -> None:
     assert inflight.entries is NO_ENTRIES and inflight.held is NO_HELD and inflight.qos1_runs is None
 
 
-def test_a_table_that_is_given_back_goes_on_behind_its_last_identifier() -> None:
+def test_packet_ids_continue_after_the_table_is_released() -> None:
     bench, other = Bench(), Bench()
     bench.attach(window=7)
     other.attach(window=3)
@@ -393,7 +393,7 @@ def test_a_table_that_is_given_back_goes_on_behind_its_last_identifier() -> None
     assert session.ensure_inflight().next_packet_id() == 7 and session.inflight is not table
 
 
-def test_a_table_stays_where_there_is_none_for_everybody() -> None:
+def test_table_is_kept_if_no_shared_one_is_available() -> None:
     """More windows than there are such tables: in a process of its own, since those are everybody's."""
     program = """if True:
         from broker.session.inflight import MAX_SHARED_EMPTY_TABLES, Inflight
@@ -404,7 +404,7 @@ def test_a_table_stays_where_there_is_none_for_everybody() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_runs_go_on_from_one_to_the_next() -> None:
+def test_runs_are_linked_in_order() -> None:
     table = Inflight(9)
     runs = [SentRun(first, 2, b"", 2, "p", False, 0.0) for first in (1, 3, 5)]
     for run in runs:

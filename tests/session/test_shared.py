@@ -15,7 +15,7 @@ SHARED = Subscription("$share/g/t", 2, share_name="g")
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
-def test_turn_of_a_connected_member(qos: int) -> None:
+def test_readiness_of_a_connected_member(qos: int) -> None:
     bench = Bench()
     link = bench.attach(window=1)
     ask = message(b"x", qos)
@@ -33,7 +33,7 @@ def test_turn_of_a_connected_member(qos: int) -> None:
     assert bench.session.turn(ask, SHARED) is MemberReadiness.REFUSES
 
 
-def test_turn_of_a_connected_member_whose_queue_is_full() -> None:
+def test_readiness_with_a_full_queue() -> None:
     bench = Bench(maximum_queued_messages=1)
     bench.attach(window=0)
     bench.deliver(b"1")
@@ -53,7 +53,7 @@ def test_qos_0_waits_behind_queued_qos_0() -> None:
     assert link.payloads() == [b"old", b"new", b"last"]
 
 
-def test_turn_goes_by_the_lower_qos() -> None:
+def test_readiness_uses_the_lower_qos() -> None:
     bench = Bench()
     bench.attach(window=0)
     assert (
@@ -67,14 +67,14 @@ def test_turn_goes_by_the_lower_qos() -> None:
     ("qos", "turn"),
     [(0, MemberReadiness.REFUSES), (1, MemberReadiness.OFFLINE), (2, MemberReadiness.OFFLINE)],
 )
-def test_turn_of_a_member_that_is_away(qos: int, turn: MemberReadiness) -> None:
+def test_readiness_of_an_offline_member(qos: int, turn: MemberReadiness) -> None:
     bench = Bench(maximum_queued_messages=1)
     assert bench.session.turn(message(b"x", qos), SHARED) is turn
     bench.deliver(b"1")
     assert bench.session.turn(message(b"x", qos), SHARED) is MemberReadiness.REFUSES, "its queue is full"
 
 
-def test_turn_changes_nothing() -> None:
+def test_readiness_has_no_side_effects() -> None:
     bench = Bench()
     bench.attach()
     for _ in range(3):
@@ -87,7 +87,7 @@ def share(bench: Bench, *payloads: bytes, qos: int = 1, name: str = "g") -> None
         bench.session.deliver(message(payload, qos), Subscription(f"$share/{name}/t", 2, share_name=name))
 
 
-def test_take_shared_takes_what_was_never_sent() -> None:
+def test_pop_queued_shared_returns_unsent_deliveries() -> None:
     bench = Bench()
     bench.attach(window=2)
     share(bench, b"sent")
@@ -106,7 +106,7 @@ def test_take_shared_takes_what_was_never_sent() -> None:
     assert bench.budget.used == sum(len(payload) + 1 for payload in (b"sent", b"own", b"mine"))
 
 
-def test_take_unacknowledged_takes_sent_qos_1_alone() -> None:
+def test_pop_unacknowledged_shared_returns_only_qos_1() -> None:
     bench = Bench()
     link = bench.attach(window=10)
     share(bench, b"s1")

@@ -14,7 +14,7 @@ def test_no_will() -> None:
     assert will_from_connect(Connect("c")) is None
 
 
-def test_the_message_is_the_clients_and_the_delay_stays_behind() -> None:
+def test_will_message_has_the_client_id_but_no_delay_property() -> None:
     properties = {"will_delay_interval": 30, "content_type": "text/plain", "message_expiry_interval": 5}
     will = will_from_connect(Connect("c", will=Will("t", b"bye", 2, True, properties)))
     assert will is not None
@@ -33,7 +33,7 @@ def test_the_message_is_the_clients_and_the_delay_stays_behind() -> None:
 
 
 @pytest.mark.parametrize("properties", [{}, {"will_delay_interval": 7}])
-def test_without_other_properties_there_are_none(properties: dict[str, int]) -> None:
+def test_will_with_only_a_delay_has_no_properties(properties: dict[str, int]) -> None:
     will = will_from_connect(Connect("c", will=Will("t", b"", properties=properties)))
     assert will is not None
     assert will.message.properties is NO_PROPERTIES
@@ -54,5 +54,5 @@ def test_without_other_properties_there_are_none(properties: dict[str, int]) -> 
         (0xFFFFFFFF, 100, NEVER, 100 + 0xFFFFFFFF),
     ],
 )
-def test_when_it_is_due(delay: int, left_at: float, ends_at: float, due: float) -> None:
+def test_will_deadline(delay: int, left_at: float, ends_at: float, due: float) -> None:
     assert will_deadline(PendingWill(message(), delay), left_at, ends_at) == due

@@ -122,7 +122,7 @@ def test_the_limit_of_messages() -> None:
     kept.put(message("a"))
     kept.put(message("b"))
     for method in (kept.check_quota, kept.put):
-        with pytest.raises(QuotaExceeded, match="2 retained messages"):
+        with pytest.raises(QuotaExceeded, match="maximum_retained_messages = 2"):
             method(message("c"))
     assert (found(kept), kept.size, budget.used) == ({"a": b"x", "b": b"x"}, 4, 4), "nothing has changed"
     kept.put(message("a", b"new"))
@@ -137,7 +137,7 @@ def test_the_limit_of_bytes() -> None:
     assert kept.check_quota(message("b", b"12")) == 3
     kept.put(message("b", b"12"))
     for bad in (message("c", b""), message("a", b"123")):
-        with pytest.raises(QuotaExceeded, match="6 bytes"):
+        with pytest.raises(QuotaExceeded, match="maximum_retained_bytes = 6"):
             kept.put(bad)
     assert found(kept) == {"a": b"12", "b": b"12"}
     assert kept.check_quota(message("a", b"")) == -2, "one that shrinks is always taken"
@@ -151,7 +151,7 @@ def test_the_byte_budget_of_the_process() -> None:
     budget.try_reserve(6)
     kept.put(message("a", b"123"))
     for bad in (message("b"), message("a", b"1234")):
-        with pytest.raises(QuotaExceeded, match="byte budget"):
+        with pytest.raises(QuotaExceeded, match="maximum_bytes = 10"):
             kept.put(bad)
     assert (budget.used, found(kept)) == (10, {"a": b"123"})
     kept.put(message("a", b"321"))
