@@ -1,18 +1,22 @@
-"""Build a broker's Core, built-in hooks and transport options from its Config."""
+"""Build a broker's Core, built-in hooks and services from its Config."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import ssl
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from broker.config import VERSION, Config
-from broker.core.rate_limits import RateLimiter, TakeoverLimiter
+from broker.core.access import Access
+from broker.core.housekeeping import Housekeeping
+from broker.core.pending import PendingMessages
+from broker.core.publishing import PublishPipeline
+from broker.core.rate_limits import TakeoverLimiter
 from broker.core.router import Router
+from broker.core.service import Service
 from broker.core.state import Core
+from broker.core.subscriptions import Subscriptions
 from broker.drop_log import DropLog
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
@@ -20,12 +24,14 @@ from broker.hook.dedup import Dedup
 from broker.hook.export import MessageLog
 from broker.hook.hooks import Hooks
 from broker.hook.inspection import check_hooks
-from broker.log_limiter import LogLimiter
+from broker.listeners import Listeners
+from broker.mqtt.client import Client
+from broker.mqtt.server import MqttServer
+from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.packet.wire import Seen
 from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
-from broker.session.locks import ClientIdLocks
 from broker.session.manager import SessionManager
 from broker.session.restore import Restore
 from broker.session.session import Session
@@ -36,27 +42,44 @@ from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
 from broker.store.sqlite import SqliteStore
+from broker.sys_topics import SysTopics
 from broker.threads import acquire_in_thread
 from broker.topic.tree import SubscriptionTree
-from broker.transport.base import TransportOptions
-from broker.transport.tls import server_context
+from broker.transport.base import Awake, LoopIteration
 
 UNLIMITED_MESSAGES = 1_000_000_000
-OBJECT_OVERHEAD_BYTES = 300  # bytes that the objects around a message or a subscription take, about
+OBJECT_OVERHEAD_BYTES = 300  # estimated size of the Python objects of a message or a subscription
+
+
+def build_services(core: MqttState) -> list[Service]:
+    """Return the services in the order in which they start. They stop in reverse order.
+
+    Put a service that stores messages before the MQTT server, which publishes wills when it starts and stops.
+    """
+    mqtt_server = MqttServer(core)
+    return [
+        mqtt_server,
+        SysTopics(core),
+        Housekeeping(core),
+        Listeners(core, mqtt_server),
+    ]
 
 
 def build_core(
     config: Config,
-    hooks: Sequence[HookBase],
+    user_hooks: Sequence[HookBase],
     clock: Callable[[], float],
-    count_drop: Callable[[str, Message | None, str], None],
-    sys_messages: Callable[[str], Iterator[Message]],
-) -> Core:
-    """The shared things of one broker, empty."""
-    capacity, limits = config.capacity, config.limits
+    wall: Callable[[], float] = time.time,
+) -> MqttState:
+    """Return the shared objects of a new broker, without any service."""
+    capacity = config.capacity
+    limits = config.limits
     budget = ByteBudget(capacity.maximum_bytes)
-    all_hooks = (*check_hooks(hooks), *configured_hooks(config))
-    dispatch_hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)
+    stats = Stats(clock())
+    all_hooks = (*check_hooks(user_hooks), *configured_hooks(config))
+    hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)
+    clients: dict[str, Client] = {}
+    access = Access(config, hooks, stats, clock, clients)
     tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, came_before=Seen().add)
     journal = make_journal(config, clock)
     retained = MemoryRetainedStore(
@@ -71,7 +94,11 @@ def build_core(
 
     def dropped(client_id: str, message: Message | None, reason: str) -> None:
         drop_log.dropped(client_id, message, reason)
-        count_drop(client_id, message, reason)
+        stats.drop(reason)
+        client = access.find(client_id)
+        if client is not None:
+            client.count_drop(reason)
+        hooks.on_dropped(client_id, message, reason)
 
     context = SessionContext(
         flow=flow,
@@ -84,34 +111,47 @@ def build_core(
         queue_full=limits.queue_full,
         queue_qos_0=limits.queue_qos_0,
     )
-    return Core(
+    sessions = SessionManager(context)
+    router = Router(tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow)
+    flush_pending = PendingMessages()
+    publishing = PublishPipeline(
+        config=config,
+        hooks=hooks,
+        access=access,
+        router=router,
+        journal=journal,
+        sessions=sessions,
+        drop_log=drop_log,
+        flush_pending=flush_pending,
+    )
+    return MqttState(
         config=config,
         clock=clock,
-        hooks=dispatch_hooks,
-        stats=Stats(clock()),
+        wall=wall,
+        access=access,
+        publishing=publishing,
+        subscriptions=Subscriptions(limits, hooks, router, context, flush_pending),
+        hooks=hooks,
+        stats=stats,
         budget=budget,
         journal=journal,
         tree=tree,
         retained=retained,
         notes=NoteStore(budget, journal, OBJECT_OVERHEAD_BYTES),
-        router=Router(tree, retained, dispatch_hooks, clock, dropped, config.protocol.shared_choice, flow),
+        router=router,
+        sessions=sessions,
         flow=flow,
-        drop_log=drop_log,
-        refusal_log=LogLimiter(logging.getLogger("broker.client"), clock),
-        sessions=SessionManager(context),
-        turns=ClientIdLocks(),
-        clients={},
-        users=Counter(),
-        connect_rate=RateLimiter(capacity.maximum_connect_rate),
-        takeovers=TakeoverLimiter(limits.maximum_takeovers, limits.takeover_period),
-        leaving=set(),
+        users=access.users,
         dropped=dropped,
-        sys_messages=sys_messages,
+        flush_pending=flush_pending,
+        loop_iteration=LoopIteration(Awake(capacity.stay_awake)),
+        clients=clients,
+        takeovers=TakeoverLimiter(limits.maximum_takeovers, limits.takeover_period),
     )
 
 
 def configured_hooks(config: Config) -> list[HookBase]:
-    """Those that settings ask for, after the program's own: what those refuse leaves no trace."""
+    """Return the enabled built-in hooks. They run last, so they never record a refused message."""
     hooks: list[HookBase] = []
     if config.dedup.enabled:
         hooks.append(Dedup(config.dedup.maximum_producers))
@@ -121,59 +161,35 @@ def configured_hooks(config: Config) -> list[HookBase]:
 
 
 def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
-    """The journal of the store that *config* names, which is not opened yet. Raises ConfigError."""
+    """Return the journal for the configured store, without opening it. Raise ConfigError."""
     store: DurableStore | None = None
-    levels = parse_fsync_policy(config.store.fsync, config.store.fsync_for)
+    fsync_policy = parse_fsync_policy(config.store.fsync, config.store.fsync_for)
     if config.store.path not in ("", ":memory:"):
-        store = SqliteStore(config.store.path, levels.lowest, f"pybroker {VERSION}")
-    return Journal(store, levels, clock)
+        store = SqliteStore(config.store.path, fsync_policy.lowest, f"pybroker {VERSION}")
+    return Journal(store, fsync_policy, clock)
 
 
-async def open_store(core: Core, wall: Callable[[], float]) -> list[Session]:
-    """Read what the store has; gives the sessions whose clients were connected when it ended.
+async def open_store(core: Core) -> list[Session]:
+    """Restore the stored state. Return the sessions that were connected when the broker last ended.
 
-    Raises StoreError, or BrokerError the second time: what is in memory is older than the file then.
+    Raise StoreError. A second call raises BrokerError, because the file may be newer than memory by then.
     """
-    journal, hooks = core.journal, core.hooks
+    journal = core.journal
+    hooks = core.hooks
     if journal.store is None:
         return []
     if journal.started:
         raise BrokerError("a broker with a store starts once; make another one for the same file")
-    noted = await acquire_in_thread(journal.store.open, journal.store.close)
+    stored_clock = await acquire_in_thread(journal.store.open, journal.store.close)
     journal.on_status_change = lambda failure: (
         hooks.on_store_failed(failure) if failure else hooks.on_store_recovered()
     )
     journal.still_held = hooks.still_held
-    journal.start(noted, wall)
-    restore = Restore(journal.store, journal, core.sessions, core.tree.subscribe, core.retained, core.notes)
+    journal.start(stored_clock, core.wall)
+    restore = Restore(
+        journal.store, journal, core.sessions, core.subscriptions.restore, core.retained, core.notes
+    )
     for _ in restore.steps():
         await asyncio.sleep(0)
     restore.finish()
     return restore.connected
-
-
-def transport_options(config: Config) -> TransportOptions:
-    """What the listeners need of *config*; loads the TLS files. Raises ConfigError."""
-    return TransportOptions(
-        engine=config.transport.engine,
-        ssl_context=_ssl_context(config),
-        handshake_timeout=config.tls.handshake_timeout,
-        websocket_origins=config.websocket.origins,
-        websocket_require_subprotocol=config.websocket.require_subprotocol,
-        websocket_maximum_message_size=config.limits.maximum_packet_size + 1024,
-        maximum_header_size=config.websocket.maximum_header_size,
-    )
-
-
-def _ssl_context(config: Config) -> ssl.SSLContext | None:
-    tls = config.tls
-    if not tls.certificate:
-        return None
-    return server_context(
-        tls.certificate,
-        tls.key or tls.certificate,
-        client_ca=tls.client_ca or None,
-        client_certificates=tls.client_certificates,
-        minimum=tls.minimum_version,
-        ciphers=tls.ciphers or None,
-    )

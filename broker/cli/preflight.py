@@ -7,9 +7,9 @@ import socket
 from pathlib import Path
 
 from broker import Config, system
-from broker.assembly import transport_options
 from broker.config.paths import IN_MEMORY
 from broker.errors import BrokerError, ConfigError, MqttError, StoreError
+from broker.listeners import transport_options
 from broker.store.repair.maintenance import open_read_only
 from broker.store.sqlite import check_format, is_empty
 from broker.topic.name import check_topic_filter

@@ -1,1 +1,1 @@
-"""Protocol-independent broker logic: shared state, routing, access control and rate limits."""
+"""The rules that every front end shares: access, publishing, subscribing and routing."""

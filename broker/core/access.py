@@ -1,103 +1,330 @@
-"""Access control: cache the topics that hooks allow each client to publish to."""
+"""Authentication, connection quotas and publish permissions, for the clients of every front end."""
 
 from __future__ import annotations
 
-import asyncio
-import inspect
-from typing import Final
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Protocol
 
-from broker.errors import MqttError, NotAuthorized
-from broker.hook.base import ClientInfo
-from broker.hook.context import HookContexts
-from broker.hook.validation import HookMethod, hook_failure_error, invalid_result_error, raise_if_refusal
-from broker.log_limiter import quote
-from broker.packet.message import ENCODED_TOPICS
+from broker.config import Config
+from broker.core.permissions import PermissionCache
+from broker.core.rate_limits import RateLimiter
+from broker.core.source import Source
+from broker.errors import (
+    ClientIdentifierNotValid,
+    ImplementationSpecificError,
+    MqttError,
+    NotAuthorized,
+    QuotaExceeded,
+    ReasonCode,
+)
+from broker.hook.base import ClientInfo, Origin
+from broker.hook.hooks import Hooks
+from broker.log_limiter import LogLimiter, quote
+from broker.packet.packets import Connect
+from broker.packet.wire import string_bytes
+from broker.stats import Stats
+from broker.transport.base import Peer
 
-# cached permissions over all connections; the cache is cleared when full
-MAX_CACHED_PERMISSIONS: Final = 16_384
-MAX_CACHED_TOPIC_BYTES: Final = 256  # longest cached topic, in bytes
-NO_TOPICS: Final[set[bytes]] = set()  # shared; never modified
+
+class ConnectedClient(Protocol):
+    """An MQTT Client or a GatewayClient."""
+
+    quota_user_name: str | None  # the user whose quota the connection counts against; see `count_user`
+
+    @property
+    def user_name(self) -> str | None: ...
+
+    @property
+    def peer(self) -> Peer: ...
+
+    @property
+    def info(self) -> ClientInfo: ...
+
+    def end(self, error: MqttError) -> None:
+        """Close the connection, giving *error* as the reason."""
+
+    def count_drop(self, reason: str) -> None: ...
 
 
-class PermissionCache:
-    """Caches the topics that `may_publish` allowed for each connection. Refusals are not cached.
+class GatewayClient:
+    """A client of a front end other than MQTT, made by `Access.connect`. It is a Source."""
 
-    The fast lane reads the sets directly, so topics are in wire format, including the length prefix.
-    Sets are cleared in place because the fast lane may hold a reference.
+    origin: Origin = "client"
+    session = None
+
+    def __init__(self, peer: Peer, connect: Connect, close: Callable[[MqttError], None]) -> None:
+        self.peer = peer
+        self.client_id = connect.client_id
+        self.quota_user_name: str | None = None
+        self._close = close
+        self.info = ClientInfo(
+            connect.client_id,
+            user_name=connect.user_name,
+            password=connect.password,
+            address=peer.address,
+            transport=peer.transport,
+            listener=peer.listener,
+            local=peer.local,
+            certificate=peer.certificate,
+        )
+
+    @property
+    def user_name(self) -> str | None:
+        return self.info.user_name
+
+    def end(self, error: MqttError) -> None:
+        self.info.ended_by = "server"
+        self._close(error)
+
+    def count_drop(self, reason: str) -> None:
+        self.info.dropped += 1
+
+
+class Access:
+    """Decides which clients may connect and where they may publish. Refusals raise MqttError.
+
+    The MQTT front end calls the individual checks, because it handles sessions between them. Other front
+    ends call `connect` and `disconnect`.
     """
 
-    __slots__ = ("_allowed", "_contexts", "_count", "_forgotten", "_methods")
+    def __init__(
+        self,
+        config: Config,
+        hooks: Hooks,
+        stats: Stats,
+        clock: Callable[[], float],
+        mqtt_clients: Mapping[str, ConnectedClient],
+    ) -> None:
+        self._config = config
+        self._capacity = config.capacity
+        self._hooks = hooks
+        self._stats = stats
+        self._clock = clock
+        self._mqtt_clients = mqtt_clients  # maintained by the MQTT front end
+        self._gateway_clients: dict[str, GatewayClient] = {}
+        self._connect_rate = RateLimiter(config.capacity.maximum_connect_rate)
+        self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
+        self.users: Counter[str] = Counter()  # connections by User Name
+        self.addresses: Counter[str] = Counter()  # open sockets by host, counted by each front end
+        self.permissions = PermissionCache(hooks.may_publish, hooks.contexts) if hooks.may_publish else None
 
-    def __init__(self, methods: tuple[HookMethod, ...], contexts: HookContexts) -> None:
-        """*methods* are the `may_publish` handlers."""
-        self._methods = methods
-        self._contexts = contexts
-        self._allowed: dict[ClientInfo, set[bytes]] = {}  # holds no empty sets
-        self._count = 0  # topics in all sets
-        self._forgotten = 0  # number of invalidations
+    def find(self, client_id: str) -> ConnectedClient | None:
+        """Return the connected client with this ClientID, whichever front end it uses."""
+        return self._mqtt_clients.get(client_id) or self._gateway_clients.get(client_id)
 
-    def __len__(self) -> int:
-        """Return the number of cached permissions."""
-        return self._count
+    # ---- front ends other than MQTT
 
-    def allowed_topics(self, client: ClientInfo) -> set[bytes]:
-        """Return the cached topics of *client*. The caller must not modify the set."""
-        return self._allowed.get(client, NO_TOPICS)
+    async def connect(
+        self,
+        peer: Peer,
+        connect: Connect,
+        close: Callable[[MqttError], None],
+        *,
+        protocol: str,
+        verified: bool = False,
+    ) -> GatewayClient:
+        """Authenticate a client and count it against the quotas. A refusal is logged and raised.
 
-    def check(self, client: ClientInfo, topic_name: str) -> None:
-        """Raise MqttError unless the client may publish to the topic. Call the hooks on a cache miss."""
-        topic = ENCODED_TOPICS[topic_name]
-        if topic in self._allowed.get(client, NO_TOPICS):
+        *connect* carries the credentials and an unused ClientID. The broker calls *close* to end the
+        connection. However it ends, the front end must then call `disconnect`. Set *verified* to skip
+        authentication if the front end has established the identity itself.
+        """
+        self._stats.connections += 1
+        if not verified:
+            self.apply_certificate_name(peer, connect)
+        client = GatewayClient(peer, connect, close)
+        client.info.protocol = protocol
+        try:
+            self.check_connect_rate()
+            pending = None if verified else self.authenticate(client, connect)
+            if pending is not None:
+                await pending
+            check_assigned_client_id(connect.client_id)
+            if connect.client_id in self._mqtt_clients:
+                raise ClientIdentifierNotValid("the ClientID is in use by an MQTT client")
+            self.check_quota(connect.client_id, client.user_name)
+        except MqttError as refusal:
+            self._stats.connections_refused += 1
+            self.log_refusal(peer, client.client_id, refusal.reason, str(refusal))
+            self._hooks.on_connack(client.info, refusal.reason, False)
+            raise
+        client.client_id = client.info.client_id = connect.client_id
+        client.info.authenticated = True
+        client.info.password = None
+        self._gateway_clients[client.client_id] = client
+        self.count_user(client, client.user_name)
+        self._hooks.on_connack(client.info, ReasonCode.SUCCESS, False)
+        try:
+            await self._hooks.on_connected(client.info)
+        except BaseException:
+            self._forget(client)
+            raise
+        return client
+
+    async def disconnect(self, client: GatewayClient, reason: int = 0, text: str = "") -> None:
+        """Release the client's quota and call `on_disconnect`. A second call does nothing."""
+        if self._gateway_clients.get(client.client_id) is client:
+            self._forget(client)
+            client.info.ended_by = client.info.ended_by or "client"
+            await self._hooks.on_disconnect(client.info, reason, text)
+
+    def _forget(self, client: GatewayClient) -> None:
+        del self._gateway_clients[client.client_id]
+        self.count_user(client, None)
+        self.invalidate(client.info)
+
+    # ---- authentication
+
+    def apply_certificate_name(self, peer: Peer, connect: Connect) -> None:
+        """Replace the User Name with the one in the client's certificate, if `tls.user_name` says so."""
+        field = self._config.tls.user_name
+        if field != "connect":
+            connect.user_name = user_name_from_certificate(peer.certificate or {}, field)
+
+    def authenticate(self, client: ConnectedClient, connect: Connect) -> Awaitable[None] | None:
+        """Run `on_connect` and apply `protocol.anonymous`. Return an awaitable only if there are hooks."""
+        if self._hooks.authenticates:
+            return self._authenticate_with_hooks(client, connect)
+        self._check_identity(client, connect)
+        return None
+
+    async def _authenticate_with_hooks(self, client: ConnectedClient, connect: Connect) -> None:
+        await self._hooks.on_connect(client.info, connect)
+        self._check_identity(client, connect)
+
+    def _check_identity(self, client: ConnectedClient, connect: Connect) -> None:
+        check_user_name(client.user_name)
+        if "authentication_method" in connect.properties or self._trusts(client.peer):
             return
-        before = self._forgotten
-        self.check_uncached(client, topic_name)
-        # If a hook called ask_again, the answers of earlier hooks may be out of date.
-        if before == self._forgotten and len(topic) <= MAX_CACHED_TOPIC_BYTES + 2:
-            self._remember(client, topic)
+        policy = self._config.protocol.anonymous
+        if self._hooks.authenticates:
+            if policy == "never" and not (client.user_name or connect.user_name or client.info.password):
+                raise NotAuthorized('the client sent no credentials (protocol.anonymous = "never")')
+            return
+        cause = "anonymous clients are not accepted"
+        if policy == "loopback":
+            cause += " unless they are local"
+        if client.user_name:
+            cause += ", and there is no on_connect hook to verify the User Name"
+        if policy == "loopback" and client.peer.remote_reason:
+            cause += f"; this client is not local because {client.peer.remote_reason}"
+        raise NotAuthorized(f'{cause} (protocol.anonymous = "{policy}")')
 
-    def check_uncached(self, client: ClientInfo, topic_name: str) -> None:
-        """Like `check`, but without reading or updating the cache."""
-        for method in self._methods:
-            try:
-                found = self._contexts.select(client).run(method.call, client, topic_name)
-                if inspect.iscoroutine(found):
-                    found.close()
-                    raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
-            except MqttError:
-                raise
-            except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
-                raise hook_failure_error(method) from error
-            if found is False:
-                raise NotAuthorized(
-                    f"{quote(client.client_id)} may not publish to {quote(topic_name)}: "
-                    f"{method.hook}.may_publish returned False"
-                )
-            if found is not True:
-                raise_if_refusal(method, found)
-                raise invalid_result_error(method, found, "bool")
+    def _trusts(self, peer: Peer) -> bool:
+        """Return True if the peer needs no credentials."""
+        policy = self._config.protocol.anonymous
+        return policy == "everywhere" or (policy == "loopback" and peer.local) or peer.certificate is not None
 
-    def _remember(self, client: ClientInfo, topic: bytes) -> None:
-        if self._count >= MAX_CACHED_PERMISSIONS:
-            self.invalidate_all()
-        topics = self._allowed.get(client)
-        if topics is None:
-            topics = self._allowed[client] = set()
-        self._count -= len(topics)
-        topics.add(topic)
-        self._count += len(topics)
+    def admits_anonymous(self, client_id: str, peer: Peer) -> bool:
+        """Return True if a client without credentials passes every check. It then counts toward the rate."""
+        if self._hooks.authenticates or not self._trusts(peer):
+            return False
+        try:
+            self.check_quota(client_id, None)
+        except MqttError:
+            return False
+        return self._connect_rate.allow(self._clock())
 
-    def invalidate(self, client: ClientInfo) -> None:
-        """Clear the cached permissions of one client."""
-        self._forgotten += 1
-        topics = self._allowed.pop(client, NO_TOPICS)
-        self._count -= len(topics)
-        if topics:
-            topics.clear()
+    def log_refusal(self, peer: Peer, client_id: str, reason: int, cause: str) -> None:
+        """Write a rate-limited log line for a connection that ended before it was accepted."""
+        quoted_id = quote(client_id)
+        subject = (peer.address.rpartition(":")[0], quoted_id, cause)
+        self._refusal_log.log(
+            logging.INFO, reason, subject, "refused %s %s: %s", peer.address, quoted_id, cause
+        )
 
-    def invalidate_all(self) -> None:
-        """Clear the whole cache."""
-        self._forgotten += 1
-        for topics in self._allowed.values():
-            topics.clear()
-        self._allowed.clear()
-        self._count = 0
+    # ---- quotas
+
+    def check_connect_rate(self) -> None:
+        """Count an attempt to connect, and refuse it if there are too many."""
+        if not self._connect_rate.allow(self._clock()):
+            raise MqttError(
+                "too many CONNECT packets per second (capacity.maximum_connect_rate)",
+                ReasonCode.CONNECTION_RATE_EXCEEDED,
+            )
+
+    def check_quota(self, client_id: str, user_name: str | None) -> None:
+        """Check that there is room for one more client. A takeover of an MQTT connection needs none."""
+        if client_id in self._mqtt_clients:
+            return
+        if client_id in self._gateway_clients:
+            raise ClientIdentifierNotValid("the ClientID is in use by a client that does not speak MQTT")
+        maximum = self._capacity.maximum_connections
+        if len(self._mqtt_clients) + len(self._gateway_clients) >= maximum:
+            raise QuotaExceeded(f"too many connections (capacity.maximum_connections = {maximum})")
+        per_user = self._capacity.maximum_connections_per_user
+        if per_user and user_name is not None and self.users[user_name] >= per_user:
+            raise QuotaExceeded(
+                f"too many connections for user {quote(user_name)} "
+                f"(capacity.maximum_connections_per_user = {per_user})"
+            )
+
+    def count_user(self, client: ConnectedClient, user_name: str | None) -> None:
+        """Count the connection against *user_name* instead of its previous user. None means no user."""
+        previous = client.quota_user_name
+        client.quota_user_name = user_name
+        if user_name is not None:
+            self.users[user_name] += 1
+        if previous is not None:
+            self.users[previous] -= 1
+            if not self.users[previous]:
+                del self.users[previous]
+
+    # ---- permissions
+
+    def check_publish(self, source: Source, topic_name: str) -> None:
+        """Ask `may_publish`. The answer is cached only for clients, whose entries go when they disconnect."""
+        permissions = self.permissions
+        if permissions is None or (info := source.info) is None:
+            return
+        if source.origin == "client":
+            permissions.check(info, topic_name)
+        else:
+            permissions.check_uncached(info, topic_name)
+
+    def invalidate(self, info: ClientInfo | None = None) -> None:
+        """Clear the cached permissions of one client, or of all clients."""
+        if self.permissions is None:
+            return
+        if info is None:
+            self.permissions.invalidate_all()
+        else:
+            self.permissions.invalidate(info)
+
+
+def user_name_from_certificate(certificate: dict[str, Any], field: str) -> str | None:
+    """Return the first Subject Alternative Name if *field* is "san", otherwise the Common Name.
+
+    *certificate* has the form of `SSLSocket.getpeercert()`.
+    """
+    if field == "san":
+        values = (value for _, value in certificate.get("subjectAltName", ()))
+        return next((value for value in values if isinstance(value, str)), None)
+    names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
+    return names[-1] if names else None
+
+
+def check_user_name(user_name: object) -> None:
+    """Refuse a User Name, set by a hook, that could not be stored with a session."""
+    if user_name is not None and not _is_mqtt_string(user_name):
+        raise ImplementationSpecificError(f"a hook set an invalid user_name: {user_name!r}")
+
+
+def check_assigned_client_id(client_id: object) -> None:
+    """Refuse a ClientID, set by a hook, that a CONNACK could not carry."""
+    if not client_id or not _is_mqtt_string(client_id):
+        raise ImplementationSpecificError(
+            f"on_connect set an invalid client_id: expected a non-empty string, got {client_id!r}"
+        )
+
+
+def _is_mqtt_string(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    try:
+        string_bytes(value)
+    except ValueError:
+        return False
+    return True

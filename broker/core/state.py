@@ -4,52 +4,60 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any
 
 from broker.config import Config
-from broker.core.rate_limits import RateLimiter, TakeoverLimiter
-from broker.core.router import Router
-from broker.drop_log import DropLog
+from broker.core.access import Access
+from broker.core.pending import PendingMessages
+from broker.core.publishing import PublishPipeline
+from broker.core.router import DropCallback, Router
+from broker.core.service import Service
+from broker.core.subscriptions import Subscriptions
 from broker.hook.hooks import Hooks
-from broker.log_limiter import LogLimiter
-from broker.mqtt.client import Client
-from broker.packet.message import Message
+from broker.packet.packets import Connect
 from broker.session.flow_control import FlowControl
-from broker.session.locks import ClientIdLocks
 from broker.session.manager import SessionManager
+from broker.session.session import Session
 from broker.stats import Stats
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
 from broker.topic.tree import SubscriptionTree
+from broker.transport.base import LoopIteration
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Core:
-    """One broker's shared things. *clients* has every connected client by ClientID."""
+    """Everything that a service needs. It belongs to the broker's event loop."""
 
     config: Config
-    clock: Callable[[], float]  # seconds, monotonic
+    clock: Callable[[], float]  # monotonic seconds
+    wall: Callable[[], float]  # seconds since 1970
+
+    access: Access
+    publishing: PublishPipeline
+    subscriptions: Subscriptions
+
     hooks: Hooks
     stats: Stats
     budget: ByteBudget
     journal: Journal
-    tree: SubscriptionTree[Any]
+    tree: SubscriptionTree[Any]  # changed only through `subscriptions`
     retained: MemoryRetainedStore
     notes: NoteStore
     router: Router
     sessions: SessionManager
     flow: FlowControl
-    drop_log: DropLog
-    refusal_log: LogLimiter  # for connections that end before CONNACK 0x00
-    turns: ClientIdLocks
-    clients: dict[str, Client]
-    users: Counter[str]  # connected clients by User Name
-    connect_rate: RateLimiter
-    takeovers: TakeoverLimiter
-    leaving: set[asyncio.Task[None]]  # what sees to the sessions of connections that are gone
-    dropped: Callable[[str, Message | None, str], None]
-    sys_messages: Callable[[str], Iterator[Message]]  # filter -> what `$SYS` says now
+    users: Counter[str]  # connections by User Name, counted by `access`
+    dropped: DropCallback  # logs and counts a dropped message, and calls `on_dropped`
+    flush_pending: PendingMessages
+    loop_iteration: LoopIteration  # lets front ends write once, after all ready sockets have been read
+
+    services: list[Service] = field(default_factory=list)  # in the order in which they start
+    background: set[asyncio.Task[None]] = field(default_factory=set)  # tasks from `Service.sweep`
+    # Called after CONNACK. The fast lane skips these for a new, clean session without properties.
+    on_session_attached: list[Callable[[Session, Connect], None]] = field(default_factory=list)
+    on_session_detached: list[Callable[[Session], None]] = field(default_factory=list)

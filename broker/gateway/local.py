@@ -8,17 +8,21 @@ from collections.abc import AsyncIterator, Callable
 from types import TracebackType
 
 from broker.packet.message import Message
+from broker.session.flow_control import FlowControl
 from broker.store.budget import ByteBudget
 from broker.threads import call_in_loop
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
+
+MESSAGE_OVERHEAD_BYTES = 300  # the Python objects of a waiting message
 
 
 class LocalSubscription:
     """An async iterator over the messages that match one filter.
 
     Leaving an `async for` loop or an `async with` block ends the subscription. At most *maximum*
-    messages wait, and their bytes count in *budget*. Further messages are dropped and counted.
+    messages wait, and their bytes count in *budget*. Further messages are dropped and counted, unless flow
+    control is enabled and the program keeps reading: then QoS 1 and 2 messages slow their publishers instead.
 
     Readers may run in any thread. They only pop messages and register futures; every other change
     happens in the event loop that *broker_loop* returns.
@@ -42,20 +46,52 @@ class LocalSubscription:
         self._broker_loop = broker_loop
         self._budgeted_bytes = 0
         self._readers: list[asyncio.Future[None]] = []
+        self._closing = False
         self._closed = False
+        self._has_read = False
+        self._flow: FlowControl | None = None
+        self._slot_bytes = 0  # the least that a message adds to `backlog_bytes`
+        # The Backlog protocol of flow control.
+        self.backlog_bytes = 0
+        self.completed_count = 0
+        self.waits_for_broker = False
+
+    def enable_flow_control(self, flow: FlowControl, limit_bytes: int) -> None:
+        """Slow publishers once *maximum* messages or *limit_bytes* are waiting."""
+        self._flow = flow
+        self._slot_bytes = limit_bytes // self._maximum
+
+    @property
+    def connected(self) -> bool:
+        """True from the first read until the end. Publishers never wait for an unread subscription."""
+        return self._has_read and not self._closed
 
     def deliver(self, message: Message, subscription: Subscription) -> None:
-        """Take *message* for the program; see topic.Subscriber."""
-        if len(self._waiting) >= self._maximum:
+        """Queue a message for the program."""
+        qos = min(message.qos, subscription.qos)  # [MQTT-3.8.4-8]
+        if len(self._waiting) >= self._maximum and not self._may_overflow(qos):
             self._dropped(self.client_id, message, "queue_full")
-        elif not self._budget.try_reserve(message.size):
+            return
+        if qos != message.qos:
+            message = message.with_(qos=qos)
+        size = message.size
+        if not self._budget.try_reserve(size):
             self._dropped(self.client_id, message, "memory")
-        else:
-            if message.qos > subscription.qos:  # [MQTT-3.8.4-8]
-                message = message.with_(qos=subscription.qos)
-            self._budgeted_bytes += message.size
-            self._waiting.append(message)
-            self._wake()
+            return
+        self._budgeted_bytes += size
+        self.backlog_bytes += max(size, self._slot_bytes)
+        self._waiting.append(message)
+        self._wake()
+        flow = self._flow
+        if qos and flow is not None and self.backlog_bytes > flow.limit_bytes and flow.is_consuming(self):
+            flow.overflow(self)
+
+    def _may_overflow(self, qos: int) -> bool:
+        flow = self._flow
+        if not qos or flow is None or not flow.is_consuming(self):
+            return False
+        # The program and relays are never paused, so their messages need a bound.
+        return self._budgeted_bytes + len(self._waiting) * MESSAGE_OVERHEAD_BYTES < flow.relay_ceiling_bytes
 
     def _take(self) -> Message:
         message = self._waiting.popleft()
@@ -66,20 +102,33 @@ class LocalSubscription:
         if not self._closed:
             self._budgeted_bytes -= size
             self._budget.release(size)
+            self._drain(max(size, self._slot_bytes))
+
+    def _drain(self, size: int) -> None:
+        self.backlog_bytes -= size
+        self.completed_count += 1
+        if self._flow is not None and self._flow.congested:
+            self._flow.drained(self, size)
 
     def turn(self, message: Message, subscription: Subscription) -> int:
-        """See topic.Subscriber."""
-        return MemberReadiness.READY if len(self._waiting) < self._maximum else MemberReadiness.REFUSES
+        """Return how well this member of a shared subscription could take the message now."""
+        if len(self._waiting) < self._maximum:
+            return MemberReadiness.READY
+        if self._may_overflow(min(message.qos, subscription.qos)):
+            return MemberReadiness.CONGESTED
+        return MemberReadiness.REFUSES
 
     def close(self) -> None:
         """End the subscription. The iterator still yields the messages that are waiting."""
         call_in_loop(self._broker_loop(), self._close)
 
     def _close(self) -> None:
-        if not self._closed:
-            self._release(self._budgeted_bytes)  # waiting messages now belong to the program
+        if not self._closing:
+            self._closing = True
+            self._unsubscribe(self)  # may still deliver messages that the fast lane has batched
             self._closed = True
-            self._unsubscribe(self)
+            self._budget.release(self._budgeted_bytes)  # waiting messages now belong to the program
+            self._drain(self.backlog_bytes)
             self._wake()
 
     def _wake(self) -> None:
@@ -89,6 +138,7 @@ class LocalSubscription:
 
     async def __anext__(self) -> Message:
         """Return the next message. Cancelling this call loses nothing and keeps the subscription."""
+        self._has_read = True
         while True:
             was_closed = self._closed  # read first: another thread may deliver and then close
             try:

@@ -38,6 +38,7 @@ class ClientInfo(ContextOwner):
     bytes_received: int = 0
     bytes_sent: int = 0
     dropped: int = 0  # messages to or from this connection that have been dropped so far
+    protocol: str = "mqtt"  # the front end that the client uses
     _user_properties: list[tuple[str, str]] | None = field(default=None, init=False, repr=False)
     _attributes: dict[str, Any] | None = field(default=None, init=False, repr=False)
 

@@ -12,7 +12,6 @@ from itertools import chain
 from types import CoroutineType
 from typing import Any, Final
 
-from broker.core.access import PermissionCache
 from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError, StoreError
 from broker.hook.base import EVENTS, AuthStep, BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
 from broker.hook.cancellation import wait_for_hook
@@ -75,7 +74,7 @@ class Hooks:
         self._timeout = timeout
         self._clock = clock
         self._max_expiry_seconds = max_expiry_seconds  # limits.message_expiry_interval; 0 means no limit
-        self._contexts = HookContexts()
+        self.contexts = HookContexts()
         self.outside_task = False  # true while the caller runs in an I/O callback instead of a task
         lists = {event: methods_for_event(self._hooks, event) for event in EVENTS}
         self._on_connect = lists["on_connect"]
@@ -116,11 +115,10 @@ class Hooks:
         self._sys_values = lists["sys_values"]
         self._last_held: asyncio.Future[None] | None = None  # the latest Hold.acknowledgement
         self._still_held = lists["still_held"]
-        may_publish = lists["may_publish"]
-        self.permissions = PermissionCache(may_publish, self._contexts) if may_publish else None
-        self._count(lists)
+        self.may_publish = lists["may_publish"]  # called through the core's PermissionCache
+        self._set_flags(lists)
 
-    def _count(self, lists: dict[str, tuple[HookMethod, ...]]) -> None:
+    def _set_flags(self, lists: dict[str, tuple[HookMethod, ...]]) -> None:
         """Compute the flags that let hot paths skip events without handlers."""
         self.has_async_hooks = any(inspect.iscoroutinefunction(each.call) for each in chain(*lists.values()))
         self.has_on_session_ended = bool(self._on_session_ended)
@@ -133,7 +131,7 @@ class Hooks:
         self.verifies_users = bool(self._on_connect or self._on_auth)
         self.has_on_accepted = bool(self._on_accepted)
         self.inspects_publish = bool(self._on_message or self._on_accepted)
-        self.checks_publish = self.inspects_publish or self.permissions is not None
+        self.checks_publish = self.inspects_publish or bool(self.may_publish)
         self.inspects_delivery = bool(self._on_publish_deliver or self._can_read)
         self.has_on_publish_deliver = bool(self._on_publish_deliver)
         self.has_can_read = bool(self._can_read)
@@ -156,7 +154,7 @@ class Hooks:
             for hook in self._hooks:
                 await _maybe_await(hook.init(broker))
                 started.append(hook)
-                self._contexts.initial = copy_context()
+                self.contexts.initial = copy_context()
         except BaseException:
             await self._stop(started)
             raise
@@ -177,16 +175,16 @@ class Hooks:
         The result is *message* itself only if no hook changed it, and an awaitable only if a hook suspends.
         Raise MqttError if a hook refuses or fails.
         """
-        context = self._contexts.for_connection(client)
+        context = self.contexts.for_connection(client)
         if context.entered:
-            return context.variables.copy().run(self._inspect_now, context, client, message)
+            return context.variables.copy().run(self.inspect_publish_in_context, context, client, message)
         context.entered = True  # ConnectionContext.run, inlined because this runs for every message
         try:
-            return context.variables.run(self._inspect_now, context, client, message)
+            return context.variables.run(self.inspect_publish_in_context, context, client, message)
         finally:
             context.entered = False
 
-    def _inspect_now(
+    def inspect_publish_in_context(
         self, context: HookContext, client: ClientInfo, message: Message
     ) -> Message | Awaitable[Message]:
         """Run the publish hooks until one suspends. This is a hot path, so `_begin` is inlined."""
@@ -269,9 +267,7 @@ class Hooks:
             check_verdict(method, await self._decide(method, client, packet))
 
     async def on_publish(self, client: ClientInfo, message: Message) -> None:
-        """Authorize a will at CONNECT, without transforming it."""
-        if self.permissions is not None:
-            self.permissions.check_uncached(client, message.topic_name)
+        """Run only the authorizing half of `inspect_publish`."""
         for method in self._on_publish:
             check_verdict(method, await self._decide(method, client, message))
 
@@ -294,6 +290,15 @@ class Hooks:
 
     # ---- transform chain
 
+    async def on_publish_received(self, client: ClientInfo, message: Message) -> Message:
+        """Run only the transforming half of `inspect_publish`."""
+        deadline = message.expires_at
+        interval = None if deadline is None else message.properties.get(EXPIRY_INTERVAL)
+        for method in self._on_message:
+            if method.transforms:
+                message = validate_message(method, await self._decide(method, client, message))
+        return self._update_expiry(drop_stale_encoding(message), interval, deadline)
+
     async def on_subscribe(self, client: ClientInfo, request: SubscribeRequest) -> SubscribeRequest:
         for method in self._on_subscribe:
             request = validate_type(SubscribeRequest, method, await self._decide(method, client, request))
@@ -306,7 +311,7 @@ class Hooks:
         """Return the message for this client, or None if a hook failed and the delivery must be dropped."""
         for method in self._on_publish_deliver:
             try:
-                changed = self._contexts.initial.copy().run(method.call, client_id, message)
+                changed = self.contexts.initial.copy().run(method.call, client_id, message)
                 if changed is not message:
                     changed = validate_message(method, changed)
                     interval = message.properties.get(EXPIRY_INTERVAL)
@@ -322,7 +327,7 @@ class Hooks:
         """Return True only if every hook returns True."""
         for method in self._can_read:
             try:
-                result = self._contexts.initial.copy().run(method.call, client_id, topic_name)
+                result = self.contexts.initial.copy().run(method.call, client_id, topic_name)
                 if result is not True:
                     if not is_refusal(result):
                         warn_once(method, result, "so the message is not delivered; return True or False")
@@ -352,7 +357,7 @@ class Hooks:
         provider = self._get_retained[0]
         try:
             found = await self._call(provider, topic_filter)
-            messages: list[Any] = self._contexts.initial.copy().run(list, found)  # it may be a generator
+            messages: list[Any] = self.contexts.initial.copy().run(list, found)  # it may be a generator
             return [validate_message(provider, message) for message in messages]
         except Exception:
             log_hook_failure(provider)
@@ -386,7 +391,7 @@ class Hooks:
         held: Hold | None = None
         for method in self._on_taken:
             try:
-                found = self._contexts.select(client).run(method.call, client, message, dup, origin)
+                found = self.contexts.select(client).run(method.call, client, message, dup, origin)
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:
@@ -470,7 +475,7 @@ class Hooks:
         A coroutine that never suspends needs no timeout. Outside a task the coroutine is not started yet,
         because it may use something that needs one, such as `asyncio.timeout`.
         """
-        context = self._contexts.select(args[0] if args else None)
+        context = self.contexts.select(args[0] if args else None)
         try:
             return context.run(self._begun, context.run(method.call, *args), context)
         except asyncio.CancelledError as error:
@@ -526,7 +531,7 @@ class Hooks:
                 log_hook_failure(method)
 
     def _call_now(self, method: HookMethod, *args: Any) -> Any:
-        result = self._contexts.select(args[0] if args else None).run(method.call, *args)
+        result = self.contexts.select(args[0] if args else None).run(method.call, *args)
         if isinstance(result, CoroutineType):
             result.close()
             raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")

@@ -1,77 +1,133 @@
-"""MqttServer: all of one broker, from the accepted socket to the last trace of its client."""
+"""The MQTT front end: owns each connection from its acceptance until it has been cleaned up."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any
 
-from broker.core.state import Core
-from broker.errors import ServerShuttingDown
+from broker.core.service import Service
+from broker.errors import QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import ResumedCoroutine
 from broker.log_limiter import LogLimiter
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
+from broker.mqtt.client_state import ReadState
 from broker.mqtt.fastlane.connect import ConnectPath
 from broker.mqtt.fastlane.lane import FastLane
+from broker.mqtt.handlers.deadlines import check_deadlines
 from broker.mqtt.handlers.disconnect import handle_empty_disconnect, serve_client
 from broker.mqtt.handlers.dispatch import make_dispatcher
-from broker.mqtt.handlers.publish import check_publish_topic, handle_publish, reject_unstored_publish
+from broker.mqtt.handlers.publish import handle_publish, reject_unstored_publish
 from broker.mqtt.output import Flusher
+from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_tasks
+from broker.mqtt.state import MqttState
 from broker.packet.reader import Readers, TopicNames
-from broker.transport.base import Awake, Connection, LoopIteration, Peer
+from broker.session.session import Session
+from broker.transport.base import Connection, Peer
 
 log = logging.getLogger("broker")
 
 PUBLISH = 3  # the packet type, which the fast lane leaves alone while hooks inspect it
-# connections above the maximum that are still read, so that CONNACK can say why
+# This many connections above the maximum are still read, so that a CONNACK can explain the refusal.
 MAX_OVERFLOW_CONNECTIONS = 64
 
 
-class MqttServer:
-    """Every client that has a connection, and the task that serves it while it has something to say."""
+class MqttServer(Service):
+    """Tracks the open connections. A client has a task only while its read loop is waiting."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: MqttState) -> None:
         self._core = core
         names = TopicNames(core.config.protocol.disallowed_code_points == "reject")
-        lane = FastLane(core, names, check_publish_topic, handle_publish)
-        self._context = build_client_context(core, names, lane, self._serve, self._goodbye)
-        self.flush_pending = lane.precheck.flush_pending
+        lane = FastLane(core, names, handle_publish)
+        self._context = build_client_context(core, names, lane, self._serve, self._handle_disconnect)
+        core.flush_pending.register(lane.precheck.flush_pending)
         self._tasks: dict[Client, asyncio.Task[bool] | None] = {}
-        self._addresses: Counter[str] = Counter()
+        self._addresses = core.access.addresses
         self._refusal_log = LogLimiter(log, core.clock)
-        self.accepting = False  # new ones are accepted
-        self.loop_iteration = LoopIteration(Awake(core.config.capacity.stay_awake))
+        self.accepting = False
+        self.interrupted_sessions: list[Session] = []  # connected at the last crash; detached by `start`
+        self.loop_iteration = core.loop_iteration
 
     def __len__(self) -> int:
         return len(self._tasks)
 
     def __iter__(self) -> Iterator[Client]:
-        """As they are now: some may go while the caller looks at others."""
+        """Iterate over a snapshot, so that the caller may close clients."""
         return iter(tuple(self._tasks))
 
     def start_accepting(self) -> None:
-        """Accept clients. A Flusher that another loop left behind would wait for that loop."""
-        self.accepting, self._context.flusher = True, Flusher(self.loop_iteration)
+        """Accept clients. The Flusher is replaced, because the old one may belong to a closed event loop."""
+        self.accepting = True
+        self._context.flusher = Flusher(self.loop_iteration)
+
+    async def start(self) -> None:
+        await detach_restored_sessions(self._core, self.interrupted_sessions)
+        self.interrupted_sessions.clear()
+
+    async def stop(self) -> None:
+        """Close every connection. Abort those that remain after `capacity.grace_time`."""
+        grace_time = self._core.config.capacity.grace_time
+        await self._core.journal.drain(grace_time)
+        deadline = asyncio.get_running_loop().time() + grace_time
+        pending = {asyncio.create_task(_close_gracefully(client)) for client in self}
+        pending |= self._core.background
+        try:
+            await _wait_until(deadline, pending)
+            pending |= self.tasks()
+            await _wait_until(deadline, pending)
+            pending |= self._core.leaving
+            await _wait_until(deadline, pending)
+        finally:
+            for task in pending - self.tasks():
+                cancel_task(task)
+            self.abort_all("the grace time is over")
+        await asyncio.gather(*pending, *self.tasks(), return_exceptions=True)
+
+    def sweep(self, now: float) -> list[Coroutine[Any, Any, None]]:
+        limits = self._core.config.limits
+        for client in self:
+            check_deadlines(client, limits, now)
+            session = client.session
+            if session is not None and session.disconnect_slow and session.client is client:
+                session.disconnect_slow = False
+                client.end(QuotaExceeded("the session's queue is full"))
+        return due_session_tasks(self._core, now)
+
+    def gauges(self) -> dict[str, int | str]:
+        connected = len(self._core.clients)
+        total = len(self._core.sessions)
+        return {
+            "clients/connected": connected,
+            "clients/disconnected": total - connected,
+            "clients/total": total,
+        }
+
+    async def wait_for_cleanup(self, client: Client) -> None:
+        """Wait until a closed client has left its session, unless the caller is one of its own hooks."""
+        task = self.task_for(client)
+        if task is not None and asyncio.current_task() not in (task, client.optional.connect_hooks_task):
+            await asyncio.wait([task], timeout=self._core.config.capacity.grace_time)
 
     def task_for(self, client: Client) -> asyncio.Task[bool] | None:
-        """The one that serves *client* at the moment."""
+        """Return the task that is serving the client, if any."""
         return self._tasks.get(client)
 
     def tasks(self) -> set[asyncio.Task[Any]]:
-        """All that serve somebody at the moment."""
+        """Return the tasks that are serving clients."""
         return {task for task in self._tasks.values() if task is not None}
 
     def accept(self, connection: Connection) -> None:
-        """A listener has a new one. It is dropped if there are too many."""
-        core, capacity = self._core, self._core.config.capacity
+        """Create a Client for a new connection, or abort the connection if there are too many."""
+        core = self._core
+        capacity = core.config.capacity
         core.stats.connections += 1
-        peer, most = connection.peer, capacity.maximum_connections_per_address
+        peer = connection.peer
+        per_host = capacity.maximum_connections_per_address
         too_many = len(self._tasks) >= capacity.maximum_connections + MAX_OVERFLOW_CONNECTIONS
-        if too_many or (most and self._fills(_host(peer), most)) or not self.accepting:
+        if too_many or (per_host and self._host_is_full(_host(peer), per_host)) or not self.accepting:
             core.stats.connections_refused += 1
             self._log_refusal(peer, too_many)
             connection.abort()
@@ -79,7 +135,7 @@ class MqttServer:
         client = Client(connection, self._context)
         if core.hooks.has_hooks:
             client.create_info(peer)
-        self._count(client, 1)
+        self._count_connection(client, 1)
         self._tasks[client] = None
         connection.attach(client)
         if connection.has_unread():
@@ -97,12 +153,11 @@ class MqttServer:
             cause = "the broker is shutting down"
         self._refusal_log.log(level, cause, _host(peer), "refused %s: %s", peer.address, cause)
 
-    def _fills(self, host: str, most: int) -> bool:
-        """Whether *host* has all the connections that it may have."""
-        return bool(host) and self._addresses[host] >= most
+    def _host_is_full(self, host: str, per_host: int) -> bool:
+        return bool(host) and self._addresses[host] >= per_host
 
-    def _count(self, client: Client, step: int) -> None:
-        """*client* is one more, or one less: its bytes, and its address if that matters to anybody."""
+    def _count_connection(self, client: Client, step: int) -> None:
+        """Add (*step* 1) or remove (-1) a connection in the memory budget and the count for its address."""
         self._core.budget.reserve(step * client.idle_memory_bytes)
         if self._core.config.capacity.maximum_connections_per_address:
             host = _host(client.peer)
@@ -110,97 +165,111 @@ class MqttServer:
             if not self._addresses[host]:
                 del self._addresses[host]
 
-    def abort_all(self, why: str) -> None:
-        """Drop every connection at once; one that is seen off has had its time, too."""
+    def abort_all(self, reason: str) -> None:
+        """Abort every connection, and cancel cleanups that are in progress."""
         for client, task in tuple(self._tasks.items()):
             if client.read_finished and task is not None:
                 cancel_task(task)
-            client.abort(ServerShuttingDown(why))
+            client.abort(ServerShuttingDown(reason))
             client.cancel()
 
     def _serve(self, client: Client, data: bytes) -> None:
-        """*client* has sent *data*, has more to be read, or is at its end.
+        """Run the client's read loop with *data*.
 
-        What arrives is served in place, and gets a task only if it waits or hooks are coroutines. CONNECT,
-        CONNACK and DISCONNECT cost 137 us with three tasks, and 90 without; a message of one of a hundred
-        publishers with a plain hook 16 and 12 (mqttload connect, fanin; CPython 3.11).
+        Creating a task costs more than handling most packets, so the loop starts in this call and moves to
+        a task only if it suspends. Coroutine hooks may need a task, so with them it starts in one.
         """
-        work, hooks = serve_client(self._core, client, data), self._core.hooks
+        work = serve_client(self._core, client, data)
+        hooks = self._core.hooks
         if not data or hooks.has_async_hooks:
             self._spawn(client, work)
             return
-        before, hooks.outside_task = hooks.outside_task, True
+        was_outside_task = hooks.outside_task
+        hooks.outside_task = True
         try:
             waits_for = work.send(None)
         except StopIteration as done:
             if not done.value:
                 self._forget(client)
         except (Exception, asyncio.CancelledError) as error:
-            self._failed(client, error)
+            self._on_task_failed(client, error)
         else:
             task = self._spawn(client, ResumedCoroutine(work, waits_for))
             client.task = None if client.read_finished else task
         finally:
-            hooks.outside_task = before
+            hooks.outside_task = was_outside_task
 
-    def _goodbye(self, client: Client) -> None:
-        """*client*, which nobody serves, has sent DISCONNECT and nothing else."""
-        client.read_state = 1
+    def _handle_disconnect(self, client: Client) -> None:
+        """Handle a two-byte DISCONNECT from an idle client."""
+        client.read_state = ReadState.READING
         try:
-            waits = handle_empty_disconnect(self._core, client)
+            cleanup = handle_empty_disconnect(self._core, client)
         except Exception as error:
             client.abort_on_internal_error(error, "end of a connection")
             self._forget(client)
         else:
-            if waits is None:
+            if cleanup is None:
                 self._forget(client)
             else:
-                self._spawn(client, _gone(waits))
+                self._spawn(client, _finish_cleanup(cleanup))
 
     def _spawn(self, client: Client, work: Coroutine[Any, Any, bool]) -> asyncio.Task[bool]:
         task = self._tasks[client] = asyncio.create_task(work)
-        task.add_done_callback(partial(self._served, client))
+        task.add_done_callback(partial(self._on_task_done, client))
         return task
 
-    def _served(self, client: Client, task: asyncio.Task[bool]) -> None:
+    def _on_task_done(self, client: Client, task: asyncio.Task[bool]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            self._failed(client, error)
+            self._on_task_failed(client, error)
         elif task.cancelled() or not task.result():
             self._forget(client)
-        elif self._tasks.get(client) is task:  # else it was served in place since, or is gone
+        elif self._tasks.get(client) is task:  # a newer task may have replaced it
             self._tasks[client] = None
 
-    def _failed(self, client: Client, error: BaseException) -> None:
+    def _on_task_failed(self, client: Client, error: BaseException) -> None:
         log.error("client %r: unexpected error", client.client_id, exc_info=error)
         self._forget(client)
 
     def _forget(self, client: Client) -> None:
         del self._tasks[client]
-        self._count(client, -1)
-        if self._core.hooks.permissions is not None:
-            self._core.hooks.permissions.invalidate(client.info)
+        self._count_connection(client, -1)
+        if self._core.access.permissions is not None:
+            self._core.access.invalidate(client.info)
 
 
-async def _gone(waits: Awaitable[None]) -> bool:
-    await waits
+async def _close_gracefully(client: Client) -> None:
+    await client.output.wait_drained()
+    client.end(ServerShuttingDown("the broker is shutting down"), flush=True)
+    await client.wait_closed()
+
+
+async def _wait_until(deadline: float, tasks: set[asyncio.Task[Any]]) -> None:
+    if tasks:
+        await asyncio.wait(tasks, timeout=max(0.0, deadline - asyncio.get_running_loop().time()))
+
+
+async def _finish_cleanup(cleanup: Awaitable[None]) -> bool:
+    """Wait for the cleanup, and report a closed connection as `serve_client` does."""
+    await cleanup
     return False
 
 
 def _host(peer: Peer) -> str:
-    """Its address without the port; empty for other than TCP, where all have the same one."""
+    """Return the address without its port, or "" if the transport has no addresses."""
     return "" if peer.transport == "unix" else peer.address.rpartition(":")[0]
 
 
 def build_client_context(
-    core: Core,
+    core: MqttState,
     names: TopicNames,
     lane: FastLane,
     serve: Callable[[Client, bytes], None],
-    goodbye: Callable[[Client], None],
+    handle_disconnect: Callable[[Client], None],
 ) -> ClientContext:
-    connect_path = ConnectPath(core, goodbye)
-    fast, watched = core.config.capacity.fast_lane, core.hooks.inspects_publish and not lane.precheck.enabled
+    connect_path = ConnectPath(core, handle_disconnect)
+    use_fast_lane = core.config.capacity.fast_lane
+    lane_skips_publish = core.hooks.inspects_publish and not lane.precheck.enabled
     return ClientContext(
         limits=core.config.limits,
         protocol=core.config.protocol,
@@ -208,13 +277,13 @@ def build_client_context(
         stats=core.stats,
         budget=core.budget,
         journal=core.journal,
-        readers=Readers(core.config.limits.maximum_packet_size, names, PUBLISH if watched else -1),
+        readers=Readers(core.config.limits.maximum_packet_size, names, PUBLISH if lane_skips_publish else -1),
         dropped=core.dropped,
         dispatch=make_dispatcher(core),
         serve=serve,
-        fast_lane=lane.consume if lane.enabled and fast else no_fast_lane,
+        fast_lane=lane.consume if lane.enabled and use_fast_lane else no_fast_lane,
         retry_fast_lane_in_task=lane.precheck.enabled and core.hooks.has_async_hooks,
-        fast_connect=connect_path.consume if connect_path.enabled and fast else None,
+        fast_connect=connect_path.consume if connect_path.enabled and use_fast_lane else None,
         on_delivered=core.hooks.on_delivered if core.hooks.has_on_delivered else None,
         reject_unstored=partial(reject_unstored_publish, core),
     )

@@ -113,6 +113,11 @@ class SubscriptionTree(Generic[S]):
         for topic_filter in topic_filters:
             self.unsubscribe(subscriber, topic_filter)
 
+    def advance_generation(self) -> None:
+        """Expire the caches that depend on `generation`, although no subscription has changed."""
+        with self._lock:
+            self.generation += 1
+
     def group(self, topic_filter: str) -> SharedGroup[S] | None:
         """The group of a filter `$share/...`, or None if it has no member."""
         share_name, topic_filter = split_share(topic_filter)

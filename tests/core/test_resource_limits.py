@@ -15,8 +15,8 @@ from unittest.mock import patch
 import pytest
 
 from broker import Broker, Capacity, Config, Limits, Message, Version
-from broker.mqtt.handlers.subscribe import BATCHED_MESSAGES_PER_COST
 from broker.mqtt.output import FLUSH_THRESHOLD_BYTES
+from broker.mqtt.retained_feed import BATCHED_MESSAGES_PER_COST
 from broker.packet.enums import PacketType
 from broker.packet.packets import (
     Disconnect,

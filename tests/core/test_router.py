@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
 
 from broker import HookBase, Message, MqttError, NotAuthorized, QuotaExceeded
-from broker.core.router import Router
-from broker.hook.hooks import Hooks
+from broker.assembly import build_core
+from broker.config import Capacity, Config, Protocol
+from broker.core.source import PROGRAM, Sender
 from broker.session.delivery import Delivery
-from broker.store.budget import ByteBudget
-from broker.store.retained import MemoryRetainedStore
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
-from broker.topic.tree import SubscriptionTree
+from tests.hook.made import hook as make_hook
 from tests.support.peer import Clock, run_async
 
 
@@ -29,6 +29,9 @@ class Subscriber:
     def deliver(self, message: Message, subscription: Subscription) -> None:
         self.got.append((message, subscription))
 
+    def requeue(self, delivery: Any) -> None:
+        self.deliver(delivery.message, Subscription(delivery.shared_filter))
+
     def turn(self, message: Message, subscription: Subscription) -> int:
         return self.says
 
@@ -38,11 +41,20 @@ class Subscriber:
 
 class Bench:
     def __init__(self, *hooks: HookBase, messages: int = 10, choice: Any = "round_robin") -> None:
-        self.clock, self.budget = Clock(), ByteBudget(1 << 20)
-        self.tree: SubscriptionTree[Any] = SubscriptionTree()
-        self.kept = MemoryRetainedStore(messages, 1 << 20, self.budget)
+        self.clock = Clock()
         self.drops: list[tuple[str, bytes, str]] = []
-        self.router = Router(self.tree, self.kept, Hooks(hooks), self.clock, self._dropped, choice)
+        config = Config(
+            capacity=Capacity(maximum_retained_messages=messages), protocol=Protocol(shared_choice=choice)
+        )
+        core = build_core(config, [*hooks, make_hook(on_dropped=self._dropped)], self.clock)
+        self.tree = core.tree
+        self.kept = core.retained
+        self.router = core.router
+        self.publish_will = partial(core.publishing.publish_will, Sender("will", "c"))
+        self._publishing = core.publishing
+
+    async def publish(self, message: Message) -> bool:
+        return (await self._publishing.publish(PROGRAM, message)).matched
 
     def _dropped(self, client_id: str, message: Message | None, reason: str) -> None:
         assert message is not None
@@ -278,18 +290,18 @@ async def test_retain_stores_replaces_and_deletes() -> None:
     bench = Bench()
     a = bench.add("a", "#")
     for payload, stored in ((b"1", {"t": b"1"}), (b"2", {"t": b"2"}), (b"", {})):
-        assert await bench.router.publish(Message("t", payload, retain=True)) is True
+        assert await bench.publish(Message("t", payload, retain=True)) is True
         assert bench.stored() == stored
     assert a.payloads() == [b"1", b"2", b""], "the empty one is routed like any other"
-    await bench.router.publish(Message("t", b"not retained"))
+    await bench.publish(Message("t", b"not retained"))
     assert bench.stored() == {}
 
 
 @run_async
 async def test_an_expired_one_deletes_and_is_not_stored() -> None:
     bench = Bench()
-    await bench.router.retain(Message("t", b"old", retain=True))
-    await bench.router.retain(Message("t", b"new", retain=True, expires_at=bench.clock()))
+    bench.router.retain_builtin(Message("t", b"old", retain=True))
+    bench.router.retain_builtin(Message("t", b"new", retain=True, expires_at=bench.clock()))
     assert bench.stored() == {} and len(bench.kept) == 0
 
 
@@ -297,19 +309,19 @@ async def test_an_expired_one_deletes_and_is_not_stored() -> None:
 async def test_what_cannot_be_stored_is_not_routed() -> None:
     bench = Bench(messages=1)
     a = bench.add("a", "#")
-    await bench.router.publish(Message("t", b"1", retain=True))
+    await bench.publish(Message("t", b"1", retain=True))
     with pytest.raises(QuotaExceeded):
-        await bench.router.publish(Message("u", b"2", retain=True))
+        await bench.publish(Message("u", b"2", retain=True))
     assert (a.payloads(), bench.stored()) == ([b"1"], {"t": b"1"})
-    await bench.router.publish(Message("u", b"", retain=True))
+    await bench.publish(Message("u", b"", retain=True))
     assert a.payloads() == [b"1", b""], "a delete is never refused [B14]"
 
 
 @run_async
 async def test_an_owned_message_is_stored_above_the_limit() -> None:
     bench = Bench(messages=1)
-    await bench.router.retain(Message("t", b"1", retain=True))
-    await bench.router.retain(Message("u", b"2", retain=True), owned=True)
+    bench.router.retain_builtin(Message("t", b"1", retain=True))
+    bench.router.retain_builtin(Message("u", b"2", retain=True))
     assert bench.stored() == {"t": b"1", "u": b"2"}
 
 
@@ -317,8 +329,8 @@ async def test_an_owned_message_is_stored_above_the_limit() -> None:
 async def test_a_will_that_cannot_be_stored_is_routed_and_counted() -> None:
     bench = Bench(messages=1)
     a = bench.add("a", "#")
-    await bench.router.publish_owned(Message("t", b"1", retain=True, client_id="c"))
-    await bench.router.publish_owned(Message("u", b"2", retain=True, client_id="c"))
+    await bench.publish_will(Message("t", b"1", retain=True, client_id="c"))
+    await bench.publish_will(Message("u", b"2", retain=True, client_id="c"))
     assert (a.payloads(), bench.stored()) == ([b"1", b"2"], {"t": b"1"})
     assert bench.drops == [("c", b"2", "retained_full")]
 
@@ -350,8 +362,8 @@ async def test_a_hook_that_keeps_them_takes_the_place_of_the_store() -> None:
     hook = Elsewhere()
     bench = Bench(hook)
     empty = Message("t", b"", retain=True)
-    await bench.router.publish(Message("t", b"1", retain=True))
-    await bench.router.publish(empty)
+    await bench.publish(Message("t", b"1", retain=True))
+    await bench.publish(empty)
     assert hook.stored[1] is empty, "deleting is the hook's as well"
     hook.stored[1:] = [Message("u", b"2", retain=True, expires_at=bench.clock() + 5)]
     assert (bench.stored(), await found(bench)) == ({}, [b"1", b"2"])
@@ -372,10 +384,10 @@ async def test_a_hook_that_cannot_keep_it(error: Exception, reason: str) -> None
     bench = Bench(Elsewhere(error))
     a = bench.add("a", "#")
     with pytest.raises(MqttError):
-        await bench.router.publish(Message("t", b"1", retain=True))
+        await bench.publish(Message("t", b"1", retain=True))
     assert a.got == []
-    await bench.router.publish_owned(Message("t", b"2", retain=True))
-    assert (a.payloads(), bench.drops) == ([b"2"], [("", b"2", reason)])
+    await bench.publish_will(Message("t", b"2", retain=True))
+    assert (a.payloads(), bench.drops) == ([b"2"], [("c", b"2", reason)])
     assert await found(bench) == []
 
 
@@ -383,5 +395,5 @@ async def test_a_hook_that_cannot_keep_it(error: Exception, reason: str) -> None
 async def test_found_by_filter() -> None:
     bench = Bench()
     for name in ("a/1", "a/2", "b"):
-        await bench.router.retain(Message(name, name.encode(), retain=True))
+        bench.router.retain_builtin(Message(name, name.encode(), retain=True))
     assert sorted(await found(bench, "a/+")) == [b"a/1", b"a/2"]

@@ -13,7 +13,6 @@ from broker import (
     Message,
     Version,
 )
-from broker.core.router import Router
 from broker.packet.codec import encode
 from broker.packet.packets import (
     Connack,
@@ -113,15 +112,15 @@ async def test_a_client_that_comes_back_in_the_moment_its_session_ends() -> None
 
 
 class Buggy:
-    """A router that cannot publish wills: around the real one, whose class may be compiled."""
+    """A pipeline that cannot publish wills. It wraps the real one, whose class may be compiled."""
 
-    def __init__(self, router: Router) -> None:
-        self._router = router
+    def __init__(self, pipeline: Any) -> None:
+        self._pipeline = pipeline
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._router, name)
+        return getattr(self._pipeline, name)
 
-    async def publish_owned(self, message: Message) -> None:
+    async def publish_will(self, source: Any, message: Message) -> None:
         raise ZeroDivisionError("a bug of ours")
 
 
@@ -129,7 +128,7 @@ def test_a_bug_at_a_deadline_is_logged_and_the_broker_goes_on(caplog: pytest.Log
     async def run() -> None:
         clock = Clock()
         async with memory_broker(config(sweep_interval=0.005), clock=clock) as broker:
-            object.__setattr__(broker._core, "router", Buggy(broker._core.router))
+            object.__setattr__(broker._core, "publishing", Buggy(broker._core.publishing))
             peer = Peer(broker)
             will = Will("w", b"", properties={"will_delay_interval": 5})
             await peer.connect("c", will=will, properties=KEPT)

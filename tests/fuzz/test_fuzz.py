@@ -73,7 +73,7 @@ BROKEN: dict[str, tuple[str, Any]] = {
     "frames": ("broker.transport.frames.unmask", lambda data, mask: data),
     "heads": ("broker.transport.http11._HEADER", re.compile(rb"([^:]+):[ \t]*(.*?)[ \t]*")),
     "topics": ("broker.topic.name.SHARE", "$shared/"),
-    "conversations": ("broker.mqtt.session_lifecycle.update_user_count", lambda core, client, by: None),
+    "conversations": ("broker.core.access.Access.count_user", lambda core, client, by: None),
     "files": ("broker.session.restore.fault", lambda *anything: ""),
     "lives": ("broker.store.journal.Journal.require_commit", lambda self, before, topic_name=None: 0),
 }

@@ -18,7 +18,7 @@ from broker import (
     ReasonCode,
     Version,
 )
-from broker.core.access import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES, PermissionCache
+from broker.core.permissions import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES, PermissionCache
 from broker.hook.context import HookContexts
 from broker.packet.packets import Disconnect, Puback, Publish, Pubrec, Pubrel, Will
 from tests.hook.made import boom, hook, recorder, refusing
@@ -30,7 +30,7 @@ def config(fast_lane: bool, **protocol: Any) -> Config:
 
 
 def verdicts_of(broker: Broker) -> PermissionCache:
-    permissions = broker._core.hooks.permissions
+    permissions = broker._core.access.permissions
     assert permissions is not None
     return permissions
 
@@ -291,8 +291,7 @@ def test_memory_is_bounded() -> None:
 
 def recording(asked: Any) -> Any:
     hooks = memory_broker(hooks=[hook(may_publish=asked)])._core.hooks
-    assert hooks.permissions is not None
-    return hooks.permissions._methods
+    return hooks.may_publish
 
 
 @run_async

@@ -22,6 +22,7 @@ from broker import (
 from broker.hook.base import Hold
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish, Pubrec, Pubrel, Will
 from broker.packet.reader import PacketReader
+from broker.sys_topics import SysTopics
 from tests.hook.made import boom, hook, recorder, refusing
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
@@ -58,7 +59,7 @@ async def test_on_taken_after_all_others_and_before_anybody_is_sent_it() -> None
         peer.drop()
         await settle(broker, "c")
         await broker.publish("p", b"program", qos=1)
-        broker._publish_sys()
+        broker._service(SysTopics).publish()
     kinds = [each for each in accepted if each[5] != "sys"]
     assert kinds == [
         ("c", "t", b"changed", 0, False, "client"),

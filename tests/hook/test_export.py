@@ -42,6 +42,7 @@ from broker.packet.packets import (
     Will,
 )
 from broker.store import journal as journals
+from broker.sys_topics import SysTopics
 from tests.hook.log.files import Trouble, offsets, read_log, trouble
 from tests.support.durable import until
 from tests.support.peer import Peer, memory_broker, run_async, settle
@@ -135,7 +136,7 @@ async def test_wills_the_program_and_sys_are_opt_in(tmp_path: Path, also: tuple[
         peer.drop()
         await settle(broker, "c")
         await broker.publish("program", b"p")
-        broker._publish_sys()
+        broker._service(SysTopics).publish()
     found = messages(tmp_path)
     kinds = {"wills": "will", "program": "program"}
     assert [line["t"] for line in found if "$SYS" not in line["t"]] == [kinds[w] for w in also if w in kinds]

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from broker import Config, HookBase, Limits, Message
-from broker.mqtt.handlers.connect import user_name_from_certificate
+from broker.core.access import user_name_from_certificate
 from broker.packet.packets import (
     Disconnect,
     Pingreq,

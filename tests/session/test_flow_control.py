@@ -397,3 +397,18 @@ def test_long_full_queue_drops_its_oldest_qos_0_and_keeps_its_order():
     bench.deliver(b"newest")
     assert bench.queued() == [*backlog, *backlog[-2:], b"newest"]
     bench.check_balance()
+
+
+@pytest.mark.parametrize("other_member", [False, True])
+@run_async
+async def test_shared_member_keeps_its_excess_when_it_disconnects(other_member):
+    async with memory_broker(config(maximum_queued_bytes=LIMIT)) as broker:
+        if other_member:
+            await leave_session(broker, "$share/g/t")
+        peer = await connect_subscriber(broker, "$share/g/t")
+        await publish_without_waiting(broker, 45)
+        queued_bytes = message_bytes(broker)
+        peer.drop()
+        await settle(broker, "s")
+        assert not broker.stats.dropped
+        assert message_bytes(broker) == queued_bytes

@@ -30,6 +30,7 @@ from broker.session.will import PendingWill
 from broker.store import journal as journals
 from broker.store.base import Table
 from broker.topic.subscription import Subscription
+from tests.hook.made import hook
 from tests.session.make import FakeLink
 from tests.store.make import FakeStore, HandWriter, loop_of
 from tests.support.peer import Clock
@@ -58,7 +59,7 @@ class World:
             store=Store(path="fake.db"), limits=Limits(**limits), capacity=Capacity(maximum_bytes=1 << 22)
         )
         with mock.patch.object(assembly, "SqliteStore", lambda *_: store):
-            self.core: Core = build_core(config, (), clock, self._dropped, lambda _: iter(()))
+            self.core: Core = build_core(config, [hook(on_dropped=self._dropped)], clock, self.wall)
         self.run(self._open())
 
     async def _open(self) -> None:
@@ -66,7 +67,7 @@ class World:
             mock.patch.object(journals, "WriterThread", AtOnce),
             mock.patch.object(asyncio, "to_thread", at_once),
         ):
-            left = await open_store(self.core, self.wall)
+            left = await open_store(self.core)
         self.core.journal.ready = True
         self.left = sorted(session.client_id for session in left)
         await detach_restored_sessions(self.core, left)

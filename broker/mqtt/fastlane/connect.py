@@ -13,11 +13,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from broker.core.state import Core
 from broker.errors import ImplementationSpecificError
 from broker.mqtt.client import EMPTY_DISCONNECT, Client, Phase
 from broker.mqtt.client_state import ConnectOptions, intern_connect_options
 from broker.mqtt.handlers.connect import connack_limit_properties, log_connected
+from broker.mqtt.state import MqttState
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connack
@@ -33,7 +33,7 @@ CONNECT_PREFIXES = {b"\0\4MQTT\4\2": Version.MQTT_3_1_1, b"\0\4MQTT\5\2": Versio
 class ConnectPath:
     """One for all clients of a broker. *goodbye* is given those that have said DISCONNECT."""
 
-    def __init__(self, core: Core, goodbye: Callable[[Client], None]) -> None:
+    def __init__(self, core: MqttState, goodbye: Callable[[Client], None]) -> None:
         config, limits = core.config, core.config.limits
         self._core = core
         self._goodbye = goodbye
@@ -127,7 +127,7 @@ class ConnectPath:
             peer = client.peer
             if peer.certificate is None and (protocol.anonymous == "never" or not peer.local):
                 return False
-        return core.connect_rate.allow(core.clock())
+        return core.access.admits_anonymous(client_id, client.peer)
 
     def _start(self, client: Client, client_id: str) -> None:
         """As `_start` in connect.py, for a session that is new and ends with its connection."""

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Any, Final
 
-from broker.core.state import Core
 from broker.errors import MqttError
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.uniform import UniformPath
+from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Publish
@@ -42,14 +42,18 @@ class AllowedTopics:
     )
 
     def __init__(
-        self, core: Core, route_cache: RouteCache, names: TopicNames, check_topic: Callable[[Core, str], None]
+        self,
+        core: MqttState,
+        route_cache: RouteCache,
+        names: TopicNames,
+        check_topic: Callable[[MqttState, str], None],
     ) -> None:
         """See FastLane."""
         self._core = core
         self._route_cache = route_cache
         self._names = names
         self.check_topic = check_topic
-        self._permissions = core.hooks.permissions
+        self._permissions = core.access.permissions
         self.topics: set[bytes] | None = None  # as raw bytes with their length; None: everywhere
         self.unchecked_topic = b""  # the one at which a run has stopped
 
@@ -82,7 +86,7 @@ class RunNotifier:
 
     __slots__ = ("_at", "_before", "_hooks", "_stats", "enabled")
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: MqttState) -> None:
         self._hooks = core.hooks
         self._stats = core.stats
         self._at = 0  # in the read
@@ -140,14 +144,14 @@ class HookPrecheck:
 
     def __init__(
         self,
-        core: Core,
+        core: MqttState,
         names: TopicNames,
         route_cache: RouteCache,
         allowed: AllowedTopics,
         uniform: UniformPath,
         run_notifier: RunNotifier,
         consume: Callable[[Client, bytes, bool, int, bool], int],
-        handle: Callable[[Core, Client, Publish], object],
+        handle: Callable[[MqttState, Client, Publish], object],
     ) -> None:
         """*consume* is FastLane._consume_packets, *handle* the readable lane's handler of PUBLISH."""
         self._core = core

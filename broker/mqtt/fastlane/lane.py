@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable
 from typing import Any, Final
 
-from broker.core.state import Core
+from broker.errors import MqttError
 from broker.mqtt.client import Client, Phase
 from broker.mqtt.fastlane.hook_precheck import AllowedTopics, HookPrecheck, RunNotifier
 from broker.mqtt.fastlane.qos1 import Qos1Path
@@ -46,6 +46,7 @@ from broker.mqtt.fastlane.runs import (
 )
 from broker.mqtt.fastlane.uniform import UniformPath
 from broker.mqtt.output import NO_BACKPRESSURE
+from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.packets import Publish
 from broker.packet.raw import convert_publishes, packet_bounds
@@ -66,12 +67,17 @@ QOS1_PACKETS_PER_WORK: Final = 10
 PERMISSION_CHECK_WORK: Final = 50  # and so do hooks that are asked about a topic
 
 
+def check_topic(core: MqttState, topic_name: str) -> None:
+    if not core.publishing.can_bypass(topic_name):
+        raise MqttError("the topic needs the publish pipeline")
+
+
 class FastLane:
     """One for all clients of a broker; in the event loop's thread."""
 
     def __init__(
-        self, core: Core, names: TopicNames, check_topic: Callable[[Core, str], None],
-        handle: Callable[[Core, Client, Publish], object],
+        self, core: MqttState, names: TopicNames,
+        handle: Callable[[MqttState, Client, Publish], object],
     ) -> None:  # fmt: skip
         """*names* should be those of the readers; *check_topic* raises MqttError for one not accepted.
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.recipients import AckedRecipients
 from broker.mqtt.fastlane.runs import MixedRun, UniformRun
+from broker.mqtt.state import MqttState
 from broker.packet.raw import convert_publishes
 from broker.session.runs import SentRun
 from broker.session.session import Session
@@ -16,7 +16,7 @@ from broker.session.session import Session
 class Qos1Path:
     """One for all clients, as the FastLane."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: MqttState) -> None:
         self._budget = core.budget
         self._clock = core.clock
         self._journal = core.journal

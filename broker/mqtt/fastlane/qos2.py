@@ -7,7 +7,6 @@ from functools import lru_cache
 from struct import Struct
 from typing import Final
 
-from broker.core.state import Core
 from broker.errors import MqttError
 from broker.mqtt.client import Client, Phase
 from broker.mqtt.fastlane.hook_precheck import AllowedTopics
@@ -24,6 +23,7 @@ from broker.mqtt.fastlane.runs import (
     looks_uniform,
     suffix_unpacker,
 )
+from broker.mqtt.state import MqttState
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES
@@ -59,7 +59,7 @@ class Qos2Path:
     """
 
     def __init__(
-        self, core: Core, names: TopicNames, known: RouteCache, allowed: AllowedTopics, qos1: Qos1Path
+        self, core: MqttState, names: TopicNames, known: RouteCache, allowed: AllowedTopics, qos1: Qos1Path
     ) -> None:
         self._core = core
         self._names = names
@@ -365,7 +365,11 @@ class Qos2Path:
         except MqttError:
             return ""
         route = self._core.tree.routes.get(topic_name)  # one that is there was checked
-        if route is None or topic_name[0] == "$" or (is_v5 and not (route.direct or route.groups)):
+        if (
+            route is None
+            or not self._core.publishing.can_bypass(topic_name)
+            or (is_v5 and not (route.direct or route.groups))
+        ):
             return ""
         return topic_name
 
@@ -376,6 +380,8 @@ class Qos2Path:
             packet_id = data[at + 2] << 8 | data[at + 3]
             message = session.inflight.held_outside_runs.get(packet_id)
             if message is None or message.retain or message.expires_at is not None:
+                break
+            if not self._core.publishing.can_bypass(message.topic_name):
                 break
             session.release_held(packet_id)
             router.route(message)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.core.state import Core
+from broker.mqtt.state import MqttState
 from broker.packet.message import Plain
 from broker.packet.wire import varint_bytes
 
@@ -18,7 +18,7 @@ class RetainedPath:
 
     __slots__ = ("_core", "_longest", "_most_slashes", "enabled", "pending")
 
-    def __init__(self, core: Core, longest: int) -> None:
+    def __init__(self, core: MqttState, longest: int) -> None:
         """A Topic Name of more than *longest* bytes is not for us."""
         limits, hooks = core.config.limits, core.hooks
         self._core = core
@@ -36,7 +36,13 @@ class RetainedPath:
         if not raw.isascii() or not 0 < len(raw) <= self._longest:
             return ""
         name, most = raw.decode(), self._most_slashes
-        if not name.isprintable() or "+" in name or "#" in name or name[0] == "$":
+        if (
+            not name.isprintable()
+            or "+" in name
+            or "#" in name
+            or name[0] == "$"
+            or self._core.publishing.has_sink(name)
+        ):
             return ""
         return name if len(name) <= most or name.count("/") <= most else ""
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final, TypeVar
 
-from broker.core.state import Core
 from broker.errors import MqttError
 from broker.mqtt.fastlane.recipients import AckedRecipients, Qos0Recipients, Recipient, find_eligible_sessions
+from broker.mqtt.state import MqttState
 from broker.packet.wire import Seen, TopicNames
 from broker.session.session import Session
 
@@ -25,7 +25,9 @@ class RouteCache:
     None stands for a name that this lane does not serve.
     """
 
-    def __init__(self, core: Core, names: TopicNames, check_topic: Callable[[Core, str], None]) -> None:
+    def __init__(
+        self, core: MqttState, names: TopicNames, check_topic: Callable[[MqttState, str], None]
+    ) -> None:
         """See FastLane."""
         self._core = core
         self._names = names

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.qos1 import Qos1Path
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import UniformRun, count_uniform, slice_or_view
 from broker.mqtt.output import NO_BACKPRESSURE
+from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.raw import convert_publishes
 
@@ -25,14 +25,14 @@ class UniformPath:
 
     __slots__ = ("_context", "_journal", "_permissions", "_qos1", "_route_cache", "_stats", "_tree")
 
-    def __init__(self, core: Core, route_cache: RouteCache, qos1: Qos1Path) -> None:
+    def __init__(self, core: MqttState, route_cache: RouteCache, qos1: Qos1Path) -> None:
         self._route_cache = route_cache
         self._qos1 = qos1
         self._journal = core.journal
         self._tree = core.tree
         self._context = core.sessions.context
         self._stats = core.stats
-        self._permissions = core.hooks.permissions
+        self._permissions = core.access.permissions
 
     def consume(self, client: Client, data: bytes) -> int:
         """Where the packets end that were served: the first, and those like it if no other kind follows it.

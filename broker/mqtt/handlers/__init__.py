@@ -1,1 +1,1 @@
-"""Handlers for the MQTT control packets that clients send."""
+"""One handler for each packet type. A handler checks the packet, calls the core and sends the reply."""

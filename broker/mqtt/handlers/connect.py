@@ -8,26 +8,23 @@ from collections.abc import Awaitable
 from typing import Any
 
 from broker.config import Limits
-from broker.core.state import Core
+from broker.core.access import check_assigned_client_id
+from broker.core.source import Sender
 from broker.errors import (
     ClientIdentifierNotValid,
     ImplementationSpecificError,
-    MqttError,
-    NotAuthorized,
-    PayloadFormatInvalid,
     ProtocolError,
     QosNotSupported,
     QuotaExceeded,
-    ReasonCode,
     RetainNotSupported,
     TopicNameInvalid,
     UnsupportedProtocolVersion,
 )
 from broker.log_limiter import quote
-from broker.mqtt.client import Client, Phase
-from broker.mqtt.handlers.auth import begin_authentication, check_user_name
-from broker.mqtt.handlers.publish import check_publish_topic, check_user_properties, is_utf8
-from broker.mqtt.identity import ConnectOptions, intern_connect_options
+from broker.mqtt.client import Client
+from broker.mqtt.client_state import ConnectOptions, Phase, intern_connect_options
+from broker.mqtt.handlers.auth import begin_authentication
+from broker.mqtt.handlers.publish import check_user_properties
 from broker.mqtt.refusal import encodable_properties
 from broker.mqtt.session_lifecycle import (
     check_session_owner,
@@ -35,8 +32,8 @@ from broker.mqtt.session_lifecycle import (
     maybe_await,
     publish_will,
     take_over_session,
-    update_user_count,
 )
+from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Properties, Will
 from broker.packet.properties import Place, property_block
@@ -49,52 +46,47 @@ from broker.topic.name import check_topic_name
 
 log = logging.getLogger("broker.client")
 
-ASSIGNED = "assigned_client_identifier"
 
+def handle_connect(core: MqttState, client: Client, packet: Connect) -> Awaitable[None] | None:
+    """Validate and accept a CONNECT, or raise MqttError to refuse it.
 
-def handle_connect(core: Core, client: Client, packet: Connect) -> Awaitable[None] | None:
-    """CONNECT: check, authenticate, take over, answer. A MqttError on the way refuses [MQTT5 3.1.4].
-
-    An awaitable only where something has to wait: a hook, or the turn or the end of somebody before.
+    Return an awaitable only if a hook, or an earlier connection with this ClientID, must be waited for.
     """
     if client.phase is not Phase.NEW:
         raise ProtocolError("the client sent a second CONNECT")
-    if not core.connect_rate.allow(core.clock()):
-        raise MqttError(
-            "too many CONNECT packets per second (capacity.maximum_connect_rate)",
-            ReasonCode.CONNECTION_RATE_EXCEEDED,
-        )
+    core.access.check_connect_rate()
     _check_version(core, packet)
     client.version = packet.version
-    client.options = _asked(core, packet, packet.keep_alive)
+    client.options = _connect_options(core, packet, packet.keep_alive)
     _check_connect(core, packet)
-    _introduce(core, client, packet)
+    _set_identity(core, client, packet)
     if "authentication_method" in packet.properties:
         return begin_authentication(core, client, packet, accept_connect)
     return accept_connect(core, client, packet, {})
 
 
-def _check_version(core: Core, packet: Connect) -> None:
-    protocol, version = core.config.protocol, packet.version
+def _check_version(core: MqttState, packet: Connect) -> None:
+    protocol = core.config.protocol
+    version = packet.version
     if version is Version.MQTT_5:
-        served = protocol.mqtt_5
+        is_enabled = protocol.mqtt_5
     else:
-        served = protocol.mqtt_3_1_1 if version is Version.MQTT_3_1_1 else protocol.mqtt_3_1
-    if not served:
+        is_enabled = protocol.mqtt_3_1_1 if version is Version.MQTT_3_1_1 else protocol.mqtt_3_1
+    if not is_enabled:
         text = f"the client's MQTT version is disabled (protocol.{version.name.lower()} = false)"
         raise UnsupportedProtocolVersion(text, version)
     if packet.bridge and not protocol.bridge_bit:
         raise UnsupportedProtocolVersion("the client is a bridge (protocol.bridge_bit = false)", version)
 
 
-def _check_connect(core: Core, packet: Connect) -> None:
+def _check_connect(core: MqttState, packet: Connect) -> None:
     limits = core.config.limits
     check_user_properties(core, packet.properties)
     if len(packet.client_id.encode()) > limits.maximum_client_id_bytes:
         raise ClientIdentifierNotValid(
             f"the ClientID is too long (limits.maximum_client_id_bytes = {limits.maximum_client_id_bytes})"
         )
-    if not packet.client_id and not _may_assign(core, packet):
+    if not packet.client_id and not _may_assign_client_id(core, packet):
         if limits.zero_length_client_id:
             raise ClientIdentifierNotValid("an empty ClientID needs MQTT 5.0, or 3.1.1 with a clean session")
         raise ClientIdentifierNotValid("the ClientID is empty (limits.zero_length_client_id = false)")
@@ -102,17 +94,17 @@ def _check_connect(core: Core, packet: Connect) -> None:
         _check_will(core, packet.will)
 
 
-def _may_assign(core: Core, packet: Connect) -> bool:
+def _may_assign_client_id(core: MqttState, packet: Connect) -> bool:
     if not core.config.limits.zero_length_client_id or packet.version is Version.MQTT_3_1:
         return False
     return packet.clean_start or packet.version is Version.MQTT_5
 
 
-def _check_will(core: Core, will: Will) -> None:
-    limits, protocol = core.config.limits, core.config.protocol
+def _check_will(core: MqttState, will: Will) -> None:
+    limits = core.config.limits
     check_topic_name(will.topic_name)
     try:
-        check_publish_topic(core, will.topic_name)
+        core.publishing.check_topic(will.topic_name)
     except TopicNameInvalid as error:
         raise TopicNameInvalid(f"will topic {quote(will.topic_name)}: {error}") from None
     check_user_properties(core, will.properties)
@@ -120,91 +112,84 @@ def _check_will(core: Core, will: Will) -> None:
         raise QosNotSupported(f"the will has QoS {will.qos} (limits.maximum_qos = {limits.maximum_qos})")
     if will.retain and not limits.retain_available:
         raise RetainNotSupported("the will is retained (limits.retain_available = false)")
-    checks = protocol.validate_payload_format and will.properties.get("payload_format_indicator") == 1
-    if checks and not is_utf8(will.payload):
-        raise PayloadFormatInvalid("the will's payload is not UTF-8 (protocol.validate_payload_format)")
+    core.publishing.check_payload(will.payload, will.properties, "will's payload")
 
 
-def _introduce(core: Core, client: Client, packet: Connect) -> None:
-    if core.config.tls.user_name != "connect":  # then nothing else gives a name
-        packet.user_name = user_name_from_certificate(
-            client.peer.certificate or {}, core.config.tls.user_name
-        )
+def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
+    """Copy the client's identity from the packet. Create its ClientInfo only if something will read it."""
+    core.access.apply_certificate_name(client.peer, packet)
     client.client_id = packet.client_id
     client.user_name = packet.user_name
     method = packet.properties.get("authentication_method")
     if core.hooks.has_hooks or method is not None:
         info = client.info
-        info.version, info.clean_start = packet.version, packet.clean_start
+        info.version = packet.version
+        info.clean_start = packet.clean_start
         info.keep_alive = packet.keep_alive
         info.password = packet.password
         info.authentication_method = method
-        info.session_expiry_interval = _expiry_asked(core, packet)
-
-
-def user_name_from_certificate(certificate: dict[str, Any], source: str) -> str | None:
-    """The Common Name of a verified certificate, or its first Subject Alternative Name; None without [B29].
-
-    *certificate* is in the form of `SSLSocket.getpeercert()`.
-    """
-    if source == "san":
-        values = (value for _, value in certificate.get("subjectAltName", ()))
-        return next((value for value in values if isinstance(value, str)), None)
-    names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
-    return names[-1] if names else None
+        info.session_expiry_interval = _requested_expiry(core, packet)
 
 
 def accept_connect(
-    core: Core, client: Client, packet: Connect, announcements: dict[str, Any]
+    core: MqttState, client: Client, packet: Connect, connack_properties: dict[str, Any]
 ) -> Awaitable[None] | None:
-    """The peer is who it says: authorize it and give it its session. May have to wait.
+    """Authenticate the client and attach its session.
 
-    *announcements* go into the CONNACK as they are: the last word of enhanced authentication.
+    *connack_properties* holds the last step of enhanced authentication, if there was one.
     """
-    hooks, asks = core.hooks, core.config.protocol.authorize_will == "connect" and packet.will is not None
-    if hooks.authenticates or (asks and hooks.checks_publish):
-        return _authorize(core, client, packet, announcements)
-    check_user_name(client.user_name)
-    _check_anonymous(core, client, packet)
-    return _admit(core, client, packet, packet.client_id, announcements)
+    requested_id = packet.client_id
+    authentication = core.access.authenticate(client, packet)
+    if authentication is not None or _must_authorize_will(core, packet):
+        return _admit_after_hooks(core, client, packet, requested_id, connack_properties, authentication)
+    return _admit(core, client, packet, requested_id, connack_properties)
 
 
-async def _authorize(core: Core, client: Client, packet: Connect, announcements: dict[str, Any]) -> None:
-    """Ask the hooks, and go on."""
-    asked_for = packet.client_id
-    await core.hooks.on_connect(client.info, packet)
-    check_user_name(client.user_name)
-    _check_anonymous(core, client, packet)
-    if packet.will is not None and core.config.protocol.authorize_will == "connect":
-        await _authorize_will(core, client, packet)
-    waits = _admit(core, client, packet, asked_for, announcements)
-    if waits is not None:
-        await waits
+def _must_authorize_will(core: MqttState, packet: Connect) -> bool:
+    if packet.will is None or not core.hooks.checks_publish:
+        return False
+    return core.config.protocol.authorize_will == "connect"
+
+
+async def _admit_after_hooks(
+    core: MqttState,
+    client: Client,
+    packet: Connect,
+    requested_id: str,
+    connack_properties: dict[str, Any],
+    authentication: Awaitable[None] | None,
+) -> None:
+    await maybe_await(authentication)
+    if _must_authorize_will(core, packet):  # it is authorized again when it is published
+        will = _build_will(core, packet)
+        assert will is not None
+        await core.publishing.authorize(Sender("will", client.client_id, client.info), will.message)
+    await maybe_await(_admit(core, client, packet, requested_id, connack_properties))
 
 
 def _admit(
-    core: Core, client: Client, packet: Connect, asked_for: str, announcements: dict[str, Any]
+    core: MqttState, client: Client, packet: Connect, requested_id: str, connack_properties: dict[str, Any]
 ) -> Awaitable[None] | None:
-    """Nobody has anything against it. *asked_for* is the ClientID of its CONNECT, which hooks may change."""
-    _check_room(core, client, packet)
+    """Attach a session to an authenticated client. *requested_id* is the ClientID before hooks ran."""
+    core.access.check_quota(packet.client_id, client.user_name)
     if not packet.client_id:
         packet.client_id = core.sessions.new_client_id()
-    if packet.client_id != asked_for:
-        _check_given(packet.client_id)
+    if packet.client_id != requested_id:
+        check_assigned_client_id(packet.client_id)
         client.client_id = packet.client_id
-        announcements[ASSIGNED] = packet.client_id
-    will = None if packet.will is None else _will(core, packet)
-    if not core.turns.is_free(packet.client_id) or _comes_after(core, packet):
-        return _admit_in_turn(core, client, packet, will, announcements)
+        connack_properties["assigned_client_identifier"] = packet.client_id
+    will = None if packet.will is None else _build_will(core, packet)
+    if not core.turns.is_free(packet.client_id) or _has_predecessor(core, packet):
+        return _admit_with_lock(core, client, packet, will, connack_properties)
     changes = core.journal.change_count
     _check_store(core, packet)
-    session, present = _session_for(core, client, packet, core.sessions.get(packet.client_id))
-    _start(core, client, packet, session, present, will, announcements, changes)
-    return _begin_greeting(core, client, present, None) if core.hooks.observes_connects else None
+    session, present = _resume_or_create(core, client, packet, core.sessions.get(packet.client_id))
+    _attach_session(core, client, packet, session, present, will, connack_properties, changes)
+    return _start_connected_hooks(core, client, present, None) if core.hooks.observes_connects else None
 
 
-def _comes_after(core: Core, packet: Connect) -> bool:
-    """Whether somebody has to be seen off before: a connection with this ClientID, a session or its will."""
+def _has_predecessor(core: MqttState, packet: Connect) -> bool:
+    """Return True if a connection, a session or a will with this ClientID must be dealt with first."""
     if packet.client_id in core.clients:
         return True
     session = core.sessions.get(packet.client_id)
@@ -213,35 +198,40 @@ def _comes_after(core: Core, packet: Connect) -> bool:
     return packet.clean_start or min(session.will_due, session.expires_at) <= core.clock()
 
 
-async def _admit_in_turn(
-    core: Core, client: Client, packet: Connect, will: PendingWill | None, announcements: dict[str, Any]
+async def _admit_with_lock(
+    core: MqttState,
+    client: Client,
+    packet: Connect,
+    will: PendingWill | None,
+    connack_properties: dict[str, Any],
 ) -> None:
     async with core.turns.lock(packet.client_id):
         changes = core.journal.change_count
         _check_store(core, packet)
-        before = await take_over_session(core, client, packet)
-        left = await _session_left(core, client, packet)
-        _check_room(core, client, packet)  # again, after all that may wait
-        session, present = _session_for(core, client, packet, left)
-        _start(core, client, packet, session, present, will, announcements, changes)
+        previous_hooks = await take_over_session(core, client, packet)
+        resumable = await _resumable_session(core, client, packet)
+        core.access.check_quota(packet.client_id, client.user_name)  # others may have connected meanwhile
+        session, present = _resume_or_create(core, client, packet, resumable)
+        _attach_session(core, client, packet, session, present, will, connack_properties, changes)
     if core.hooks.observes_connects:
-        await _begin_greeting(core, client, present, before)
+        await _start_connected_hooks(core, client, present, previous_hooks)
 
 
-def _begin_greeting(
-    core: Core, client: Client, present: bool, before: asyncio.Task[None] | None
+def _start_connected_hooks(
+    core: MqttState, client: Client, present: bool, previous_hooks: asyncio.Task[None] | None
 ) -> Awaitable[None]:
-    """A takeover ends this connection, but not what the hooks are owed about it."""
-    greeting = client.ensure_optional().connect_hooks_task = asyncio.create_task(
-        _greet(core, client, present, before)
-    )
-    return asyncio.shield(greeting)
+    """Run the hooks in their own task, so that they finish even if a takeover ends this connection."""
+    task = asyncio.create_task(_run_connected_hooks(core, client, present, previous_hooks))
+    client.ensure_optional().connect_hooks_task = task
+    return asyncio.shield(task)
 
 
-async def _greet(core: Core, client: Client, present: bool, before: asyncio.Task[None] | None) -> None:
-    """Tell the hooks; what they are still being told of the connection *before* comes first."""
-    if before is not None:
-        await before
+async def _run_connected_hooks(
+    core: MqttState, client: Client, present: bool, previous_hooks: asyncio.Task[None] | None
+) -> None:
+    """Call the session hooks and `on_connected`, after those of the previous connection."""
+    if previous_hooks is not None:
+        await previous_hooks
     if present:
         await core.hooks.on_session_resumed(client.client_id)
     else:
@@ -249,20 +239,8 @@ async def _greet(core: Core, client: Client, present: bool, before: asyncio.Task
     await core.hooks.on_connected(client.info)
 
 
-def _check_given(client_id: object) -> None:
-    """A ClientID that a hook gave must be one that CONNACK can carry."""
-    if (
-        not isinstance(client_id, str)
-        or not client_id
-        or not encodable_properties({ASSIGNED: client_id}, Place.CONNACK)
-    ):
-        raise ImplementationSpecificError(
-            f"on_connect set an invalid client_id: expected a non-empty string, got {client_id!r}"
-        )
-
-
-def _will(core: Core, packet: Connect) -> PendingWill | None:
-    """The will of *packet*, which a hook may have changed; QuotaExceeded when there is no room for it."""
+def _build_will(core: MqttState, packet: Connect) -> PendingWill | None:
+    """Validate and return the will, which a hook may have changed."""
     try:
         will = will_from_connect(packet)
         if will is not None:
@@ -279,86 +257,40 @@ def _will(core: Core, packet: Connect) -> PendingWill | None:
     return will
 
 
-async def _authorize_will(core: Core, client: Client, packet: Connect) -> None:
-    """A will that could not be published now refuses the connection [B26]; it is asked about again later."""
-    will = will_from_connect(packet)
-    assert will is not None
-    await core.hooks.on_publish(client.info, will.message)
+def _check_store(core: MqttState, packet: Connect) -> None:
+    """Refuse to create or discard a persistent session while the store is unwritable.
 
-
-def _check_anonymous(core: Core, client: Client, packet: Connect) -> None:
-    """Apply `protocol.anonymous` to a client that the `on_connect` hooks, if any, have allowed."""
-    anonymous = core.config.protocol.anonymous
-    if anonymous == "everywhere" or "authentication_method" in packet.properties:
-        return
-    peer = client.peer
-    if peer.certificate is not None:
-        return
-    if core.hooks.authenticates:
-        if anonymous == "never" and not (client.user_name or packet.user_name or client.info.password):
-            raise NotAuthorized('the client sent no credentials (protocol.anonymous = "never")')
-    elif anonymous == "never" or not peer.local:
-        cause = "anonymous clients are not accepted"
-        if anonymous == "loopback":
-            cause += " unless they are local"
-        if client.user_name:
-            cause += ", and there is no on_connect hook to verify the User Name"
-        if anonymous == "loopback" and peer.remote_reason:
-            cause += f"; this client is not local because {peer.remote_reason}"
-        raise NotAuthorized(f'{cause} (protocol.anonymous = "{anonymous}")')
-
-
-def _check_room(core: Core, client: Client, packet: Connect) -> None:
-    """One more client, unless it takes the place of one that is here."""
-    capacity, user_name = core.config.capacity, client.user_name
-    if packet.client_id in core.clients:
-        return
-    if len(core.clients) >= capacity.maximum_connections:
-        raise QuotaExceeded(
-            f"too many connections (capacity.maximum_connections = {capacity.maximum_connections})"
-        )
-    most = capacity.maximum_connections_per_user
-    if most and user_name is not None and core.users[user_name] >= most:
-        raise QuotaExceeded(
-            f"too many connections for user {quote(user_name)} "
-            f"(capacity.maximum_connections_per_user = {most})"
-        )
-
-
-def _check_store(core: Core, packet: Connect) -> None:
-    """While the store cannot be written: no session is made or wiped that should outlive its connection.
-
-    What CONNACK says would not be true after a crash. Sessions that are stored can be resumed.
+    A crash would undo what the CONNACK reports. Stored sessions can still be resumed.
     """
     if core.journal.failure is None:
         return
     session = core.sessions.get(packet.client_id)
-    stored = session is not None and session.recorder is not None and session.recorder.is_committed
-    lasts = min(_expiry_asked(core, packet), core.config.limits.session_expiry_interval) > 0
-    if (stored and packet.clean_start) or (lasts and not stored):
+    is_stored = session is not None and session.recorder is not None and session.recorder.is_committed
+    is_persistent = min(_requested_expiry(core, packet), core.config.limits.session_expiry_interval) > 0
+    if (is_stored and packet.clean_start) or (is_persistent and not is_stored):
         core.journal.check_writable()
 
 
-async def _session_left(core: Core, client: Client, packet: Connect) -> Session | None:
-    """The session that is there, unless it is over or to be so: then it is ended [MQTT5 3.1.2.4]."""
+async def _resumable_session(core: MqttState, client: Client, packet: Connect) -> Session | None:
+    """Return the stored session. End it instead after expiry or with Clean Start [MQTT5 3.1.2.4]."""
     session = core.sessions.get(packet.client_id)
     if session is None:
         return None
     if session.will_due <= core.clock():
-        await publish_will(core, session)  # due before the next look at deadlines
-    over = session.expires_at <= core.clock()
-    if over or packet.clean_start:
-        if not over:
+        await publish_will(core, session)  # the sweep has not reached it yet
+    is_expired = session.expires_at <= core.clock()
+    if is_expired or packet.clean_start:
+        if not is_expired:
             check_session_owner(core, session.user_name, client)
-        await maybe_await(end_session(core, session, "expired" if over else "ended"))
+        await maybe_await(end_session(core, session, "expired" if is_expired else "ended"))
         return None
     return session
 
 
-def _session_for(
-    core: Core, client: Client, packet: Connect, session: Session | None
+def _resume_or_create(
+    core: MqttState, client: Client, packet: Connect, session: Session | None
 ) -> tuple[Session, bool]:
-    """The session to go on with, and whether it was there before: *session*, or a new one."""
+    """Return *session* or a new one, and the Session Present flag."""
     sessions = core.sessions
     if session is not None:
         check_session_owner(core, session.user_name, client)
@@ -374,24 +306,23 @@ def _session_for(
     return session, False
 
 
-def _start(
-    core: Core,
+def _attach_session(
+    core: MqttState,
     client: Client,
     packet: Connect,
     session: Session,
     present: bool,
     will: PendingWill | None,
-    announcements: dict[str, Any],
+    connack_properties: dict[str, Any],
     changes: int,
 ) -> None:
-    """From here on the session is ours: CONNACK, then what is unfinished, then what waits. Never waits.
+    """Attach the session, then send CONNACK, unfinished deliveries and queued messages.
 
-    What has changed in the store since *changes* must be committed before CONNACK leaves; while it cannot be
-    written, sessions are served from memory all the same.
+    The CONNACK waits for the journal changes made since *changes*, unless the store is unwritable.
     """
     limits = core.config.limits
     properties = packet.properties
-    session.expiry_interval = min(_expiry_asked(core, packet), limits.session_expiry_interval)
+    session.expiry_interval = min(_requested_expiry(core, packet), limits.session_expiry_interval)
     session.set_will(will)
     if core.hooks.has_hooks:
         session.will_client_info = None if will is None else client.info
@@ -400,81 +331,87 @@ def _start(
     session.version = client.version
     attach_recorder(session, core.journal)
     client.session = session
-    keep_alive = _keep_alive(core, packet)
+    keep_alive = _granted_keep_alive(core, packet)
     if keep_alive != packet.keep_alive:
-        client.info  # noqa: B018  made now, since it says what the client asked for
+        client.info  # noqa: B018  create it now, with the requested Keep Alive
     else:
         keep_alive = client.options.keep_alive
-    client.options = _asked(core, packet, keep_alive)  # again: a hook may have changed the packet
-    _note_limits(core, client, properties)
+    client.options = _connect_options(core, packet, keep_alive)  # a hook may have changed the packet
+    _enable_outbound_aliases(core, client, properties)
     window = min(properties.get("receive_maximum", 65535), limits.outbound_receive_maximum)
     session.attach(client, window)
     core.clients[session.client_id] = client
-    update_user_count(core, client, client.user_name)
+    core.access.count_user(client, client.user_name)
     client.phase = Phase.CONNECTED
     client.mark_authenticated()
     if packet.version is Version.MQTT_5:
-        announcements.update(_announce(core, client, packet, session))
+        connack_properties.update(_server_properties(core, client, packet, session))
     if core.journal.failure is None:
-        client.cork(core.journal.require_commit(changes))
-    client.send(Connack(present and packet.version is not Version.MQTT_3_1, 0, announcements))
+        client.output.cork(core.journal.require_commit(changes))
+    client.send(Connack(present and packet.version is not Version.MQTT_3_1, 0, connack_properties))
     log_connected(client, present)
     if core.hooks.has_hooks:
         core.hooks.on_connack(client.info, 0, present)
-        core.hooks.on_session(session.client_id, "resumed" if present else "created", len(session.queue))
+        core.hooks.on_session(session.client_id, "resumed" if present else "created", session.queued_count)
     session.send_pending()
+    for callback in core.on_session_attached:
+        callback(session, packet)
 
 
 def log_connected(client: Client, present: bool) -> None:
     if log.isEnabledFor(logging.INFO):
-        address, how = client.peer.address, "resumed" if present else "new session"
-        log.info("connected %s from %s (%s, %s)", quote(client.client_id), address, client.version.name, how)
+        address = client.peer.address
+        kind = "resumed" if present else "new session"
+        log.info("connected %s from %s (%s, %s)", quote(client.client_id), address, client.version.name, kind)
 
 
-def _note_limits(core: Core, client: Client, properties: Properties) -> None:
-    """What the client can take [MQTT5 3.1.2.11]."""
+def _enable_outbound_aliases(core: MqttState, client: Client, properties: Properties) -> None:
     limits = core.config.limits
     allowed = min(properties.get("topic_alias_maximum", 0), limits.outbound_topic_alias_maximum)
     if allowed:
         client.ensure_optional().outbound_aliases = OutboundAliases(allowed)
 
 
-def _asked(core: Core, packet: Connect, keep_alive: int) -> ConnectOptions:
+def _connect_options(core: MqttState, packet: Connect, keep_alive: int) -> ConnectOptions:
     properties = packet.properties
     return intern_connect_options(
-        packet.clean_start, keep_alive, _expiry_asked(core, packet), properties.get("maximum_packet_size"),
-        bool(properties.get("request_problem_information", 1)), packet.bridge,
-    )  # fmt: skip
+        packet.clean_start,
+        keep_alive,
+        _requested_expiry(core, packet),
+        properties.get("maximum_packet_size"),
+        bool(properties.get("request_problem_information", 1)),
+        packet.bridge,
+    )
 
 
-def _expiry_asked(core: Core, packet: Connect) -> int:
+def _requested_expiry(core: MqttState, packet: Connect) -> int:
     if packet.version is Version.MQTT_5:
         interval: int = packet.properties.get("session_expiry_interval", 0)
         return interval
     return 0 if packet.clean_start else core.config.limits.session_expiry_interval_3x
 
 
-def _keep_alive(core: Core, packet: Connect) -> int:
-    """Seconds in force: the client's, unless it is above what we allow [MQTT5 3.2.2.3.14]."""
+def _granted_keep_alive(core: MqttState, packet: Connect) -> int:
+    """Return the client's Keep Alive, capped by `limits.server_keep_alive` [MQTT5 3.2.2.3.14]."""
     limits = core.config.limits
-    most = limits.server_keep_alive
-    told = packet.version is Version.MQTT_5 or limits.server_keep_alive_3x
-    if most and told and not 0 < packet.keep_alive <= most:
-        return most
+    maximum = limits.server_keep_alive
+    applies = packet.version is Version.MQTT_5 or limits.server_keep_alive_3x
+    if maximum and applies and not 0 < packet.keep_alive <= maximum:
+        return maximum
     return packet.keep_alive
 
 
 def connack_limit_properties(limits: Limits) -> dict[str, Any]:
-    """What each CONNACK of 5.0 says of *limits*: what differs from the standard's default [MQTT5 3.2.2.3]."""
-    found: dict[str, Any] = {}
+    """Return the CONNACK properties for the limits that differ from the defaults [MQTT5 3.2.2.3]."""
+    properties: dict[str, Any] = {}
     if limits.receive_maximum < 65535:
-        found["receive_maximum"] = limits.receive_maximum
+        properties["receive_maximum"] = limits.receive_maximum
     if limits.maximum_qos < 2:
-        found["maximum_qos"] = limits.maximum_qos
+        properties["maximum_qos"] = limits.maximum_qos
     if limits.maximum_packet_size < MAXIMUM_PACKET_SIZE:
-        found["maximum_packet_size"] = limits.maximum_packet_size
+        properties["maximum_packet_size"] = limits.maximum_packet_size
     if limits.topic_alias_maximum:
-        found["topic_alias_maximum"] = limits.topic_alias_maximum
+        properties["topic_alias_maximum"] = limits.topic_alias_maximum
     for feature in (
         "retain_available",
         "wildcard_subscription_available",
@@ -482,22 +419,22 @@ def connack_limit_properties(limits: Limits) -> dict[str, Any]:
         "shared_subscription_available",
     ):
         if not getattr(limits, feature):
-            found[feature] = 0
-    return found
+            properties[feature] = 0
+    return properties
 
 
-def _announce(core: Core, client: Client, packet: Connect, session: Session) -> dict[str, Any]:
-    """The CONNACK properties for *client*."""
-    found = connack_limit_properties(core.config.limits)
-    said: dict[str, Any] = {}  # by hooks and settings: may be more than a packet can carry
+def _server_properties(core: MqttState, client: Client, packet: Connect, session: Session) -> dict[str, Any]:
+    """Return the CONNACK properties for this client."""
+    properties = connack_limit_properties(core.config.limits)
+    unchecked: dict[str, Any] = {}  # from hooks and settings, so possibly not encodable
     if session.expiry_interval != client.options.session_expiry_interval:
-        found["session_expiry_interval"] = session.expiry_interval
+        properties["session_expiry_interval"] = session.expiry_interval
     if client.options.keep_alive != packet.keep_alive:
-        found["server_keep_alive"] = client.options.keep_alive
+        properties["server_keep_alive"] = client.options.keep_alive
     template = core.config.protocol.response_information
     if template and packet.properties.get("request_response_information"):
-        said["response_information"] = template.replace("{client_id}", client.client_id)
-    asks = core.hooks.authenticates or "authentication_method" in packet.properties
-    if asks and client.info.user_properties:
-        said["user_property"] = list(client.info.user_properties)
-    return found | encodable_properties(said, Place.CONNACK)
+        unchecked["response_information"] = template.replace("{client_id}", client.client_id)
+    has_auth_hooks = core.hooks.authenticates or "authentication_method" in packet.properties
+    if has_auth_hooks and client.info.user_properties:
+        unchecked["user_property"] = list(client.info.user_properties)
+    return properties | encodable_properties(unchecked, Place.CONNACK)

@@ -1,34 +1,36 @@
-"""The time-outs of connections: one sweep looks at all of them."""
+"""The timeouts of a connection, checked by the periodic sweep."""
 
 from __future__ import annotations
 
 from broker.config import Limits
 from broker.errors import KeepAliveTimeout, MqttError, NotAuthorized, ProtocolError, QuotaExceeded
-from broker.mqtt.client import Client, Phase
+from broker.mqtt.client import Client
+from broker.mqtt.client_state import Phase
 
-IDLE_RELEASE_SECONDS = 1.0  # seconds without a packet, after which a client gives back what it has no use for
-LOW_MEMORY_TIMEOUT_SECONDS = 2.0  # seconds for the rest of a packet, or for a socket, when memory is short
+IDLE_RELEASE_SECONDS = 1.0  # a client that is silent for this long releases its buffers
+LOW_MEMORY_TIMEOUT_SECONDS = 2.0  # replaces longer timeouts while memory is low
 
 
 def check_deadlines(client: Client, limits: Limits, now: float) -> None:
-    """End the connection of *client* if one of its time-outs has passed."""
+    """Close the connection if one of its timeouts has passed."""
     if client.phase is Phase.CONNECTED:
         _check_connected(client, limits, now)
     elif not client.handler_running:
-        _check_early(client, limits, now - client.last_packet_at)
-    client.resume_retained_feeds()
-    patience = limits.send_timeout
+        _check_before_connack(client, limits, now - client.last_packet_at)
+    client.output.resume_retained_feeds()
+    timeout = limits.send_timeout
     session = client.session
     if client.memory_is_low and not (session and session.message_bytes):  # only QoS 0 waits, if anything
-        patience = min(patience, LOW_MEMORY_TIMEOUT_SECONDS)
-    if client.blocked and client.is_stalled(now, patience, session.completed_count if session else 0):
-        setting = "limits.send_timeout" if patience == limits.send_timeout else "capacity.maximum_bytes"
-        client.abort(MqttError(f"send timed out after {patience:g} s: the client is not reading ({setting})"))
+        timeout = min(timeout, LOW_MEMORY_TIMEOUT_SECONDS)
+    output = client.output
+    if output.blocked and output.is_stalled(now, timeout, session.completed_count if session else 0):
+        setting = "limits.send_timeout" if timeout == limits.send_timeout else "capacity.maximum_bytes"
+        client.abort(MqttError(f"send timed out after {timeout:g} s: the client is not reading ({setting})"))
         client.cancel()
 
 
-def _check_early(client: Client, limits: Limits, age: float) -> None:
-    """Before CONNACK: a silent close, or 0x87 in the middle of an authentication exchange [B02]."""
+def _check_before_connack(client: Client, limits: Limits, age: float) -> None:
+    """Close silently if CONNECT is late, or with 0x87 if an authentication exchange is."""
     if client.phase is Phase.NEW and (
         age >= limits.connect_timeout or (age >= LOW_MEMORY_TIMEOUT_SECONDS and client.memory_is_low)
     ):
@@ -43,13 +45,18 @@ def _check_early(client: Client, limits: Limits, age: float) -> None:
 def _check_connected(client: Client, limits: Limits, now: float) -> None:
     if client.handler_running:
         return
-    begun = client.optional.partial_since
-    silence, most = now - client.last_packet_at, 1.5 * client.options.keep_alive
+    partial_since = client.optional.partial_since
+    silence = now - client.last_packet_at
+    max_silence = 1.5 * client.options.keep_alive
     if silence >= IDLE_RELEASE_SECONDS:
         client.release_idle_state()
-    if most and silence >= most:
-        client.end(KeepAliveTimeout(f"no packet for {most:g} s (1.5 times the Keep Alive)"))
-    elif begun is not None and now - begun >= limits.partial_packet_timeout:
+    if max_silence and silence >= max_silence:
+        client.end(KeepAliveTimeout(f"no packet for {max_silence:g} s (1.5 times the Keep Alive)"))
+    elif partial_since is not None and now - partial_since >= limits.partial_packet_timeout:
         client.end(ProtocolError("a packet was not completed in time (limits.partial_packet_timeout)"))
-    elif begun is not None and now - begun >= LOW_MEMORY_TIMEOUT_SECONDS and client.memory_is_low:
+    elif (
+        partial_since is not None
+        and now - partial_since >= LOW_MEMORY_TIMEOUT_SECONDS
+        and client.memory_is_low
+    ):
         client.end(QuotaExceeded("no memory for an unfinished packet (capacity.maximum_bytes)"))

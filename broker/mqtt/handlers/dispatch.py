@@ -1,19 +1,20 @@
-"""Packet class -> handler, and what may arrive in which state."""
+"""Passes each packet to its handler, if the connection's phase allows the packet."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from broker.core.state import Core
 from broker.errors import ProtocolError
-from broker.mqtt.client import Client, Phase
+from broker.mqtt.client import Client
+from broker.mqtt.client_state import Phase
 from broker.mqtt.handlers.acks import handle_puback, handle_pubcomp, handle_pubrec, handle_pubrel
 from broker.mqtt.handlers.auth import handle_auth
 from broker.mqtt.handlers.connect import handle_connect
 from broker.mqtt.handlers.disconnect import handle_disconnect
 from broker.mqtt.handlers.publish import handle_publish
 from broker.mqtt.handlers.subscribe import handle_subscribe, handle_unsubscribe
+from broker.mqtt.state import MqttState
 from broker.packet.packets import (
     Auth,
     Connect,
@@ -30,12 +31,12 @@ from broker.packet.packets import (
     Unsubscribe,
 )
 
-Handler = Callable[[Core, Client, Any], Awaitable[None] | None]
+Handler = Callable[[MqttState, Client, Any], Awaitable[None] | None]
 CONNECTED: Final = Phase.CONNECTED
 
 
-def handle_pingreq(core: Core, client: Client, packet: Pingreq) -> None:
-    """PINGREQ is answered with PINGRESP [MQTT-3.12.4-1]."""
+def handle_pingreq(core: MqttState, client: Client, packet: Pingreq) -> None:
+    """Reply with PINGRESP [MQTT-3.12.4-1]."""
     client.send(Pingresp())
 
 
@@ -53,15 +54,15 @@ HANDLERS: Final[dict[type, Handler]] = {
     Auth: handle_auth,
 }
 
-# Before CONNACK 0x00 only these; after it everything above [MQTT-3.1.0-1, MQTT-3.1.2-30].
+# The packets that a client may send before it is accepted [MQTT-3.1.0-1, MQTT-3.1.2-30].
 ALLOWED_BEFORE_CONNACK: Final = {Phase.NEW: (Connect,), Phase.AUTHENTICATING: (Auth, Disconnect)}
 
 
-def make_dispatcher(core: Core) -> Callable[[Client, Packet], Awaitable[None] | None]:
-    """The function that a Client calls with each packet, in order; gives what must be waited for."""
+def make_dispatcher(core: MqttState) -> Callable[[Client, Packet], Awaitable[None] | None]:
+    """Return the function that a Client calls with each packet. The client awaits any result."""
 
     def dispatch(client: Client, packet: Packet) -> Awaitable[None] | None:
-        if type(packet) is Publish and client.phase is CONNECTED:  # as below, but sooner
+        if type(packet) is Publish and client.phase is CONNECTED:  # the common case skips the table
             return handle_publish(core, client, packet)
         if client.phase is not CONNECTED and not isinstance(
             packet, ALLOWED_BEFORE_CONNACK.get(client.phase, ())
@@ -69,7 +70,7 @@ def make_dispatcher(core: Core) -> Callable[[Client, Packet], Awaitable[None] | 
             raise ProtocolError(f"{type(packet).__name__} before the connection was accepted")
         handler = HANDLERS.get(type(packet))
         if handler is None:
-            raise ProtocolError(f"{type(packet).__name__} from a client")
+            raise ProtocolError(f"a client must not send {type(packet).__name__}")
         return handler(core, client, packet)
 
     return dispatch

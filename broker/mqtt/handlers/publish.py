@@ -1,17 +1,16 @@
-"""PUBLISH from a client [MQTT5 3.3.4]."""
+"""PUBLISH from a client: Topic Aliases, Packet Identifiers, Receive Maximum and the reply [MQTT5 3.3.4]."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Any, Final
+from typing import Final
 
-from broker.core.state import Core
+from broker.core.receipt import MATCHED, UNMATCHED, Receipt
 from broker.errors import (
     AcknowledgeOnly,
     MqttError,
     PacketIdentifierInUse,
-    PayloadFormatInvalid,
     ProtocolError,
     QosNotSupported,
     QuotaExceeded,
@@ -19,453 +18,316 @@ from broker.errors import (
     ReceiveMaximumExceeded,
     RetainNotSupported,
     TopicAliasInvalid,
-    TopicNameInvalid,
 )
-from broker.hook.base import ClientInfo, Hold
 from broker.mqtt.client import Client
 from broker.mqtt.output import HeldAck
+from broker.mqtt.state import MqttState
 from broker.packet.codec import fit
-from broker.packet.enums import QoS, Version
-from broker.packet.message import NEVER_ROUTED, Message
-from broker.packet.packets import NO_PROPERTIES, Properties, PropertyBlock, Puback, Publish, Pubrec
+from broker.packet.enums import Version
+from broker.packet.message import Message
+from broker.packet.packets import NO_PROPERTIES, Properties, Puback, Pubcomp, Publish, Pubrec
 from broker.packet.properties import copied
-from broker.session.admission import check_room, needs_check
+from broker.packet.raw import packet_bounds
 from broker.session.alias import InboundAliases
 from broker.session.session import Session
-from broker.topic.match import match
-from broker.topic.name import levels
 
-PUBACK: Final = 0x40  # first bytes
+# The first bytes of packets.
+PUBACK: Final = 0x40
 PUBREC: Final = 0x50
-# What PUBACK and PUBREC may say besides success [MQTT5 3.4.2.1, 3.5.2.1].
-ACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99})
-# Another try may succeed: a 3.x connection is closed and the client comes back [MQTT-4.8.0-2].
-TRANSIENT: Final = (ReasonCode.QUOTA_EXCEEDED, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR)
+PUBCOMP: Final = 0x70
+ACK_TYPES: Final[dict[int, type[Puback] | type[Pubrec] | type[Pubcomp]]] = {
+    PUBACK: Puback,
+    PUBREC: Pubrec,
+    PUBCOMP: Pubcomp,
+}
+ACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99})  # [MQTT5 3.4.2.1, 3.5.2.1]
+TRANSIENT_CODES: Final = (ReasonCode.QUOTA_EXCEEDED, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR)
+NO_BATCH: Final = -1  # makes an acknowledgement wait in the gate without waiting for the journal
 
 
-def handle_publish(core: Core, client: Client, packet: Publish) -> Awaitable[None] | None:
-    """PUBLISH: check, allow, transform, hand over, acknowledge. An awaitable only where a hook has to wait.
-
-    A plain function, as what follows: without hooks that wait a message costs no coroutine.
-    """
+def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitable[None] | None:
+    """Pass a PUBLISH through the pipeline and reply. Return an awaitable only if reading must wait."""
     session = client.session
     assert session is not None
     core.stats.publish_received += 1
     client.count_publish_received()
-    prechecked = client.optional.prechecked
-    asked = prechecked.popleft() if prechecked else None  # the fast lane has asked about it already
-    limits, topic_name, qos = core.config.limits, packet.topic_name, packet.qos
+    prechecks = client.optional.prechecked
+    precheck = prechecks.popleft() if prechecks else None  # set if the fast lane has run the hooks
+    limits = core.config.limits
+    topic_name = packet.topic_name
+    qos = packet.qos
     block = packet.block
     if block is not None and not block.is_plain:
-        topic_name = _resolve_topic(core, client, packet, block)
+        if block.topic_alias:
+            topic_name = _resolve_alias(core, client, packet)
         check_user_properties(core, block.properties)
     if packet.retain or qos > limits.maximum_qos:
-        _check_capability(core, client, packet)
+        _check_capabilities(core, client, packet)
     if qos:
-        receiving, inflight = client.optional.inbound_qos2_ids, session.inflight
-        # What came in runs is in `receiving` as well: they need not be told apart for each packet.
-        here = packet.packet_id in inflight.held_outside_runs or (receiving and packet.packet_id in receiving)
-        if here and packet.packet_id in inflight.held:
-            _repeated(core, client, packet)
+        packet_id = packet.packet_id
+        unreleased = client.optional.inbound_qos2_ids
+        # Reading `held` expands the fast lane's runs, so the cheaper sets are tried first.
+        may_be_held = packet_id in session.inflight.held_outside_runs or (
+            unreleased and packet_id in unreleased
+        )
+        if may_be_held and packet_id in session.inflight.held:
+            _answer_reused_id(core, client, packet)
             return None
-        if receiving:
-            _count_received(core, client, receiving)
-    if asked is not None:
-        message = asked[0]
+        if unreleased and len(unreleased) >= limits.receive_maximum and client.version is Version.MQTT_5:
+            raise ReceiveMaximumExceeded(f"{len(unreleased) + 1} unacknowledged PUBLISH packets")
+
+    inspected = None
+    if precheck is not None:
+        message, inspected = precheck
     elif block is None and not limits.message_expiry_interval and not packet.retain:
         message = Message(topic_name, packet.payload, qos, False, NO_PROPERTIES, client.client_id)
     else:
-        message = _message(core, client, packet, topic_name)
+        message = _build_message(core, client, packet, topic_name)
+
     try:
-        if topic_name not in core.tree.routes or topic_name[0] == "$":
-            check_publish_topic(core, topic_name)
-        if block is not None and not block.is_plain:
-            _check_payload(core, message)
-        if core.hooks.checks_publish:
-            if core.hooks.permissions is not None:
-                core.hooks.permissions.check(client.info, topic_name)
-            if core.hooks.inspects_publish:
-                found = core.hooks.inspect_publish(client.info, message) if asked is None else asked[1]
-                if isinstance(found, MqttError):
-                    raise found
-                if not isinstance(found, Message):
-                    return _wait_for_hook(core, client, session, packet, message, found)
-                message = found
-    except MqttError as refusal:
-        refuse_publish(core, client, packet, message, refusal)
-        return None
-    if qos or message.retain or core.hooks.has_on_accepted or core.hooks.has_on_taken:
-        return _accept(core, client, session, packet, message)
-    core.router.route(message)  # nothing to store, nothing to acknowledge
-    return None
-
-
-async def _wait_for_hook(
-    core: Core, client: Client, session: Session, packet: Publish, message: Message, found: Awaitable[Message]
-) -> None:
-    """A hook waits before it lets *message* pass, or another one in its place."""
-    try:
-        allowed = await found
-    except MqttError as refusal:
-        return refuse_publish(core, client, packet, message, refusal)
-    waits = _accept(core, client, session, packet, allowed)
-    if waits is not None:
-        await waits
-    return None
-
-
-def _accept(
-    core: Core, client: Client, session: Session, packet: Publish, message: Message
-) -> Awaitable[None] | None:
-    """Nobody has anything against *message*: store it, if that is asked for, and hand it over."""
-    qos, journal = packet.qos, core.journal
-    before = journal.change_count
-    if core.hooks.has_on_accepted and not _is_accepted(core, client, packet, message):
-        return None
-    try:
-        if journal.failure is not None and qos:
-            check_store_available(
-                core, message, qos == QoS.EXACTLY_ONCE and session.state_recorder is not None
-            )
-        if qos and needs_check(session.context, message):
-            check_room(session.context, core.tree.match(message.topic_name), message, session)
-        if qos == QoS.EXACTLY_ONCE:
+        admitted = core.publishing.admit(client, message, inspected)
+        if not isinstance(admitted, Message):
+            return _finish_admit(core, client, session, packet, message, admitted)
+        message = admitted
+        if qos == 2:
             return _hold(core, client, session, packet, message)
-        if message.retain and core.hooks.has_store_retained:
-            return _store_by_hook(core, client, packet, message, before)
-        held = _tell_taken(core, client, packet, message) if core.hooks.has_on_taken else None
-        if message.retain:
-            core.router.retain_builtin(message)
+        result = core.publishing.commit(client, message, packet.dup, qos == 1)
     except MqttError as refusal:
-        _take_back(core, client, packet, message, refusal)
+        _refuse(core, client, packet, message, refusal)
         return None
-    return _hand_over(core, client, packet, message, before, held)
+    if result is MATCHED:
+        if qos:
+            client.send_success_ack(PUBACK, packet.packet_id)
+        return None
+    if result is UNMATCHED and not qos:
+        return None
+    return _reply(core, client, packet, message, result)
 
 
-def _tell_taken(core: Core, client: Client, packet: Publish, message: Message) -> Hold | None:
-    """Hooks hear of *message*, which nothing else stands in the way of. Raises MqttError, too."""
-    if message.retain and message.payload and not core.hooks.has_store_retained:
-        core.retained.check_quota(message)
-    return core.hooks.on_taken(client.info, message, packet.dup, "client")
-
-
-async def _wait_to_read(reading: asyncio.Future[None]) -> None:
-    """Nothing more of this client is read until *reading* is done; others wait for it, too."""
-    await asyncio.wait([reading])
-
-
-def _is_accepted(core: Core, client: Client, packet: Publish, message: Message) -> bool:
-    """The last word of hooks; if it is no, the client has its answer."""
+async def _finish_admit(
+    core: MqttState,
+    client: Client,
+    session: Session,
+    packet: Publish,
+    message: Message,
+    admitted: Awaitable[Message],
+) -> None:
+    """Continue `handle_publish` after a publish hook has suspended."""
     try:
-        core.hooks.on_accepted(client.info, message)
+        message = await admitted
+        if packet.qos == 2:
+            pending = _hold(core, client, session, packet, message)
+        else:
+            result = core.publishing.commit(client, message, packet.dup, packet.qos == 1)
+            pending = _reply(core, client, packet, message, result)
     except MqttError as refusal:
-        refuse_publish(core, client, packet, message, refusal)
-        return False
-    return True
+        _refuse(core, client, packet, message, refusal)
+        return
+    if pending is not None:
+        await pending
 
 
-def _take_back(core: Core, client: Client, packet: Publish, message: Message, refusal: MqttError) -> None:
-    """Refuse *message*, which hooks were told is accepted."""
-    core.hooks.on_taken_back(client.info, message)
-    refuse_publish(core, client, packet, message, refusal)
-
-
-async def _store_by_hook(core: Core, client: Client, packet: Publish, message: Message, before: int) -> None:
-    """A hook stores what is retained, and may wait."""
-    held = None
-    try:
-        await core.router.retain(message)
-        if core.hooks.has_on_taken:
-            held = _tell_taken(core, client, packet, message)
-    except MqttError as refusal:
-        return _take_back(core, client, packet, message, refusal)
-    waits = _hand_over(core, client, packet, message, before, held)
-    if waits is not None:
-        await waits
-    return None
-
-
-def _hand_over(
-    core: Core, client: Client, packet: Publish, message: Message, before: int, held: Hold | None
+def _reply(
+    core: MqttState, client: Client, packet: Publish, message: Message, result: Receipt | Awaitable[Receipt]
 ) -> Awaitable[None] | None:
-    """Route, then acknowledge: that is a promise, and waits for what was stored since *before*.
-
-    It waits for what hooks have *held* as well.
-    """
-    matched = core.router.route(message)
-    paused = slow_down(core, client) if core.flow.overflowed else None
+    if not isinstance(result, Receipt):
+        return _finish_commit(core, client, packet, message, result)
     if packet.qos:
-        journal = core.journal
-        after = journal.require_commit(before, message.topic_name) if journal.change_count != before else 0
-        if held is None and (matched or client.version is not Version.MQTT_5):  # as below, but sooner
-            client.send_success_ack(PUBACK, packet.packet_id, after, message)
-            return paused
-        until = None if held is None else held.acknowledgement
-        _acknowledge(client, packet.packet_id, matched, *_in_turn(after, until, message))
-    return paused if held is None or held.reading is None else _wait_to_read(held.reading)
+        acknowledge(client, PUBACK, packet.packet_id, result)
+    return None if result.hold is None else pause_reading(result)
 
 
-def slow_down(core: Core, client: Client) -> Awaitable[None] | None:
-    """Slow a client whose message has overfilled a queue. Return an awaitable if reading must pause."""
-    assert client.session is not None
-    if not client.withholds_acknowledgements:
-        delay = core.flow.delay_acknowledgement(client.session)
-        if delay is not None:
-            client.withhold_acknowledgements(delay)
-    return core.flow.delay_reading(client.session)
+async def _finish_commit(
+    core: MqttState, client: Client, packet: Publish, message: Message, result: Awaitable[Receipt]
+) -> None:
+    """Continue `handle_publish` with a `store_retained` hook."""
+    try:
+        receipt = await result
+    except MqttError as refusal:
+        _refuse(core, client, packet, message, refusal)
+        return
+    pending = _reply(core, client, packet, message, receipt)
+    if pending is not None:
+        await pending
 
 
-def check_store_available(core: Core, message: Message, held: bool = False) -> None:
-    """The store cannot be written: raises StoreUnavailable if it would have to keep *message*.
-
-    *held* says that the publisher's own session must, until its PUBREL.
-    """
-    route = core.tree.match(message.topic_name)
-    members = (subscription for group in route.groups for _, subscription in group)
-    durable = any(
-        getattr(each.subscriber, "state_recorder", None) is not None for each in (*route.direct, *members)
-    )
-    if held or durable or (message.retain and not core.hooks.has_store_retained):
-        core.journal.check_writable()
+def _hold(
+    core: MqttState, client: Client, session: Session, packet: Publish, message: Message
+) -> Awaitable[None] | None:
+    receipt = core.publishing.hold(client, message, packet.dup, session, packet.packet_id)
+    _send_pubrec(client, packet.packet_id, receipt)
+    return None if receipt.hold is None else pause_reading(receipt)
 
 
-async def run_will_hooks(core: Core, info: ClientInfo, message: Message) -> Message:
-    """What the hooks make of *message*, a will, if they allow it; a MqttError refuses it."""
-    if core.hooks.permissions is not None:
-        core.hooks.permissions.check_uncached(info, message.topic_name)
-    found = core.hooks.inspect_publish(info, message)
-    return found if isinstance(found, Message) else await found
+# ---- reading the packet
 
 
-def _resolve_topic(core: Core, client: Client, packet: Publish, block: PropertyBlock) -> str:
-    if not block.topic_alias:
-        return packet.topic_name
-    most, optional = core.config.limits.topic_alias_maximum, client.ensure_optional()
-    if not most:
-        raise TopicAliasInvalid("Topic Alias Maximum is 0")
+def _resolve_alias(core: MqttState, client: Client, packet: Publish) -> str:
+    maximum = core.config.limits.topic_alias_maximum
+    if not maximum:
+        raise TopicAliasInvalid("the client used a Topic Alias, but Topic Alias Maximum is 0")
+    optional = client.ensure_optional()
     if optional.inbound_aliases is None:
-        optional.inbound_aliases = InboundAliases(most, core.budget)
+        optional.inbound_aliases = InboundAliases(maximum, core.budget)
     return str(optional.inbound_aliases.resolve(packet))
 
 
-def _check_capability(core: Core, client: Client, packet: Publish) -> None:
-    """What CONNACK announced [MQTT5 3.2.2.3]; 3.x clients, which cannot be told, may set RETAIN in vain."""
+def _check_capabilities(core: MqttState, client: Client, packet: Publish) -> None:
+    """Enforce the limits in CONNACK [MQTT5 3.2.2.3]. A 3.x client was not told, so its RETAIN is ignored."""
     limits = core.config.limits
     if packet.qos > limits.maximum_qos:
-        raise QosNotSupported(f"QoS {packet.qos}")
+        raise QosNotSupported(f"the client published with QoS {packet.qos}")
     if packet.retain and not limits.retain_available and client.version is Version.MQTT_5:
-        raise RetainNotSupported("RETAIN 1")
+        raise RetainNotSupported("the client published a retained message")
 
 
-def check_user_properties(core: Core, properties: Properties) -> None:
-    """Raises QuotaExceeded above the number allowed in one packet."""
-    most = core.config.limits.maximum_user_properties
-    if len(properties.get("user_property", ())) > most:
-        raise QuotaExceeded(f"more than {most} User Properties (limits.maximum_user_properties)")
+def check_user_properties(core: MqttState, properties: Properties) -> None:
+    """Raise QuotaExceeded if a packet has too many User Properties."""
+    maximum = core.config.limits.maximum_user_properties
+    if len(properties.get("user_property", ())) > maximum:
+        raise QuotaExceeded(f"more than {maximum} User Properties (limits.maximum_user_properties)")
 
 
-def _repeated(core: Core, client: Client, packet: Publish) -> None:
-    """An identifier that a QoS 2 message holds until its PUBREL [MQTT-4.3.3-10]."""
-    if packet.qos == QoS.EXACTLY_ONCE:
-        _receive(client, packet.packet_id)
-        after, held = core.journal.pending_batch, core.hooks.still_held()  # it may not be stored yet
-        client.send_success_ack(PUBREC, packet.packet_id, *_in_turn(after, held, None))
-    elif client.version is Version.MQTT_5:
-        in_use = PacketIdentifierInUse(f"identifier {packet.packet_id} is held by a QoS 2 message")
-        client.send_ack(Puback(packet.packet_id, in_use.reason, client.error_properties(in_use)), 0)
-    else:
-        raise ProtocolError(f"identifier {packet.packet_id} is held by a QoS 2 message")
+def _build_message(core: MqttState, client: Client, packet: Publish, topic_name: str) -> Message:
+    block = packet.block
+    limits = core.config.limits
+    retain = packet.retain and limits.retain_available
+    properties = NO_PROPERTIES if block is None else copied(block)
+    message = Message(topic_name, packet.payload, packet.qos, retain, properties, client.client_id)
+    message.block = block
+    if limits.message_expiry_interval:
+        core.publishing.start_expiry(message)
+    elif block is not None and block.expiry is not None:
+        message.expire_after(block.expiry, core.clock())
+    return message
 
 
-def _receive(client: Client, packet_id: int) -> None:
-    """It counts against the Receive Maximum of this connection, from now to its PUBCOMP."""
+# ---- replying
+
+
+def acknowledge(client: Client, first_byte: int, packet_id: int, receipt: Receipt) -> None:
+    """Queue a positive PUBACK, PUBREC or PUBCOMP. It is sent when the receipt allows."""
+    if receipt is MATCHED:
+        client.send_success_ack(first_byte, packet_id)
+        return
+    if receipt.throttle is not None and not client.output.withholds_acknowledgements:
+        client.output.withhold_acknowledgements(receipt.throttle)
+    batch = receipt.batch
+    subject: Message | HeldAck | None = receipt.message
+    hold = receipt.hold
+    if hold is not None and hold.acknowledgement is not None:
+        batch = batch or NO_BATCH
+        subject = HeldAck(hold.acknowledgement, receipt.message)
+    is_success = receipt.matched or first_byte == PUBCOMP
+    if (is_success and not receipt.properties) or client.version is not Version.MQTT_5:
+        client.send_success_ack(first_byte, packet_id, batch, subject)
+        return
+    reason = ReasonCode.SUCCESS if is_success else ReasonCode.NO_MATCHING_SUBSCRIBERS
+    properties = receipt.properties if client.options.request_problem_information else NO_PROPERTIES
+    client.send_ack(ACK_TYPES[first_byte](packet_id, reason, properties), batch, subject)
+
+
+def pause_reading(receipt: Receipt) -> Awaitable[None] | None:
+    """Return an awaitable if the receipt delays the client's next packet."""
+    hold = receipt.hold
+    if hold is None or hold.reading is None:
+        return None
+    return _wait_without_cancelling(hold.reading)
+
+
+async def _wait_without_cancelling(future: asyncio.Future[None]) -> None:
+    await asyncio.wait([future])
+
+
+def _send_pubrec(client: Client, packet_id: int, receipt: Receipt) -> None:
+    """Send PUBREC. The identifier counts against Receive Maximum until PUBCOMP [MQTT-3.3.4-7]."""
     optional = client.ensure_optional()
     if optional.inbound_qos2_ids is None:
         optional.inbound_qos2_ids = set()
     optional.inbound_qos2_ids.add(packet_id)
+    acknowledge(client, PUBREC, packet_id, receipt)
 
 
-def _count_received(core: Core, client: Client, receiving: set[int]) -> None:
-    """Receive Maximum of this connection [MQTT-3.3.4-7]; QoS 1 is answered before the next is read."""
-    if client.version is Version.MQTT_5 and len(receiving) >= core.config.limits.receive_maximum:
-        raise ReceiveMaximumExceeded(f"{len(receiving) + 1} unacknowledged PUBLISH packets")
-
-
-def _message(core: Core, client: Client, packet: Publish, topic_name: str) -> Message:
-    block, limits = packet.block, core.config.limits
-    most, retain = limits.message_expiry_interval, packet.retain and limits.retain_available
-    properties = NO_PROPERTIES if block is None else copied(block)
-    message = Message(topic_name, packet.payload, packet.qos, retain, properties, client.client_id)
-    if block is not None:
-        message.block = block
-        if block.expiry is not None and not most:
-            message.expire_after(block.expiry, core.clock())
-    if most:
-        set_expiry(message, most, core.clock())
-    return message
-
-
-def set_expiry(message: Message, most: int, now: float) -> None:
-    """Its deadline, counted from *now*; *most* caps the interval in seconds, 0: no cap [B16]."""
-    interval = message.properties.get("message_expiry_interval")
-    if most and (interval is None or interval > most):
-        interval = most
-        message.properties = {**message.properties, "message_expiry_interval": most}
-    if interval is not None:
-        message.expires_at = now + interval
-
-
-def check_publish_topic(core: Core, topic_name: str) -> None:
-    """A valid Topic Name that is not accepted here all the same: TopicNameInvalid [B20, B21]."""
-    limits = core.config.limits
-    if topic_name[0] == "$" and not _is_open_dollar_topic(core, topic_name):
-        raise TopicNameInvalid("topics that begin with $ are reserved (protocol.dollar_topics)")
-    if levels(topic_name) > limits.maximum_topic_levels:
-        raise TopicNameInvalid(
-            f"more than {limits.maximum_topic_levels} topic levels (limits.maximum_topic_levels)"
-        )
-    most = limits.maximum_topic_bytes
-    if 4 * len(topic_name) > most and (len(topic_name) > most or len(topic_name.encode()) > most):
-        raise TopicNameInvalid(f"the topic is longer than {most} bytes (limits.maximum_topic_bytes)")
-
-
-def _is_open_dollar_topic(core: Core, topic_name: str) -> bool:
-    """Return True for `protocol.dollar_topics` and the topic where a mosquitto bridge reports its state."""
-    if topic_name.startswith(core.config.protocol.dollar_topics):
-        return True
-    return match("$SYS/broker/connection/+/state", topic_name)
-
-
-def _check_payload(core: Core, message: Message) -> None:
-    if not message.properties or not core.config.protocol.validate_payload_format:
+def _answer_reused_id(core: MqttState, client: Client, packet: Publish) -> None:
+    """Answer a PUBLISH whose identifier belongs to an unreleased QoS 2 message [MQTT-4.3.3-10]."""
+    if packet.qos == 2:
+        _send_pubrec(client, packet.packet_id, core.publishing.duplicate_receipt())
         return
-    if message.properties.get("payload_format_indicator") == 1 and not is_utf8(message.payload):
-        raise PayloadFormatInvalid("the payload is not UTF-8 (protocol.validate_payload_format)")
+    error = identifier_in_use_error(client, packet.packet_id)
+    client.send_ack(Puback(packet.packet_id, error.reason, client.error_properties(error)), 0)
 
 
-def is_utf8(payload: bytes) -> bool:
-    """Whether *payload* is well-formed UTF-8."""
-    try:
-        payload.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
-
-
-def _hold(
-    core: Core, client: Client, session: Session, packet: Publish, message: Message
-) -> Awaitable[None] | None:
-    """QoS 2: ours from now on, routed on PUBREL (acks.py) [MQTT5 4.3.3]."""
-    if message.retain and message.payload and not core.hooks.has_store_retained:
-        core.retained.check_quota(message)  # PUBCOMP could not refuse it any more
-    before = core.journal.change_count
-    if not session.hold(packet.packet_id, message):
-        raise QuotaExceeded(
-            "no room to hold a QoS 2 message (limits.maximum_queued_bytes, capacity.maximum_bytes)"
-        )
-    held: Hold | None = None
-    if message.expires_at == NEVER_ROUTED:
-        held = Hold(core.hooks.still_held())
-    elif core.hooks.has_on_taken:
-        try:
-            held = core.hooks.on_taken(client.info, message, packet.dup, "client")
-        except MqttError:
-            session.release_held(packet.packet_id)
-            raise
-    until = None if held is None else held.acknowledgement
-    after, about = _in_turn(core.journal.require_commit(before, message.topic_name), until, None)
-    _receive(client, packet.packet_id)
-    if client.version is not Version.MQTT_5 or core.router.has_subscribers(message.topic_name):
-        client.send_success_ack(PUBREC, packet.packet_id, after, about)
-    else:
-        client.send_ack(Pubrec(packet.packet_id, ReasonCode.NO_MATCHING_SUBSCRIBERS), after, about)
-    return None if held is None or held.reading is None else _wait_to_read(held.reading)
-
-
-def _in_turn(after: int, until: asyncio.Future[None] | None, message: Message | None) -> tuple[int, Any]:
-    """What an acknowledgement of *message* waits for: batch *after* and *until*; see
-    OutputQueue.put_after_commit.
-    """
-    return (after, message) if until is None else (after or -1, HeldAck(until, message))
-
-
-def _acknowledge(client: Client, packet_id: int, matched: bool, after: int, about: Any) -> None:
-    if matched or client.version is not Version.MQTT_5:
-        client.send_success_ack(PUBACK, packet_id, after, about)
-    else:
-        client.send_ack(Puback(packet_id, ReasonCode.NO_MATCHING_SUBSCRIBERS), after, about)
-
-
-def refuse_publish(core: Core, client: Client, packet: Publish, message: Message, refusal: MqttError) -> None:
-    """PUBACK, PUBREC or silence: decided here alone. Raises *refusal* where the connection must end."""
-    if isinstance(refusal, AcknowledgeOnly):
-        _acknowledge_only(core, client, packet, message)
-        return
-    core.drop_log.refused(client.client_id, message, refusal)
-    core.dropped(client.client_id, message, "refused")
+def identifier_in_use_error(client: Client, packet_id: int) -> MqttError:
+    """Return the refusal for an MQTT 5.0 client. Raise ProtocolError for 3.x, which has no such code."""
+    text = f"identifier {packet_id} is held by a QoS 2 message"
     if client.version is not Version.MQTT_5:
-        _refuse_3(core, client, packet, refusal)
-    elif packet.qos == QoS.AT_MOST_ONCE:
-        disconnect = core.config.protocol.refused_publish_qos_0 == "disconnect"
-        if disconnect or refusal.reason == ReasonCode.PAYLOAD_FORMAT_INVALID:
+        raise ProtocolError(text)
+    return PacketIdentifierInUse(text)
+
+
+def _refuse(core: MqttState, client: Client, packet: Publish, message: Message, refusal: MqttError) -> None:
+    """Report a refusal and choose the reply. Raise *refusal* if the connection must close."""
+    core.publishing.report_refusal(client, message, refusal)
+    if isinstance(refusal, AcknowledgeOnly):
+        _acknowledge_discarded(core, client, packet, message)
+    elif client.version is not Version.MQTT_5:
+        if _must_close_3x(core, packet, refusal):
             raise refusal
-    else:
+        if packet.qos:
+            client.send_success_ack(PUBACK if packet.qos == 1 else PUBREC, packet.packet_id)
+    elif packet.qos:
         reason = refusal.reason if refusal.reason in ACK_FAILURE_CODES else ReasonCode.UNSPECIFIED_ERROR
-        answer = Puback if packet.qos == QoS.AT_LEAST_ONCE else Pubrec
-        client.send_ack(answer(packet.packet_id, reason, client.error_properties(refusal)), 0)  # in its turn
+        ack_type = Puback if packet.qos == 1 else Pubrec
+        client.send_ack(ack_type(packet.packet_id, reason, client.error_properties(refusal)), 0)
+    elif (
+        refusal.reason == ReasonCode.PAYLOAD_FORMAT_INVALID
+        or core.config.protocol.refused_publish_qos_0 == "disconnect"
+    ):
+        raise refusal
 
 
-def _acknowledge_only(core: Core, client: Client, packet: Publish, message: Message) -> None:
-    """A hook has seen to *message*. What it is a copy of may not be stored yet: the answer waits for that.
+def _must_close_3x(core: MqttState, packet: Publish, refusal: MqttError) -> bool:
+    """Choose between closing and a positive acknowledgement: 3.x has no negative one [MQTT-3.3.5-2]."""
+    if refusal.reason in TRANSIENT_CODES:  # the client will reconnect and retry [MQTT-4.8.0-2]
+        return True
+    if packet.qos and packet.topic_name[0] == "$" and core.publishing.has_sink(packet.topic_name):
+        return True  # an acknowledgement would claim that the sink has stored the message
+    return refusal.reason == ReasonCode.NOT_AUTHORIZED and core.config.protocol.refused_publish_3x == "close"
 
-    The flow of QoS 2 goes on to its end, with a message that is never routed.
-    """
-    core.dropped(client.client_id, message, "not_routed")
-    if packet.qos == QoS.AT_LEAST_ONCE:
-        after, held = core.journal.pending_batch, core.hooks.still_held()
-        client.send_success_ack(PUBACK, packet.packet_id, *_in_turn(after, held, None))
-    elif packet.qos == QoS.EXACTLY_ONCE and client.session is not None:
-        empty = Message(
-            message.topic_name, b"", packet.qos, client_id=message.client_id, expires_at=NEVER_ROUTED
-        )
+
+def _acknowledge_discarded(core: MqttState, client: Client, packet: Publish, message: Message) -> None:
+    """Acknowledge a message for which a hook raised AcknowledgeOnly."""
+    if packet.qos == 1:
+        acknowledge(client, PUBACK, packet.packet_id, core.publishing.duplicate_receipt())
+    elif packet.qos == 2 and client.session is not None:
         try:
-            _hold(core, client, client.session, packet, empty)
+            receipt = core.publishing.hold_placeholder(message, client.session, packet.packet_id)
         except MqttError as refusal:
-            refuse_publish(core, client, packet, empty, refusal)
+            _refuse(core, client, packet, message, refusal)
+        else:
+            _send_pubrec(client, packet.packet_id, receipt)
 
 
 def reject_unstored_publish(
-    core: Core, client: Client, acknowledgement: bytes, message: Message | None, failure: Exception
+    core: MqttState, client: Client, acknowledgement: bytes, message: Message | None, failure: Exception
 ) -> bytes | None:
-    """The PUBLISH that *acknowledgement* was for could not be stored: it never happened.
+    """Revoke a message whose queued *acknowledgement* must not be sent, because storing it failed.
 
-    *message* is the one of a PUBACK, which was routed already; what a PUBREC was for is still held. Gives the
-    negative acknowledgement; None for 3.x, which has none: the connection is ended.
+    Return the negative acknowledgement. Where the protocol has none, close the connection and return None.
     """
     assert isinstance(failure, MqttError)
-    packet_id = int.from_bytes(acknowledgement[2:4], "big")
-    if message is not None:
-        core.journal.revoke(message)
-    elif client.session is not None:
-        message = client.session.release_held(packet_id)
+    first_byte = acknowledgement[0]
+    body_start = packet_bounds(acknowledgement, 0)[0]
+    packet_id = int.from_bytes(acknowledgement[body_start : body_start + 2], "big")
+    if first_byte == PUBACK:
+        core.publishing.revoke(client, message)
+    elif first_byte == PUBREC and client.session is not None:
+        core.publishing.revoke_held(client, client.session, packet_id)
         if client.optional.inbound_qos2_ids is not None:
             client.optional.inbound_qos2_ids.discard(packet_id)
-    if message is not None:
-        core.hooks.on_taken_back(client.info, message)
-    core.dropped(client.client_id, message, "store_failed")
-    if client.version is not Version.MQTT_5:
+    if first_byte == PUBCOMP or client.version is not Version.MQTT_5:
         client.end(failure)
         return None
-    answer = Puback if acknowledgement[0] == PUBACK else Pubrec
-    packet = answer(packet_id, failure.reason, client.error_properties(failure))
+    reason = failure.reason if failure.reason in ACK_FAILURE_CODES else ReasonCode.UNSPECIFIED_ERROR
+    packet = ACK_TYPES[first_byte](packet_id, reason, client.error_properties(failure))
     return fit(packet, client.version, client.options.maximum_packet_size)
-
-
-def _refuse_3(core: Core, client: Client, packet: Publish, refusal: MqttError) -> None:
-    """3.x has no negative acknowledgement: a positive one, or the end [MQTT-3.3.5-2, MQTT-4.8.0-2]."""
-    if refusal.reason in TRANSIENT:
-        raise refusal  # a transient error: the client may try again
-    if refusal.reason == ReasonCode.NOT_AUTHORIZED and core.config.protocol.refused_publish_3x == "close":
-        raise refusal
-    if packet.qos:
-        client.send_success_ack(PUBACK if packet.qos == QoS.AT_LEAST_ONCE else PUBREC, packet.packet_id)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker import ClientInfo, HookBase, MqttError, Version
-from broker.core.access import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES
+from broker.core.permissions import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES
 from broker.gateway.local import LocalSubscription
 from broker.mqtt.fastlane.lane import MAX_WORK_PER_READ as WORK
 from broker.mqtt.fastlane.lane import PERMISSION_CHECK_WORK
@@ -49,10 +49,10 @@ def kinds(*names: str) -> list[bytes]:
 def test_nobody_asks_where_no_hook_is() -> None:
     broker = memory_broker(by_hand(), hooks=[HookBase()])
     hooks = broker._core.hooks
-    assert hooks.permissions is None and not hooks.checks_publish
+    assert broker._core.access.permissions is None and not hooks.checks_publish
     broker = memory_broker(by_hand(), hooks=[Rules()])
     hooks = broker._core.hooks
-    assert hooks.permissions is not None and hooks.checks_publish and not hooks.inspects_publish
+    assert broker._core.access.permissions is not None and hooks.checks_publish and not hooks.inspects_publish
 
 
 @pytest.mark.parametrize("kind", range(4))
@@ -204,7 +204,7 @@ async def test_when_too_much_is_remembered_all_are_asked_about_anew() -> None:
         assert take(broker, "q", publishes("t")) == b""
         data, permissions = (
             [publishes(f"t/{number}") for number in range(MAX_CACHED_PERMISSIONS)],
-            broker._core.hooks.permissions,
+            broker._core.access.permissions,
         )
         assert permissions is not None
         for number, packet in enumerate(data):

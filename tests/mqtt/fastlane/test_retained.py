@@ -9,7 +9,7 @@ import pytest
 from broker import Broker
 from broker.mqtt.fastlane import lane as fast
 from broker.mqtt.fastlane.retained import WORK_PER_RETAINED_MESSAGE
-from broker.mqtt.handlers.subscribe import MAX_RETAINED_WRITE_BYTES
+from broker.mqtt.retained_feed import MAX_RETAINED_WRITE_BYTES
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.message import Message, as_message, plain_size, retained_packets, retained_size

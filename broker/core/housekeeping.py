@@ -1,0 +1,70 @@
+"""The periodic sweep over all deadlines."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from broker.core.service import Service
+from broker.core.state import Core
+
+log = logging.getLogger("broker")
+
+SUSPENDED_AFTER_SECONDS = 0.5  # waking this late means that the process was not running
+
+
+class Housekeeping(Service):
+    """Calls `begin_sweep` every `capacity.sweep_interval` seconds."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        if self._core.config.capacity.sweep_interval:
+            self._task = asyncio.create_task(self._run())
+
+    async def stop(self) -> None:
+        task = self._task
+        self._task = None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        interval = self._core.config.capacity.sweep_interval
+        while True:
+            slept_at = loop.time()
+            await asyncio.sleep(interval)
+            if loop.time() - slept_at > interval + SUSPENDED_AFTER_SECONDS:
+                # Read the packets that arrived meanwhile, so that their senders do not time out.
+                await asyncio.sleep(0)
+                await asyncio.sleep(0)
+            try:
+                begin_sweep(self._core)
+            except Exception:
+                log.exception("unexpected error while looking at deadlines")
+
+
+def begin_sweep(core: Core) -> list[asyncio.Task[None]]:
+    """Act on every deadline that has passed. Return the tasks of the work that may have to wait."""
+    now = core.clock()
+    core.flow.sweep()
+    core.retained.clean_expired(now)
+    core.sessions.drop_expired_messages(now)
+    core.journal.record_clock_jump()
+    tasks = []
+    for service in core.services:
+        for work in service.sweep(now):
+            task = asyncio.create_task(work)
+            core.background.add(task)
+            task.add_done_callback(core.background.discard)
+            task.add_done_callback(_log_failure)
+            tasks.append(task)
+    return tasks
+
+
+def _log_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and task.exception() is not None:
+        log.error("unexpected error in a will or another task that was due", exc_info=task.exception())

@@ -1,0 +1,103 @@
+"""Caches the topics that hooks allow each client to publish to."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from typing import Final
+
+from broker.errors import MqttError, NotAuthorized
+from broker.hook.base import ClientInfo
+from broker.hook.context import HookContexts
+from broker.hook.validation import HookMethod, hook_failure_error, invalid_result_error, raise_if_refusal
+from broker.log_limiter import quote
+from broker.packet.message import ENCODED_TOPICS
+
+# cached permissions over all connections; the cache is cleared when full
+MAX_CACHED_PERMISSIONS: Final = 16_384
+MAX_CACHED_TOPIC_BYTES: Final = 256  # longest cached topic, in bytes
+NO_TOPICS: Final[set[bytes]] = set()  # shared; never modified
+
+
+class PermissionCache:
+    """Caches the topics that `may_publish` allowed for each connection. Refusals are not cached.
+
+    The fast lane reads the sets directly, so topics are in wire format, including the length prefix.
+    Sets are cleared in place because the fast lane may hold a reference.
+    """
+
+    __slots__ = ("_allowed", "_contexts", "_count", "_invalidations", "_methods")
+
+    def __init__(self, methods: tuple[HookMethod, ...], contexts: HookContexts) -> None:
+        """*methods* are the `may_publish` handlers."""
+        self._methods = methods
+        self._contexts = contexts
+        self._allowed: dict[ClientInfo, set[bytes]] = {}  # holds no empty sets
+        self._count = 0  # topics in all sets
+        self._invalidations = 0
+
+    def __len__(self) -> int:
+        """Return the number of cached permissions."""
+        return self._count
+
+    def allowed_topics(self, client: ClientInfo) -> set[bytes]:
+        """Return the cached topics of *client*. The caller must not modify the set."""
+        return self._allowed.get(client, NO_TOPICS)
+
+    def check(self, client: ClientInfo, topic_name: str) -> None:
+        """Raise MqttError unless the client may publish to the topic. Call the hooks on a cache miss."""
+        topic = ENCODED_TOPICS[topic_name]
+        if topic in self._allowed.get(client, NO_TOPICS):
+            return
+        before = self._invalidations
+        self.check_uncached(client, topic_name)
+        # If a hook called ask_again, the answers of earlier hooks may be out of date.
+        if before == self._invalidations and len(topic) <= MAX_CACHED_TOPIC_BYTES + 2:
+            self._remember(client, topic)
+
+    def check_uncached(self, client: ClientInfo, topic_name: str) -> None:
+        """Like `check`, but without reading or updating the cache."""
+        for method in self._methods:
+            try:
+                result = self._contexts.select(client).run(method.call, client, topic_name)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
+            except MqttError:
+                raise
+            except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
+                raise hook_failure_error(method) from error
+            if result is False:
+                raise NotAuthorized(
+                    f"{quote(client.client_id)} may not publish to {quote(topic_name)}: "
+                    f"{method.hook}.may_publish returned False"
+                )
+            if result is not True:
+                raise_if_refusal(method, result)
+                raise invalid_result_error(method, result, "bool")
+
+    def _remember(self, client: ClientInfo, topic: bytes) -> None:
+        if self._count >= MAX_CACHED_PERMISSIONS:
+            self.invalidate_all()
+        topics = self._allowed.get(client)
+        if topics is None:
+            topics = self._allowed[client] = set()
+        self._count -= len(topics)
+        topics.add(topic)
+        self._count += len(topics)
+
+    def invalidate(self, client: ClientInfo) -> None:
+        """Clear the cached permissions of one client."""
+        self._invalidations += 1
+        topics = self._allowed.pop(client, NO_TOPICS)
+        self._count -= len(topics)
+        if topics:
+            topics.clear()
+
+    def invalidate_all(self) -> None:
+        """Clear the whole cache."""
+        self._invalidations += 1
+        for topics in self._allowed.values():
+            topics.clear()
+        self._allowed.clear()
+        self._count = 0

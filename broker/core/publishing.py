@@ -1,0 +1,649 @@
+"""The publish pipeline: the one way for a message to enter routing.
+
+`admit` decides whether the sender may publish: topic and payload checks, `may_publish`, `on_publish` and
+`on_publish_received`. `commit` takes the message: `on_accepted`, store and quota checks, `on_taken`, sinks,
+retained storage, routing and flow control. For QoS 2, `hold` and `release` are the two halves of `commit`.
+
+    Origin    admit                  on_accepted   Refusal in commit
+    client    yes                    yes           raised
+    will      hooks only, uncached   no            reported; still routed
+    program   no                     no            raised
+    sys       no                     no            reported; still routed
+
+These methods run for every message, so they return an awaitable only when a hook has to wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from broker.config import Config
+from broker.core.access import Access
+from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_holds, combine_receipts
+from broker.core.router import Router
+from broker.core.sink import TopicSink
+from broker.core.source import Source
+from broker.drop_log import DropLog
+from broker.errors import (
+    AcknowledgeOnly,
+    MqttError,
+    PayloadFormatInvalid,
+    QuotaExceeded,
+    ReasonCode,
+    TopicNameInvalid,
+)
+from broker.hook.base import ClientInfo, Hold
+from broker.hook.hooks import Hooks
+from broker.hook.validation import combine_futures, future_error
+from broker.packet.message import NEVER_ROUTED, Message
+from broker.packet.packets import Properties
+from broker.session.admission import check_room, needs_check
+from broker.session.flow_control import Backlog
+from broker.session.manager import SessionManager
+from broker.session.session import Session
+from broker.store.journal import FutureWaiter, Journal
+from broker.topic.match import match
+from broker.topic.name import check_topic_name, levels
+from broker.topic.tree import Route
+
+Sinks = tuple[TopicSink, ...]
+
+NO_SINKS: Final[Sinks] = ()
+BRIDGE_STATE_FILTER: Final = "$SYS/broker/connection/+/state"  # a mosquitto bridge reports its state here
+MAX_UTF8_BYTES_PER_CHARACTER: Final = 4
+
+
+class PublishPipeline:
+    """Applies the rules of publishing. Refusals raise MqttError."""
+
+    def __init__(
+        self,
+        *,
+        config: Config,
+        hooks: Hooks,
+        access: Access,
+        router: Router,
+        journal: Journal,
+        sessions: SessionManager,
+        drop_log: DropLog,
+        flush_pending: Callable[[], None],
+    ) -> None:
+        self._limits = config.limits
+        self._protocol = config.protocol
+        self._hooks = hooks
+        self._access = access
+        self._router = router
+        self._tree = router.tree
+        self._journal = journal
+        self._sessions = sessions
+        self._context = sessions.context
+        self._flow = sessions.context.flow
+        self._overflowed = self._flow.overflowed
+        self._drop_log = drop_log
+        self._flush_pending = flush_pending
+        self._has_commit_hooks = hooks.has_on_accepted or hooks.has_on_taken
+        self._has_store = journal.has_store
+        # A topic with at most this many characters cannot exceed either limit.
+        self._short_topic_length = min(
+            self._limits.maximum_topic_levels - 1,
+            self._limits.maximum_topic_bytes // MAX_UTF8_BYTES_PER_CHARACTER,
+        )
+        self._sinks: list[TopicSink] = []
+        self.sinks_watch_ordinary_topics = False
+        # One future for each slowed publisher, however many messages it sends meanwhile.
+        self._throttles: dict[Source, asyncio.Future[Any]] = {}
+        # Subscribers that the program reads. Its own `publish` must not wait for them.
+        self.program_backlogs: set[Backlog] = set()
+
+    # ---- the whole path
+
+    async def publish(self, source: Source, message: Message) -> Receipt:
+        """Admit and commit a new message, and wait until it may be acknowledged.
+
+        The refusal of a client's message is logged and counted here, and then raised.
+        """
+        self._flush_pending()
+        self._journal.check_open()
+        try:
+            check_topic_name(message.topic_name)
+            self.start_expiry(message)
+            if source.origin == "client":
+                admitted = self.admit(source, message)
+                message = admitted if isinstance(admitted, Message) else await admitted
+            result = self.commit(source, message)
+            receipt = result if isinstance(result, Receipt) else await result
+        except MqttError as refusal:
+            if source.origin != "client":
+                raise
+            self.report_refusal(source, message, refusal)
+            if not isinstance(refusal, AcknowledgeOnly):
+                raise
+            receipt = self.duplicate_receipt()
+        if receipt is not MATCHED and receipt is not UNMATCHED:
+            await self._wait_for(source, receipt, message.qos)
+        return receipt
+
+    async def _wait_for(self, source: Source, receipt: Receipt, qos: int) -> None:
+        hold = receipt.hold or Hold()
+        if qos:
+            try:
+                await self._journal.wait_committed(receipt.batch, receipt.message)
+                if hold.acknowledgement is not None:
+                    await asyncio.shield(hold.acknowledgement)
+            except Exception:
+                if source.origin == "client":
+                    self.revoke(source, receipt.message)
+                raise
+        if hold.reading is not None:
+            await asyncio.shield(hold.reading)
+        if receipt.throttle is not None:
+            await asyncio.shield(receipt.throttle)
+
+    async def publish_will(self, source: Source, message: Message) -> None:
+        """Publish a will if the hooks allow it. Its topic and payload were checked at CONNECT."""
+        self.start_expiry(message)
+        info = source.info
+        if self._hooks.checks_publish and info is not None:
+            try:
+                admitted = self._run_hooks(source, info, message, self._sinks_for(message.topic_name))
+                message = admitted if isinstance(admitted, Message) else await admitted
+            except MqttError as refusal:
+                self.report_refusal(source, message, refusal)
+                return
+        result = self.commit(source, message)
+        if not isinstance(result, Receipt):
+            await result
+
+    def start_expiry(self, message: Message) -> None:
+        """Start the message's expiry now, capped by `limits.message_expiry_interval`."""
+        maximum = self._limits.message_expiry_interval
+        interval = message.properties.get("message_expiry_interval")
+        if maximum and (interval is None or interval > maximum):
+            interval = maximum
+            message.properties = {**message.properties, "message_expiry_interval": maximum}
+        if interval is not None:
+            message.expires_at = self._context.clock() + interval
+
+    # ---- admit
+
+    def admit(self, source: Source, message: Message, inspected: Any = None) -> Message | Awaitable[Message]:
+        """Check a client's message, and return it as the hooks have changed it.
+
+        *inspected* is the result or error of `Hooks.inspect_publish`, if the fast lane has called it already.
+        """
+        topic_name = message.topic_name
+        is_reserved = topic_name[0] == "$"
+        if is_reserved or len(topic_name) > self._short_topic_length:
+            self.check_topic(topic_name)
+        if message.properties:
+            self.check_payload(message.payload, message.properties)
+        if not self._hooks.checks_publish:
+            return message
+        if inspected is not None:
+            self._access.check_publish(source, topic_name)
+            if isinstance(inspected, MqttError):
+                raise inspected
+            result: Message | Awaitable[Message] = inspected
+            return result
+        info = source.info
+        assert info is not None
+        sinks = self._sinks_for(topic_name) if is_reserved or self.sinks_watch_ordinary_topics else NO_SINKS
+        return self._run_hooks(source, info, message, sinks)
+
+    def _run_hooks(
+        self, source: Source, info: ClientInfo, message: Message, sinks: Sinks
+    ) -> Message | Awaitable[Message]:
+        if sinks and _permission_topics(sinks, message.topic_name) != [message.topic_name]:
+            return self._run_hooks_per_topic(source, info, message)
+        if self._access.permissions is not None:
+            self._access.check_publish(source, message.topic_name)
+        if self._hooks.inspects_publish:
+            return self._hooks.inspect_publish(info, message)
+        return message
+
+    async def _run_hooks_per_topic(self, source: Source, info: ClientInfo, message: Message) -> Message:
+        await self.authorize(source, message)
+        return await self._hooks.on_publish_received(info, message)
+
+    async def authorize(self, source: Source, message: Message) -> None:
+        """Ask `may_publish` and `on_publish` about each topic that the message stands for."""
+        info = source.info
+        assert info is not None
+        for topic_name in _permission_topics(self._sinks_for(message.topic_name), message.topic_name):
+            self._access.check_publish(source, topic_name)
+            await self._hooks.on_publish(info, message.with_(topic_name=topic_name))
+
+    def check_topic(self, topic_name: str) -> None:
+        """Raise TopicNameInvalid if the settings forbid clients to use this well-formed Topic Name."""
+        if topic_name[0] == "$" and not self._is_open_to_clients(topic_name):
+            raise TopicNameInvalid("topics that begin with $ are reserved (protocol.dollar_topics)")
+        if len(topic_name) <= self._short_topic_length:
+            return
+        max_levels = self._limits.maximum_topic_levels
+        if levels(topic_name) > max_levels:
+            raise TopicNameInvalid(f"more than {max_levels} topic levels (limits.maximum_topic_levels)")
+        max_bytes = self._limits.maximum_topic_bytes
+        if len(topic_name.encode()) > max_bytes:
+            raise TopicNameInvalid(f"the topic is longer than {max_bytes} bytes (limits.maximum_topic_bytes)")
+
+    def _is_open_to_clients(self, topic_name: str) -> bool:
+        if topic_name.startswith(self._protocol.dollar_topics):
+            return True
+        if topic_name.startswith("$SYS/"):  # stays reserved even if a sink records it
+            return match(BRIDGE_STATE_FILTER, topic_name)
+        return self.has_sink(topic_name)
+
+    def check_payload(self, payload: bytes, properties: Properties, name: str = "payload") -> None:
+        """Raise PayloadFormatInvalid if the payload is declared as UTF-8 but is not."""
+        if properties.get("payload_format_indicator") != 1 or not self._protocol.validate_payload_format:
+            return
+        try:
+            payload.decode()
+        except UnicodeDecodeError:
+            raise PayloadFormatInvalid(
+                f"the {name} is not UTF-8 (protocol.validate_payload_format)"
+            ) from None
+
+    # ---- commit
+
+    def commit(
+        self, source: Source, message: Message, dup: bool = False, acknowledged: bool = False
+    ) -> Receipt | Awaitable[Receipt]:
+        """Take an admitted message and route it.
+
+        Set *acknowledged* if the sender expects an acknowledgement even when a hook has lowered the QoS to 0.
+        """
+        sinks = NO_SINKS
+        if self.sinks_watch_ordinary_topics or message.topic_name[0] == "$":
+            sinks = self._sinks_for(message.topic_name)
+        acknowledged = acknowledged or message.qos > 0
+        if (
+            sinks
+            or message.retain
+            or self._has_commit_hooks
+            or (acknowledged and (self._has_store or needs_check(self._context, message)))
+        ):
+            return self._commit_in_steps(source, message, dup, acknowledged, sinks)
+        # Every step but routing and flow control would do nothing.
+        matched = self._router.route(message)
+        if self._overflowed:
+            return self._slow_down(source, Receipt(matched))
+        return MATCHED if matched else UNMATCHED
+
+    def _commit_in_steps(
+        self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks
+    ) -> Receipt | Awaitable[Receipt]:
+        changes = self._journal.change_count
+        if sinks:
+            message = _apply_retain_policy(sinks, message)
+        origin = source.origin
+        if origin == "will" or origin == "sys":
+            if message.retain and self._hooks.has_store_retained:
+                return self._commit_regardless_after_hook(source, message, sinks)
+            return self._commit_regardless(source, message, sinks)
+        if self._hooks.has_on_accepted:
+            self._accept(source, message)
+        try:
+            self._check(source, message, sinks, acknowledged, False)
+            if message.retain and self._hooks.has_store_retained:
+                return self._take_after_hook(source, message, dup, acknowledged, sinks, changes)
+            return self._take(source, message, dup, acknowledged, sinks, changes)
+        except MqttError:
+            self._take_back(source, message)
+            raise
+
+    def _accept(self, source: Source, message: Message) -> None:
+        info = source.info
+        if source.origin == "client" and info is not None:
+            self._hooks.on_accepted(info, message)
+
+    def _take_back(self, source: Source, message: Message) -> None:
+        info = source.info if self._hooks.has_hooks else None
+        if source.origin == "client" and info is not None:
+            self._hooks.on_taken_back(info, message)
+
+    def _check(
+        self, source: Source, message: Message, sinks: Sinks, acknowledged: bool, needs_store: bool
+    ) -> None:
+        """Raise MqttError if the store, a subscriber or a sink cannot take the message."""
+        if acknowledged:
+            if self._journal.failure is not None and (needs_store or self._would_be_stored(message)):
+                self._journal.check_writable()
+            if needs_check(self._context, message):
+                check_room(self._context, self._tree.match(message.topic_name), message, source.session)
+        if message.retain:
+            self._router.check_retained_quota(message)
+        for sink in sinks:
+            sink.check(source, message)
+
+    def _would_be_stored(self, message: Message) -> bool:
+        if message.retain and not self._hooks.has_store_retained:
+            return True
+        route = self._tree.match(message.topic_name)
+        subscribers = [subscription.subscriber for subscription in route.direct]
+        subscribers += [member for group in route.groups for member, _ in group]
+        return any(isinstance(each, Session) and each.state_recorder is not None for each in subscribers)
+
+    async def _take_after_hook(
+        self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks, changes: int
+    ) -> Receipt:
+        try:
+            await self._hooks.store_retained(message)
+            for sink in sinks:  # the answer may have changed while the hook waited
+                sink.check(source, message)
+            return self._take(source, message, dup, acknowledged, sinks, changes)
+        except MqttError:
+            self._take_back(source, message)
+            raise
+
+    def _take(
+        self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks, changes: int
+    ) -> Receipt:
+        """Record and route a checked message. *changes* is the journal's count from before it arrived."""
+        hold = None
+        if self._hooks.has_on_taken:
+            hold = self._hooks.on_taken(source.info, message, dup, source.origin)
+        routed: Message | None = message
+        written = UNMATCHED
+        if sinks:
+            routed, written = _write_to_sinks(sinks, source, message)
+            hold = combine_holds(hold, written.hold)
+        matched = (routed is not None and self.distribute(routed)) or written.matched
+        batch = 0
+        if acknowledged:
+            batch = self._journal.require_commit(changes, message.topic_name) or written.batch
+        receipt = MATCHED if matched else UNMATCHED
+        if batch or sinks or hold is not None:
+            receipt = Receipt(matched, batch, hold, written.properties, routed or message)
+        if self._overflowed and routed is not None:
+            return self._slow_down(source, receipt)
+        return receipt
+
+    def distribute(self, message: Message) -> bool:
+        """Retain and route a message that has been taken. Return True if a subscription matched.
+
+        A sink that kept a message from being routed can call this later.
+        """
+        if message.retain and not self._hooks.has_store_retained:
+            self._router.retain_builtin(message)
+        return self._router.route(message)
+
+    async def _commit_regardless_after_hook(self, source: Source, message: Message, sinks: Sinks) -> Receipt:
+        try:
+            await self._hooks.store_retained(message)
+        except MqttError as error:
+            is_full = error.reason == ReasonCode.QUOTA_EXCEEDED
+            self._context.dropped(
+                source.client_id, message, "retained_full" if is_full else "retained_failed"
+            )
+        return self._commit_regardless(source, message, sinks)
+
+    def _commit_regardless(self, source: Source, message: Message, sinks: Sinks) -> Receipt:
+        """Commit a message whose sender cannot be refused or slowed. A step that fails is only reported."""
+        if self._hooks.has_on_taken:
+            self._hooks.notify_taken(source.info, message, source.origin)
+        for sink in sinks:
+            try:
+                sink.check(source, message)
+                routed = sink.write(source, message)[0]
+            except MqttError as refusal:
+                self.report_refusal(source, message, refusal)
+                continue
+            if routed is None:
+                return MATCHED
+            message = routed
+        try:
+            if message.retain:
+                self._router.check_retained_quota(message)
+        except QuotaExceeded:
+            self._context.dropped(source.client_id, message, "retained_full")
+            return MATCHED if self._router.route(message) else UNMATCHED
+        return MATCHED if self.distribute(message) else UNMATCHED
+
+    def _slow_down(self, source: Source, receipt: Receipt) -> Receipt:
+        """Add the waits that are due because the message just routed has overfilled a subscriber."""
+        hold = receipt.hold
+        throttle: asyncio.Future[Any] | None = None
+        if source.origin == "program":
+            self._overflowed.difference_update(self.program_backlogs)
+            throttle = self._flow.delay_program()
+        elif source.origin == "client":
+            throttle = self._throttle(source)
+            pause = self._flow.delay_reading(source.session)
+            if pause is not None:
+                hold = combine_holds(hold, Hold(reading=pause))
+        return Receipt(receipt.matched, receipt.batch, hold, receipt.properties, receipt.message, throttle)
+
+    def _throttle(self, source: Source) -> asyncio.Future[Any] | None:
+        throttle = self._throttles.get(source)
+        if throttle is None:
+            throttle = self._flow.delay_acknowledgement(source.session)
+            if throttle is not None:
+                self._throttles[source] = throttle
+                throttle.add_done_callback(lambda _: self._throttles.pop(source))
+        return throttle
+
+    # ---- QoS 2
+
+    def hold(self, source: Source, message: Message, dup: bool, session: Session, packet_id: int) -> Receipt:
+        """Take an admitted message and keep it in the publisher's session until `release` [MQTT5 4.3.3]."""
+        changes = self._journal.change_count
+        sinks = self._sinks_for(message.topic_name)
+        if sinks:
+            message = _apply_retain_policy(sinks, message)
+        if self._hooks.has_on_accepted:
+            self._accept(source, message)
+        hold = None
+        try:
+            self._check(source, message, sinks, True, session.state_recorder is not None)
+            if not session.hold(packet_id, message):
+                raise _no_room_to_hold()
+            if self._hooks.has_on_taken:
+                hold = self._hooks.on_taken(source.info, message, dup, source.origin)
+        except MqttError:
+            if session.inflight.get_held(packet_id) is message:
+                session.release_held(packet_id)
+            self._take_back(source, message)
+            raise
+        matched = bool(sinks) or self._router.has_subscribers(message.topic_name)
+        batch = self._journal.require_commit(changes, message.topic_name) if self._has_store else 0
+        if batch or hold is not None:
+            return Receipt(matched, batch, hold)
+        return MATCHED if matched else UNMATCHED
+
+    def hold_placeholder(self, message: Message, session: Session, packet_id: int) -> Receipt:
+        """Let the QoS 2 flow of a discarded message run to its end. Nothing is routed at `release`."""
+        changes = self._journal.change_count
+        topic_name = message.topic_name
+        placeholder = Message(topic_name, b"", 2, client_id=message.client_id, expires_at=NEVER_ROUTED)
+        if not session.hold(packet_id, placeholder):
+            raise _no_room_to_hold()
+        hold = Hold(self._hooks.still_held())
+        matched = self.has_sink(topic_name) or self._router.has_subscribers(topic_name)
+        return Receipt(matched, self._journal.require_commit(changes, topic_name), hold)
+
+    def release(
+        self, source: Source, message: Message, session: Session, packet_id: int
+    ) -> Receipt | Awaitable[Receipt]:
+        """Route the *message* that is held as *packet_id*. After a MqttError it is still held."""
+        expires_at = message.expires_at
+        if expires_at is not None and expires_at < self._context.clock():  # [MQTT-4.3.3-13]
+            changes = self._journal.change_count
+            session.release_held(packet_id)
+            is_placeholder = expires_at <= NEVER_ROUTED / 2  # a restart shifts stored deadlines
+            if not is_placeholder:
+                self._context.dropped(source.client_id, message, "expired")
+            return Receipt(False, self._journal.require_commit(changes, message.topic_name))
+        if message.retain and self._hooks.has_store_retained:
+            return self._release_after_hook(source, message, session, packet_id)
+        return self._release(source, message, session, packet_id)
+
+    async def _release_after_hook(
+        self, source: Source, message: Message, session: Session, packet_id: int
+    ) -> Receipt:
+        await self._hooks.store_retained(message)
+        return self._release(source, message, session, packet_id)
+
+    def _release(self, source: Source, message: Message, session: Session, packet_id: int) -> Receipt:
+        journal = self._journal
+        changes = journal.change_count
+        sinks = self._sinks_for(message.topic_name)
+        routed: Message | None = message
+        receipt = MATCHED
+        if sinks:
+            routed, receipt = _write_to_sinks(sinks, source, message)
+        if routed is not None and routed.retain and not self._hooks.has_store_retained:
+            self._router.retain_builtin(routed)
+        session.release_held(packet_id)
+        if routed is not None:
+            # Subscribers must not see the message before the store knows of the release. Otherwise a crash
+            # and the client's repeated PUBREL would route it twice.
+            if self._has_store:
+                journal.delivery_gate_batch = journal.require_commit(changes, message.topic_name)
+            try:
+                self._router.route(routed)
+            finally:
+                journal.delivery_gate_batch = 0
+        batch = journal.require_commit(changes, message.topic_name) if self._has_store else 0
+        if sinks:
+            receipt = self._hold_again_on_failure(
+                receipt, batch or receipt.batch, message, session, packet_id
+            )
+        elif batch:
+            receipt = Receipt(True, batch)
+        if self._overflowed and routed is not None:
+            return self._slow_down(source, receipt)
+        return receipt
+
+    def _hold_again_on_failure(
+        self, written: Receipt, batch: int, message: Message, session: Session, packet_id: int
+    ) -> Receipt:
+        """Return a receipt whose hold fails with *batch*, because a sink's write is not retried."""
+        hold = written.hold or Hold()
+        outcome = hold.acknowledgement
+        if batch > self._journal.committed_batch:
+            committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._journal.add_waiter(FutureWaiter(batch, committed, None))
+            outcome = combine_futures(outcome, committed)
+        if outcome is not None:
+            outcome.add_done_callback(partial(self._hold_again, message, session, packet_id))
+        return Receipt(True, 0, Hold(outcome, hold.reading), written.properties)
+
+    def _hold_again(
+        self, message: Message, session: Session, packet_id: int, outcome: asyncio.Future[None]
+    ) -> None:
+        if future_error(outcome) is None:
+            return
+        is_live = self._sessions.get(session.client_id) is session
+        is_free = session.inflight.get_held(packet_id) is None
+        if not (is_live and is_free and session.hold(packet_id, message.with_())):
+            self._context.dropped(session.client_id, message, "store_failed")
+
+    # ---- refusals
+
+    def report_refusal(self, source: Source, message: Message, refusal: MqttError) -> None:
+        """Log and count a refusal. A front end calls this once for each error from admit, commit or hold."""
+        if source.origin == "will":
+            self._drop_log.refused(source.client_id, message, refusal, "will")
+            reason = "will_refused"
+        elif isinstance(refusal, AcknowledgeOnly):
+            reason = "not_routed"
+        else:
+            self._drop_log.refused(source.client_id, message, refusal)
+            reason = "refused"
+        self._context.dropped(source.client_id, message, reason)
+
+    def duplicate_receipt(self) -> Receipt:
+        """Return the receipt for a repeated message. It waits until the original has been stored."""
+        return Receipt(True, self._journal.pending_batch, Hold(self._hooks.still_held()))
+
+    def revoke(self, source: Source, message: Message | None) -> None:
+        """Undo a `commit` as far as possible, because its batch or its hold has failed."""
+        if message is not None:
+            self._journal.revoke(message)
+        self._report_unstored(source, message)
+
+    def revoke_held(self, source: Source, session: Session, packet_id: int) -> None:
+        """Undo a `hold`, because its batch or its hold has failed."""
+        self._report_unstored(source, session.release_held(packet_id))
+
+    def _report_unstored(self, source: Source, message: Message | None) -> None:
+        if message is not None:
+            self._take_back(source, message)
+        self._context.dropped(source.client_id, message, "store_failed")
+
+    # ---- the fast lane
+
+    def can_bypass(self, topic_name: str) -> bool:
+        """Return False if the topic needs the pipeline: it is refused, or a sink handles it."""
+        if not topic_name or self._sinks_for(topic_name):
+            return False
+        try:
+            self.check_topic(topic_name)
+        except TopicNameInvalid:
+            return False
+        return True
+
+    def bypass_route(self, topic_name: str) -> Route[Any] | None:
+        """Return the recipients if `can_bypass`. The answer holds until `tree.generation` changes."""
+        return self._tree.match(topic_name) if self.can_bypass(topic_name) else None
+
+    # ---- sinks
+
+    def add_sink(self, sink: TopicSink) -> None:
+        """Add a sink. Sinks that handle the same topic run in the order in which they were added."""
+        self._sinks.append(sink)
+        self.invalidate_routes()
+
+    def invalidate_routes(self) -> None:
+        """Expire the answers of `bypass_route`, because a sink's topics have changed."""
+        self.sinks_watch_ordinary_topics = any(sink.watches_ordinary_topics for sink in self._sinks)
+        self._tree.advance_generation()
+
+    def has_sink(self, topic_name: str) -> bool:
+        return bool(self._sinks_for(topic_name))
+
+    def _sinks_for(self, topic_name: str) -> Sinks:
+        is_reserved = topic_name[0] == "$"
+        sinks = NO_SINKS
+        if is_reserved or self.sinks_watch_ordinary_topics:
+            for sink in self._sinks:
+                if (is_reserved or sink.watches_ordinary_topics) and sink.handles(topic_name):
+                    sinks += (sink,)
+        return sinks
+
+
+def _permission_topics(sinks: Sinks, topic_name: str) -> Sequence[str]:
+    """Return the topics of the first sink that replaces *topic_name*, or else that name."""
+    for sink in sinks:
+        topics = list(sink.permission_topics(topic_name))
+        if topics and topics != [topic_name]:
+            return topics
+    return [topic_name]
+
+
+def _apply_retain_policy(sinks: Sinks, message: Message) -> Message:
+    if message.retain and not all(sink.retains(message.topic_name) for sink in sinks):
+        return message.with_(retain=False)
+    return message
+
+
+def _write_to_sinks(sinks: Sinks, source: Source, message: Message) -> tuple[Message | None, Receipt]:
+    """Pass the message through the sinks until one keeps it."""
+    combined = UNMATCHED
+    for sink in sinks:
+        routed, receipt = sink.write(source, message)
+        combined = combine_receipts(combined, receipt)
+        if routed is None:
+            return None, combined
+        message = routed
+    return message, combined
+
+
+def _no_room_to_hold() -> QuotaExceeded:
+    return QuotaExceeded(
+        "no room to hold a QoS 2 message (limits.maximum_queued_bytes, capacity.maximum_bytes)"
+    )

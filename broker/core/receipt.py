@@ -1,0 +1,62 @@
+"""The outcome of publishing a message."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from broker.hook.base import Hold
+from broker.hook.validation import combine_futures
+from broker.packet.message import Message
+from broker.packet.packets import NO_PROPERTIES, Properties
+
+
+class Receipt:
+    """Tells a front end how and when to acknowledge a message. Receipts are shared: never modify one."""
+
+    __slots__ = ("batch", "hold", "matched", "message", "properties", "throttle")
+
+    def __init__(
+        self,
+        matched: bool = True,
+        batch: int = 0,
+        hold: Hold | None = None,
+        properties: Properties = NO_PROPERTIES,
+        message: Message | None = None,
+        throttle: asyncio.Future[Any] | None = None,
+    ) -> None:
+        self.matched = matched  # a subscription or a sink took the message
+        self.batch = batch  # the journal batch that the acknowledgement waits for, or 0
+        self.hold = hold  # futures from hooks, sinks and flow control
+        self.properties = properties  # for the acknowledgement, such as a log offset
+        self.message = message  # the message to revoke if the batch or the hold fails
+        # Flow control delays the acknowledgement until this is done. Unlike a hold, it never fails, and it
+        # must not delay deliveries to the publisher. It is shared, so do not cancel it.
+        self.throttle = throttle
+
+
+# The receipts for a message that can be acknowledged at once.
+MATCHED: Final = Receipt(True)
+UNMATCHED: Final = Receipt(False)
+
+
+def combine_holds(first: Hold | None, second: Hold | None) -> Hold | None:
+    """Return a Hold that waits for both."""
+    if first is None or second is None:
+        return first or second
+    acknowledgement = combine_futures(first.acknowledgement, second.acknowledgement)
+    return Hold(acknowledgement, combine_futures(first.reading, second.reading))
+
+
+def combine_receipts(first: Receipt, second: Receipt) -> Receipt:
+    """Merge the receipts of two sinks. User Properties are concatenated."""
+    if first is UNMATCHED:
+        return second
+    properties = {**first.properties, **second.properties}
+    if "user_property" in first.properties and "user_property" in second.properties:
+        properties["user_property"] = [
+            *first.properties["user_property"],
+            *second.properties["user_property"],
+        ]
+    hold = combine_holds(first.hold, second.hold)
+    return Receipt(first.matched or second.matched, max(first.batch, second.batch), hold, properties)

@@ -1,0 +1,36 @@
+"""The life cycle of front ends and other optional parts of a broker."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Iterable, Mapping
+from typing import Any
+
+from broker.transport.websocket import Handler
+
+
+class Service:
+    """A part that starts and stops with the broker. `assembly.build_services` lists them."""
+
+    async def load(self) -> None:
+        """Read stored state. The sessions have been restored, and the hooks are not initialised yet."""
+
+    async def start(self) -> None:
+        """Begin serving. The hooks have been initialised."""
+
+    async def stop(self) -> None:
+        """Release everything. Services stop in reverse order, before the hooks and the store.
+
+        After a failed start this is called for every service whose `load` was called.
+        """
+
+    def sweep(self, now: float) -> Iterable[Coroutine[Any, Any, None]]:
+        """Act on the deadlines that have passed. Each returned coroutine runs in a task of its own."""
+        return ()
+
+    def gauges(self) -> Mapping[str, int | str]:
+        """Return values to publish, keyed by their topic under `$SYS/broker/`."""
+        return {}
+
+    def http_routes(self) -> Mapping[str, Handler]:
+        """Return the paths to serve on the ws:// and wss:// listeners."""
+        return {}

@@ -1,0 +1,272 @@
+"""The rules of subscribing. This is the only code that changes the subscription tree."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import chain
+from typing import Any
+
+from broker.config import Limits
+from broker.core.router import Router
+from broker.core.source import Source
+from broker.errors import MqttError, NotAuthorized, QuotaExceeded, TopicFilterInvalid
+from broker.hook.hooks import Hooks
+from broker.packet.message import Message, Retained
+from broker.packet.packets import NO_PROPERTIES, Properties, SubscribeRequest
+from broker.session.context import SessionContext
+from broker.session.session import Session
+from broker.topic.name import check_topic_filter, levels, split_share
+from broker.topic.subscription import Subscriber, Subscription, footprint
+
+
+class FilterProvider:
+    """Serves the filters with a given prefix. Its methods get the full filter, including any `$share/`.
+
+    `permission_filter`, `prepare` and `subscribed` refuse a filter by raising MqttError. Its Reason Code and
+    Reason String go into the SUBACK, and an existing subscription stays as it is.
+    """
+
+    exclusive: bool = False  # its filters stay out of the tree and match no retained message
+
+    def permission_filter(self, topic_filter: str) -> str:
+        """Return the filter to show to `on_subscribe`. A hook can rewrite it only if it is a suffix."""
+        return topic_filter
+
+    async def prepare(self, source: Source, subscription: Subscription, properties: Properties) -> Any:
+        """Examine a request with its SUBSCRIBE properties, and return a value for `subscribed`.
+
+        Make no lasting change here: the connection may end before `subscribed` is called.
+        """
+
+    def subscribed(self, subscriber: Subscriber, subscription: Subscription, prepared: Any) -> None:
+        """Add or replace a subscription. The SUBACK waits for journal changes made here.
+
+        *prepared* is None if `prepare` was not called, as in `Broker.subscribe`.
+        """
+
+    def activate(self, subscriber: Subscriber, subscription: Subscription) -> None:
+        """Begin delivering. The confirmation of the subscription has been queued."""
+
+    def restored(self, session: Session, subscription: Subscription) -> None:
+        """Called instead of the methods above for a stored subscription, after `Service.load`."""
+
+    def unsubscribed(self, subscriber: Subscriber, topic_filter: str) -> None:
+        """Called when a subscription is removed, also at the end of its session."""
+
+    def initial_messages(self, topic_filter: str) -> Iterable[Message]:
+        """Return messages to send like retained ones. Leave their `retain` false."""
+        return ()
+
+
+Prepared = Mapping[FilterProvider, Any]
+
+
+class Subscriptions:
+    """A front end subscribes by calling `authorize`, `prepare` and `add`, confirming, and then `activate`."""
+
+    def __init__(
+        self,
+        limits: Limits,
+        hooks: Hooks,
+        router: Router,
+        context: SessionContext,
+        flush_pending: Callable[[], None],
+    ) -> None:
+        self._limits = limits
+        self._hooks = hooks
+        self._router = router
+        self._tree = router.tree
+        self._context = context
+        self._flush_pending = flush_pending
+        self._providers: list[tuple[str, FilterProvider]] = []
+        self._prefixes: tuple[str, ...] = ("$share/",)  # filters that may have a provider
+        self._restored: list[tuple[FilterProvider, Session, Subscription]] = []
+
+    def add_provider(self, prefix: str, provider: FilterProvider) -> None:
+        """Let *provider* serve the filters that begin with *prefix*, after any `$share/<name>/`."""
+        self._providers.append((prefix, provider))
+        self._prefixes += (prefix,)
+
+    def _providers_for(self, topic_filter: str) -> list[FilterProvider]:
+        if not topic_filter.startswith(self._prefixes):
+            return []
+        unshared = split_share(topic_filter)[1]
+        return [provider for prefix, provider in self._providers if unshared.startswith(prefix)]
+
+    # ---- deciding
+
+    async def authorize(self, source: Source, request: SubscribeRequest) -> SubscribeRequest:
+        """Return the request as `on_subscribe` grants it. Raise MqttError if a hook or a limit refuses it."""
+        info = source.info if self._hooks.has_hooks else None
+        if info is not None:
+            requested = request.topic_filter
+            check_topic_filter(requested)
+            shown = requested
+            for provider in self._providers_for(requested):
+                shown = provider.permission_filter(shown)
+            if shown == requested:
+                request = await self._hooks.on_subscribe(info, request)
+            else:
+                granted = await self._hooks.on_subscribe(info, replace(request, topic_filter=shown))
+                request = replace(
+                    granted, topic_filter=_restore_prefix(requested, shown, granted.topic_filter)
+                )
+        self._check_filter(request.topic_filter)
+        return request
+
+    def _check_filter(self, topic_filter: str) -> None:
+        check_topic_filter(topic_filter)
+        max_levels = self._limits.maximum_topic_levels
+        if levels(split_share(topic_filter)[1]) > max_levels:
+            raise TopicFilterInvalid(
+                f"the filter has too many levels (limits.maximum_topic_levels = {max_levels})"
+            )
+        max_bytes = self._limits.maximum_topic_bytes
+        if len(topic_filter.encode()) > max_bytes:
+            raise TopicFilterInvalid(f"the filter is too long (limits.maximum_topic_bytes = {max_bytes})")
+
+    def check_quota(self, topic_filter: str, count: int, pending_bytes: int = 0) -> int:
+        """Return the memory that a new filter takes, or raise QuotaExceeded.
+
+        The subscriber has *count* filters, of which those not yet added take *pending_bytes*.
+        """
+        maximum = self._limits.maximum_subscriptions
+        if count >= maximum:
+            raise QuotaExceeded(f"too many subscriptions (limits.maximum_subscriptions = {maximum})")
+        size = footprint(topic_filter, self._context.overhead)
+        if not self._context.budget.has_room(pending_bytes + size):
+            raise QuotaExceeded("not enough memory for the subscription (capacity.maximum_bytes)")
+        return size
+
+    async def prepare(
+        self, source: Source, subscription: Subscription, properties: Properties = NO_PROPERTIES
+    ) -> Prepared:
+        """Show the request to its providers, and return their answers for `add`. Raise MqttError."""
+        prepared = {}
+        for provider in self._providers_for(subscription.topic_filter):
+            prepared[provider] = await provider.prepare(source, subscription, properties)
+        return prepared
+
+    # ---- changing
+
+    def add(
+        self, subscriber: Subscriber, subscription: Subscription, prepared: Prepared | None = None
+    ) -> bool:
+        """Add a subscription. Return True if it replaces one. Raise MqttError if a provider refuses it."""
+        self._flush_pending()
+        topic_filter = subscription.topic_filter
+        providers = self._providers_for(topic_filter)
+        existed = False
+        if providers:
+            existed = isinstance(subscriber, Session) and topic_filter in subscriber.subscriptions
+            _tell_subscribed(providers, subscriber, subscription, prepared or {}, existed)
+        if isinstance(subscriber, Session):
+            subscriber.subscribe(subscription)
+        if providers and _is_exclusive(providers):
+            return existed
+        return self._tree.subscribe(subscriber, subscription)
+
+    def activate(self, subscriber: Subscriber, subscription: Subscription) -> None:
+        """Let the providers of a confirmed subscription begin delivering."""
+        for provider in self._providers_for(subscription.topic_filter):
+            provider.activate(subscriber, subscription)
+
+    def restore(self, session: Session, subscription: Subscription) -> None:
+        """Add a subscription that *session* was given from the store."""
+        providers = self._providers_for(subscription.topic_filter)
+        self._restored.extend((provider, session, subscription) for provider in providers)
+        if not _is_exclusive(providers):
+            self._tree.subscribe(session, subscription)
+
+    def announce_restored(self) -> None:
+        """Tell the providers, which have loaded their own state by now, about the restored subscriptions."""
+        for provider, session, subscription in self._restored:
+            provider.restored(session, subscription)
+        self._restored.clear()
+
+    def remove(self, subscriber: Subscriber, topic_filter: str) -> bool:
+        """Remove a subscription, or return False if there is none.
+
+        Messages that a session has queued for a shared subscription go to other members.
+        """
+        self._flush_pending()
+        if not isinstance(subscriber, Session):
+            return self._unlink(subscriber, topic_filter)
+        if not subscriber.unsubscribe(topic_filter):
+            return False
+        self._unlink(subscriber, topic_filter)
+        if topic_filter.startswith("$share/"):
+            self._router.redistribute_shared(subscriber, subscriber.pop_queued_shared(topic_filter))
+        return True
+
+    def remove_session(self, session: Session) -> None:
+        """Stop routing to a session that is ending, and pass its shared messages to other members.
+
+        QoS 2 messages that were sent already must not go to another client [MQTT5 4.8.2].
+        """
+        for topic_filter in tuple(session.subscriptions):
+            self._unlink(session, topic_filter)
+        unfinished = [*session.pop_unacknowledged_shared(), *session.pop_queued_shared()]
+        self._router.redistribute_shared(session, unfinished)
+
+    def _unlink(self, subscriber: Subscriber, topic_filter: str) -> bool:
+        providers = self._providers_for(topic_filter)
+        if not self._tree.unsubscribe(subscriber, topic_filter) and not _is_exclusive(providers):
+            return False
+        for provider in providers:
+            provider.unsubscribed(subscriber, topic_filter)
+        return True
+
+    # ---- the first messages of a subscription
+
+    async def initial_messages(self, topic_filter: str) -> Iterator[list[Retained]]:
+        """Return provided and retained messages in chunks. The caller applies the delivery hooks."""
+        if not self._hooks.replaces_retained_store or _is_exclusive(self._providers_for(topic_filter)):
+            return self.builtin_initial_messages(topic_filter)
+        retained = await self._router.find_retained(topic_filter)
+        return chain(_provided_messages(self._providers_for(topic_filter), topic_filter), retained)
+
+    def builtin_initial_messages(self, topic_filter: str) -> Iterator[list[Retained]]:
+        """Like `initial_messages`, but without asking a `get_retained` hook."""
+        providers = self._providers_for(topic_filter)
+        retained = self._router.retained.find_in_chunks(topic_filter, self._context.clock())
+        if not providers:
+            return retained
+        provided = _provided_messages(providers, topic_filter)
+        return iter(provided) if _is_exclusive(providers) else chain(provided, retained)
+
+
+def _is_exclusive(providers: list[FilterProvider]) -> bool:
+    return any(provider.exclusive for provider in providers)
+
+
+def _provided_messages(providers: list[FilterProvider], topic_filter: str) -> list[list[Retained]]:
+    return [list(provider.initial_messages(topic_filter)) for provider in providers]
+
+
+def _tell_subscribed(
+    providers: list[FilterProvider],
+    subscriber: Subscriber,
+    subscription: Subscription,
+    prepared: Prepared,
+    existed: bool,
+) -> None:
+    """Tell each provider. If one refuses a new subscription, undo it for the earlier ones."""
+    for index, provider in enumerate(providers):
+        try:
+            provider.subscribed(subscriber, subscription, prepared.get(provider))
+        except MqttError:
+            if not existed:
+                for earlier in providers[:index]:
+                    earlier.unsubscribed(subscriber, subscription.topic_filter)
+            raise
+
+
+def _restore_prefix(requested: str, shown: str, granted: str) -> str:
+    """Apply a hook's rewrite of the *shown* filter to the filter that the client *requested*."""
+    if granted == shown:
+        return requested
+    if not requested.endswith(shown):
+        raise NotAuthorized("on_subscribe changed a filter that cannot be rewritten")
+    return requested.removesuffix(shown) + granted

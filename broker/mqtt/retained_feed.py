@@ -1,0 +1,149 @@
+"""Sends the retained messages of a new subscription in small steps, as fast as the client reads them.
+
+Work is measured as a *cost*: sending one message on its own costs 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from broker.core.state import Core
+from broker.mqtt.client import Client
+from broker.mqtt.client_state import Phase
+from broker.mqtt.output import FEED_COST_PER_ITERATION, MIN_FEED_COST_PER_CLIENT
+from broker.packet.enums import Version
+from broker.packet.message import Retained, as_message, retained_packets
+from broker.session.session import Session
+from broker.topic.subscription import Subscription
+
+INITIAL_RETAINED_COST = 256  # spent by one SUBSCRIBE before live messages can come in between
+SEARCH_STEP_COST = 16  # for finding one chunk
+BATCHED_MESSAGES_PER_COST = 4  # for messages that are written together
+ENCODED_MESSAGES_PER_COST = 8  # for those that are also stored as finished packets
+MAX_RETAINED_WRITE_BYTES = 64 * 1024  # of the payloads that are written together
+
+
+class RetainedFeed:
+    """The retained messages that one subscription has yet to receive."""
+
+    __slots__ = ("_client", "_core", "_session", "_subscription")
+
+    def __init__(self, core: Core, client: Client, session: Session, subscription: Subscription) -> None:
+        self._core = core
+        self._client = client
+        self._session = session
+        self._subscription = subscription
+
+    def start(self, chunks: Iterator[list[Retained]], allowance: int) -> int:
+        """Send up to *allowance* now and leave the rest to the write loop. Return the unused allowance."""
+        output = self._client.output
+        steps = self._steps(chunks)
+        while allowance > 0 and not output.has_retained_feed and not output.blocked:
+            cost = next(steps, None)
+            if cost is None:
+                return allowance
+            if cost == 0:
+                break
+            allowance -= cost
+        output.add_retained_feed(self._subscription.topic_filter, steps)
+        return allowance
+
+    def _steps(self, chunks: Iterator[list[Retained]]) -> Iterator[int]:
+        """Send a few messages per step and yield their cost. Yield 0 to wait for the client."""
+        for chunk in chunks:
+            cost = SEARCH_STEP_COST
+            may_be_stale = False
+            while chunk:
+                if not self._is_subscribed():
+                    return
+                share = FEED_COST_PER_ITERATION // (self._core.stats.feeding or 1)
+                count = BATCHED_MESSAGES_PER_COST * max(MIN_FEED_COST_PER_CLIENT, share)
+                messages = chunk[:count]
+                chunk = chunk[count:]
+                if may_be_stale:
+                    messages = self._core.router.still_retained(messages)
+                singles, batch_cost = self._send_batch(messages)
+                cost += batch_cost
+                if cost:
+                    yield cost
+                for retained in singles:
+                    yield from self._send_single(retained)
+                cost = 0
+                may_be_stale = True
+            if cost:
+                yield cost
+
+    def _is_subscribed(self) -> bool:
+        session = self._session
+        return session.client is self._client and self._subscription.topic_filter in session.subscriptions
+
+    def _send_batch(self, messages: list[Retained]) -> tuple[list[Retained], int]:
+        """Write the plain QoS 0 messages together. Return the other messages and the cost."""
+        client = self._client
+        if not self._can_batch():
+            return messages, 0
+        are_encoded = self._are_encoded(messages)
+        batch, singles = (messages, []) if are_encoded else self._split_batch(messages)
+        if not batch:
+            return singles, 0
+        self._core.stats.publish_sent += len(batch)
+        client.count_publish_sent(len(batch))
+        client.output.put(retained_packets(batch, client.version), len(batch))
+        if are_encoded and client.version is not Version.MQTT_5:
+            return singles, 1 + len(batch) // ENCODED_MESSAGES_PER_COST
+        return singles, 1 + len(batch) // BATCHED_MESSAGES_PER_COST
+
+    def _can_batch(self) -> bool:
+        client = self._client
+        hooks = self._core.hooks
+        if hooks.inspects_delivery or hooks.has_on_delivered:
+            return False
+        if client.needs_own_encoding or self._subscription.identifiers:
+            return False
+        return client.phase is Phase.CONNECTED and not client.output.blocked and not client.full
+
+    def _are_encoded(self, messages: list[Retained]) -> bool:
+        """Return True if all messages are stored as packets and can be written without looking at each."""
+        if self._subscription.no_local:
+            return False
+        sizes = [len(message[0]) for message in messages if isinstance(message, tuple)]
+        return len(sizes) == len(messages) and sum(sizes) <= MAX_RETAINED_WRITE_BYTES
+
+    def _split_batch(self, messages: list[Retained]) -> tuple[list[Retained], list[Retained]]:
+        """Return the messages that can be written together, and the others."""
+        subscription = self._subscription
+        batch: list[Retained] = []
+        singles: list[Retained] = []
+        free_bytes = MAX_RETAINED_WRITE_BYTES
+        for retained in messages:
+            message = as_message(retained)
+            is_own = subscription.no_local and message.client_id == self._client.client_id
+            free_bytes -= len(message.payload)
+            if (
+                is_own
+                or free_bytes < 0
+                or message.expires_at is not None
+                or (message.qos and subscription.qos)
+            ):
+                singles.append(retained)
+            else:
+                batch.append(retained)
+        return batch, singles
+
+    def _send_single(self, retained: Retained) -> Iterator[int]:
+        client = self._client
+        session = self._session
+        subscription = self._subscription
+        router = self._core.router
+        message = as_message(retained)
+        qos = min(message.qos, subscription.qos)
+        while session.client is client and (client.full or session.should_defer(message, qos)):
+            yield 0
+        is_own = subscription.no_local and message.client_id == session.client_id
+        if is_own or not self._is_subscribed() or not router.still_retained([retained]):
+            return
+        if message.expires_at is None or message.expires_at > self._core.clock():
+            allowed = router.apply_delivery_hooks(session.client_id, message)
+            if allowed is not None:
+                session.deliver_retained(allowed, subscription.qos, subscription.identifiers)
+        yield 1

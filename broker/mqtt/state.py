@@ -1,0 +1,21 @@
+"""MqttState: the core, plus the state of the MQTT front end."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+from broker.core.rate_limits import TakeoverLimiter
+from broker.core.state import Core
+from broker.mqtt.client import Client
+from broker.session.locks import ClientIdLocks
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MqttState(Core):
+    """The first argument of every packet handler."""
+
+    clients: dict[str, Client]  # connected clients by ClientID
+    takeovers: TakeoverLimiter
+    turns: ClientIdLocks = field(default_factory=ClientIdLocks)  # held while a session changes hands or ends
+    leaving: set[asyncio.Task[None]] = field(default_factory=set)  # tasks that detach closed connections

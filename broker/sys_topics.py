@@ -1,0 +1,51 @@
+"""Publishes the broker's statistics under `$SYS/broker/`."""
+
+from __future__ import annotations
+
+from broker.config import VERSION
+from broker.core.service import Service
+from broker.core.source import SYS
+from broker.core.state import Core
+from broker.core.subscriptions import FilterProvider
+from broker.packet.message import Message
+from broker.stats import sys_values
+from broker.topic.match import match
+
+
+class SysTopics(Service, FilterProvider):
+    """Sends the current values to each new subscriber, and to all every `capacity.sys_interval` seconds."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._published_at = core.clock()
+        core.subscriptions.add_provider("$SYS", self)
+
+    def gauges(self) -> dict[str, int | str]:
+        core = self._core
+        return {
+            "subscriptions/count": core.tree.count,
+            "retained messages/count": len(core.retained),
+            "store/messages/bytes": core.budget.used,
+            **core.journal.gauges(),
+        }
+
+    def initial_messages(self, topic_filter: str) -> list[Message]:
+        core = self._core
+        gauges: dict[str, int | str] = {"version": f"pybroker {VERSION}"}
+        for service in core.services:
+            gauges.update(service.gauges())
+        gauges.update(core.hooks.sys_values())
+        values = sys_values(core.stats, gauges, core.clock())
+        return [Message(name, value.encode()) for name, value in values.items() if match(topic_filter, name)]
+
+    def sweep(self, now: float) -> tuple[()]:
+        interval = self._core.config.capacity.sys_interval
+        if interval and now - self._published_at >= interval:
+            self._published_at = now
+            self.publish()
+        return ()
+
+    def publish(self) -> None:
+        """Publish every value. They are not retained, so `commit` never waits."""
+        for message in self.initial_messages("$SYS/#"):
+            self._core.publishing.commit(SYS, message)
