@@ -361,7 +361,7 @@ def begin_turns_anew(world: World) -> None:
 async def refuse(world: World, message: Message, before: int) -> None:
     """*message* is routed, and its publisher waits for a commit that fails."""
     journal = world.core.journal
-    await world.core.router.publish_owned(message)
+    await world.retain_and_route(message)
     number = journal.require_commit(before, message.topic_name)
     if not number:
         return

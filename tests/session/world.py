@@ -177,7 +177,13 @@ class World:
                 self.core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
 
     def publish(self, message: Message) -> None:
-        self.run(self.core.router.publish_owned(message))
+        self.run(self.retain_and_route(message))
+
+    async def retain_and_route(self, message: Message) -> None:
+        """Hand a message to the sessions without admission checks, and without waiting for the store."""
+        if message.retain:
+            self.core.router.retain_builtin(message)
+        self.core.router.route(message)
 
     def pass_time(self, seconds: float) -> None:
         self.clock.now += seconds
