@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import json
+import random
 import shutil
+import zlib
 from pathlib import Path
 
 import pytest
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
+from broker.hook.log.line import MessageRecord
 from spark import ingest
 from spark.schema import KINDS
 from spark.session import Ending
 from spark.tables import LAYOUTS, bronze, log_gaps, open_table, quarantine_lines
+from tests.hook.log.files import write_segments
 from tests.hook.log.golden import GOLDEN
 from tests.spark import jvm
 from tests.spark.ingesting import Ingest
-from tests.spark.logs import AT, EPOCH, NODE, at, closed, opened
+from tests.spark.logs import AT, EPOCH, NODE, WHO, at, closed, opened
 from tests.spark.test_rows import expected, flip
 
 
@@ -49,6 +53,15 @@ def test_golden_to_bronze(job: Ingest, layout: str) -> None:
     assert messages[4].size == 5000 and len(messages[4].payload) == 13
     assert job.run("--table", layout, kind="both") == 0
     assert not [line for line in job.batches if line["rows"]], "nothing is read again"
+
+
+def test_a_16_mib_payload_reaches_bronze_intact(job: Ingest) -> None:
+    payloads = [b"before", random.Random(0).randbytes(16 << 20), b"after"]
+    records = [MessageRecord(AT, "t", 4, WHO, payload) for payload in payloads]
+    write_segments(job.log, "messages", records, node=NODE, epoch=EPOCH, first=0)
+    assert job.run() == 0
+    found = bronze(job.spark, job.out, "messages").select("offset", F.crc32("payload")).collect()
+    assert sorted(found) == list(enumerate(map(zlib.crc32, payloads)))
 
 
 def test_batches_say_what_they_did(job: Ingest) -> None:
