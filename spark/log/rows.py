@@ -6,6 +6,7 @@ import datetime as dt
 import zlib
 from binascii import a2b_base64
 from collections.abc import Iterable, Iterator
+from functools import cache
 from typing import TYPE_CHECKING
 
 from spark.log.json_lines import MAX_ARROW_BYTES, parse_lines
@@ -234,6 +235,7 @@ def columns_of(kind: str, decode: bool) -> Iterable[Column]:
         yield column if decode or column.name not in BINARY else column._replace(type="string")
 
 
+@cache
 def arrow_type(name: str) -> pa.DataType:
     import pyarrow as pa
 
