@@ -135,7 +135,7 @@ FILLINGS: list[Filling] = [
 @pytest.mark.parametrize("fill", FILLINGS, ids=lambda fill: fill.__name__)
 def test_what_the_budget_counts_is_what_the_process_takes(fill: Filling) -> None:
     budget = 8 * MIB if fill is idle else BUDGET  # as many connections as a process may have
-    with scene(capacity__maximum_bytes=budget, newcomers=False) as s:
+    with scene(capacity__maximum_bytes=budget, limits__stall_timeout=0.2, newcomers=False) as s:
         before, counts, more = s.memory(), 0, 3
         for _ in fill(s):
             counts = s.sys()["store/messages/bytes"]
@@ -162,8 +162,8 @@ def test_the_reserve_for_those_who_keep_up_is_limited() -> None:
                 wire.publish(f"own/{n}", b"%04d" % n * (size // 4), qos=1, packet_id=n % 100 + 1)
                 for n in range(2000)
             )
-            assert set(publish_all(publisher, packets, 10)) == {0}
-        assert s.dropped()["memory"] > 1000
+            assert set(publish_all(publisher, packets, 10)) <= {0, 0x97}
+        assert s.dropped()["refused"] > 1000
         assert s.sys()["store/messages/bytes"] < BUDGET * 9 // 8 + 2000 * 4500
         assert s.peak() < bound(BUDGET) + 2000 * 4500
 

@@ -21,7 +21,7 @@ BUDGET = 256 * MIB
 @pytest.mark.parametrize(("qos", "reason"), [(0, "outbound_full"), (1, "queue_full"), (2, "queue_full")])
 def test_one_reader_that_never_reads(version: int, qos: int, reason: str) -> None:
     """It costs what one client may cost, is given up after `send_timeout`, and is all that loses messages."""
-    with scene(limits__send_timeout=2) as s:
+    with scene(limits__send_timeout=2, limits__stall_timeout=0.2, limits__maximum_queued_bytes=8 * MIB) as s:
         reader = s.line(version, receive_buffer=SMALL).connect("reader")
         reader.subscribe(("flood", qos))
         sent = flood(s.line().connect("publisher"), "flood", PAGE, 1.5, min(qos, 1))
@@ -57,7 +57,7 @@ def test_a_thousand_that_read_slowly() -> None:
 
 def test_a_publisher_at_full_speed_into_a_full_queue() -> None:
     """The queue keeps what was first, the publisher hears PUBACK each time, and what is lost is counted."""
-    with scene() as s:
+    with scene(limits__maximum_queued_messages=1000) as s:
         away = s.line().connect("away", properties={"session_expiry_interval": 60})
         away.subscribe(("flood", 1))
         away.close()
@@ -88,7 +88,7 @@ def blocked_readers(s: Scene, count: int, qos: int, topic: str = "flood") -> lis
 @pytest.mark.parametrize("qos", [0, 1])
 def test_a_fan_out_beyond_the_budget(qos: int) -> None:
     """The same messages to a thousand that read nothing: far more than the budget, counted copy by copy."""
-    with scene(capacity__maximum_bytes=BUDGET, newcomers=False) as s:
+    with scene(capacity__maximum_bytes=BUDGET, limits__stall_timeout=0.5, newcomers=False) as s:
         lines = blocked_readers(s, 1000, qos)
         publisher, ends, most = s.line().connect("publisher"), time.monotonic() + 30, 0
         while s.dropped().get("memory", 0) < 100 and time.monotonic() < ends:
@@ -100,7 +100,7 @@ def test_a_fan_out_beyond_the_budget(qos: int) -> None:
 @pytest.mark.parametrize("qos", [0, 1])
 def test_as_many_bytes_of_messages_that_are_all_different(qos: int) -> None:
     """Nothing is shared here: what the budget counts is what the process takes."""
-    with scene(capacity__maximum_bytes=BUDGET, newcomers=False) as s:
+    with scene(capacity__maximum_bytes=BUDGET, limits__stall_timeout=0.5, newcomers=False) as s:
         lines = blocked_readers(s, 100, qos, "flood/{}")
         publisher, most = s.line().connect("publisher"), 0
         for number in range(300):
