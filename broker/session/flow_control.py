@@ -61,9 +61,8 @@ class Backlog(Protocol):
 class Congestion:
     """The progress of one congested subscriber, and the publishers that wait for it."""
 
-    def __init__(self, completed_count: int, now: float) -> None:
-        self.completed_count = completed_count
-        self.progressed_at = now
+    def __init__(self, progress: tuple[int, float], now: float) -> None:
+        self.completed_count, self.progressed_at = progress
         self.swept_at = now
         self.has_progressed = False
         self.has_reconnected = False  # since the latest progress
@@ -94,6 +93,10 @@ class FlowControl:
         self.congested: dict[Backlog, Congestion] = {}
         # Disconnected subscribers move here, because every entry in `congested` makes publishing slower.
         self.offline: dict[Backlog, Congestion] = {}
+        # The completed count of each lagging subscriber and the time it last changed, as of the latest
+        # sweep. `observe` collects the same for the next one.
+        self._progress: dict[Backlog, tuple[int, float]] = {}
+        self._next_progress: dict[Backlog, tuple[int, float]] = {}
         # The futures that each publisher's withheld acknowledgements wait for.
         self._withheld: dict[Backlog, list[asyncio.Future[None]]] = {}
         # The subscribers that the latest routed message left over their limit. The router resets this.
@@ -147,11 +150,26 @@ class FlowControl:
         """Stop tracking an offline subscriber that is being deleted."""
         self.offline.pop(subscriber, None)
 
+    def observe(self, subscriber: Backlog) -> None:
+        """Run the stall timer of a connected subscriber before it is congested. Call this for every sweep.
+
+        Otherwise a publisher would wait a whole timeout for each of many stalled subscribers in turn.
+        """
+        is_hindered = subscriber.waits_for_broker or subscriber in self._withheld
+        if subscriber.backlog_bytes > CLIENT_RESERVE_BYTES and not is_hindered:
+            self._next_progress[subscriber] = self._last_progress(subscriber)
+
+    def _last_progress(self, subscriber: Backlog) -> tuple[int, float]:
+        progress = self._progress.get(subscriber)
+        if progress is None or progress[0] != subscriber.completed_count:
+            return subscriber.completed_count, self._clock()
+        return progress
+
     def overflow(self, subscriber: Backlog) -> None:
         """Record that the message being routed took a consuming subscriber over `limit_bytes`."""
         self.overflowed.add(subscriber)
         if subscriber not in self.congested:
-            self.congested[subscriber] = Congestion(subscriber.completed_count, self._clock())
+            self.congested[subscriber] = Congestion(self._last_progress(subscriber), self._clock())
             self._log.log(
                 logging.INFO, "slow", subscriber.client_id,
                 "slowing publishers because client %s has a full queue (%s)",
@@ -175,6 +193,8 @@ class FlowControl:
 
     def sweep(self) -> None:
         """Release the publishers that wait for stalled or disconnected subscribers."""
+        self._progress = self._next_progress
+        self._next_progress = {}
         for subscriber, congestion in tuple(self.congested.items()):
             self.drained(subscriber, 0)
             if subscriber not in self.congested:

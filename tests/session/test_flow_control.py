@@ -412,3 +412,19 @@ async def test_shared_member_keeps_its_excess_when_it_disconnects(other_member):
         await settle(broker, "s")
         assert not broker.stats.dropped
         assert message_bytes(broker) == queued_bytes
+
+
+@run_async
+async def test_subscriber_that_stalled_before_its_queue_filled_gets_no_further_timeout():
+    clock = Clock()
+    async with memory_broker(config(maximum_queued_bytes=250_000), clock=clock) as broker:
+        await Endpoint(broker).start("stuck", "t")
+        await broker.publish("t", bytes(100_000), qos=1)
+        for _ in range(3):
+            await broker.sweep()
+            clock.now += 15
+        filling = asyncio.create_task(broker.publish("t", bytes(200_000), qos=1))
+        await turns(20)
+        await broker.sweep()
+        await turns(20)
+        assert filling.done()
