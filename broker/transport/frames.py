@@ -9,6 +9,7 @@ from enum import IntEnum
 from broker.transport.base import Octets
 
 WHOLE_BINARY = 0x82  # first byte of a binary message in one frame
+WHOLE_TEXT = 0x81
 MAXIMUM_CONTROL = 125  # bytes, the most that a control frame carries [5.5]
 
 
@@ -33,6 +34,7 @@ class CloseCode(IntEnum):
     POLICY_VIOLATION = 1008
     MESSAGE_TOO_BIG = 1009
     INTERNAL_ERROR = 1011
+    TRY_AGAIN_LATER = 1013
 
 
 @dataclass(slots=True)
@@ -136,6 +138,30 @@ class FrameReader:
             masks.append((data[begin - 4 : begin] * (length + 3 >> 2))[:length])
             at = end
         return xor(b"".join(pieces), b"".join(masks)), data[at:]
+
+    def feed_text(self, data: bytes) -> list[bytes | Event]:
+        """Like `feed`, but faster for text: leading messages in one short frame are returned as bytes."""
+        found: list[bytes | Event] = []
+        at = 0
+        size = len(data)
+        if self._kind is None and not self._rest and not self._over:
+            while size - at >= 8 and data[at] == WHOLE_TEXT:
+                length = data[at + 1] - 0x80
+                begin = at + 6
+                if length >= 126:
+                    length = data[at + 2] << 8 | data[at + 3]
+                    begin += 2
+                    if length < 126 or data[at + 1] == 0xFF:
+                        break
+                end = begin + length
+                if not 0 < length <= self._maximum or end > size:
+                    break
+                mask = (data[begin - 4 : begin] * (length + 3 >> 2))[:length]
+                found.append(xor(data[begin:end], mask))
+                at = end
+        if at < size:
+            found += self.feed(data[at:])
+        return found
 
     def _between(self, size: int) -> bool:
         """Whether *size* bytes end the last frame of a binary message, or no message has begun."""
@@ -294,6 +320,22 @@ def encode_frame(opcode: Opcode, payload: Octets) -> bytes:
     if size < 1 << 16:
         return bytes((0x80 | opcode, 126, size >> 8, size & 0xFF)) + payload
     return bytes((0x80 | opcode, 127)) + size.to_bytes(8, "big") + payload
+
+
+_TEXT_HEADERS = [encode_frame(Opcode.TEXT, bytes(size))[: 2 if size < 126 else 4] for size in range(512)]
+
+
+def text_frame(payload: bytes) -> bytes:
+    """Return the frame of a text message. The same bytes can be sent to any number of clients."""
+    size = len(payload)
+    return _TEXT_HEADERS[size] + payload if size < 512 else encode_frame(Opcode.TEXT, payload)
+
+
+def masked_frame(opcode: Opcode, payload: bytes, mask: bytes) -> bytes:
+    """Return a frame as a client sends it."""
+    frame = encode_frame(opcode, unmask(payload, mask))
+    start = len(frame) - len(payload)
+    return bytes((frame[0], frame[1] | 0x80)) + frame[2:start] + mask + frame[start:]
 
 
 def encode_close(code: int, reason: str = "") -> bytes:

@@ -1,4 +1,4 @@
-"""HTTP/1.1 request heads and responses. No I/O [RFC 9110, RFC 9112]."""
+"""HTTP/1.1 requests and responses. No I/O [RFC 9110, RFC 9112]."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
+from typing import Literal
+from urllib.parse import parse_qsl
 
 from broker.errors import BrokerError
 
 MAXIMUM_HEADERS = 100
+MAXIMUM_CHUNK_LINE_BYTES = 4096
 
 # Strict on purpose: what two programs can read in two ways is how requests are smuggled.
 # Repetitions are possessive, so matching never backtracks and takes linear time.
@@ -19,6 +22,7 @@ _HEADER = re.compile(rb"(" + _TOKEN + rb"):([^\x00-\x08\x0a-\x1f\x7f]*+)")
 _EMPTY_LINES = re.compile(rb"(?:\r\n)++")
 _JUNK = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]|\r[^\n]|(?<!\r)\n")
 _ABSOLUTE = re.compile(r"https?://[^/?#]++", re.IGNORECASE)
+_CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,16}+)[ \t]*+(?:;[^\r\n]*+)?")
 _LINE_BREAK = re.compile(r"[\r\n\0]")
 
 
@@ -57,6 +61,22 @@ class Request:
             raise HttpError(400, f"{name} appears twice")
         return values[0] if values else None
 
+    def parameters(self) -> dict[str, str]:
+        """Return the decoded query parameters. Raise HttpError 400 if they are not UTF-8."""
+        try:
+            return dict(parse_qsl(self.query, keep_blank_values=True, errors="strict"))
+        except UnicodeDecodeError:
+            raise HttpError(400, "the query is not UTF-8") from None
+
+    def subprotocol(self, preferred: Iterable[str]) -> str | None:
+        """Return the first of the *preferred* WebSocket subprotocols that the client offers."""
+        offered = self.tokens("sec-websocket-protocol")
+        return next((name for name in preferred if name in offered), None)
+
+    @property
+    def has_body(self) -> bool:
+        return int(self.only("content-length") or 0) > 0 or "transfer-encoding" in self.headers
+
 
 class HeadReader:
     """Chunks in, one Request out. Owns the bytes of the head; *rest* is what followed it."""
@@ -91,6 +111,64 @@ class HeadReader:
             return None
         self.rest = bytes(buffer[end + 4 :])
         return parse_head(bytes(buffer[self._start : end]), self._maximum_headers)
+
+
+class BodyReader:
+    """Collects a body that has a Content-Length or is chunked [RFC 9112 6, 7.1]. Raises HttpError."""
+
+    def __init__(self, request: Request, maximum_size: int) -> None:
+        self.rest = b""  # an incomplete line, or in the end the bytes after the body
+        self._body = bytearray()
+        self._maximum_size = maximum_size
+        self._framing_allowance = maximum_size + 2 * MAXIMUM_CHUNK_LINE_BYTES
+        self._missing = 0  # bytes of the body or the current chunk
+        self._next_line: Literal["size", "chunk_end", "trailer"] | None = None
+        if "transfer-encoding" not in request.headers:
+            self._expect(int(request.only("content-length") or 0))
+        elif [name.lower() for name in request.tokens("transfer-encoding")] == ["chunked"]:
+            self._next_line = "size"
+        else:
+            raise HttpError(400, "the only supported Transfer-Encoding is chunked")
+
+    def feed(self, data: bytes) -> bytes | None:
+        """Return the body once it is complete."""
+        data = self.rest + data
+        at = 0
+        while True:
+            piece = data[at : at + self._missing]
+            self._body += piece
+            self._missing -= len(piece)
+            at += len(piece)
+            if self._missing or self._next_line is None:
+                break
+            end = data.find(b"\r\n", at, at + MAXIMUM_CHUNK_LINE_BYTES)
+            if end < 0:
+                if len(data) - at >= MAXIMUM_CHUNK_LINE_BYTES:
+                    raise HttpError(400, "a chunk header or trailer is too long")
+                break
+            self._read_line(data[at:end])
+            at = end + 2
+        self.rest = data[at:]
+        return None if self._missing or self._next_line else bytes(self._body)
+
+    def _read_line(self, line: bytes) -> None:
+        self._framing_allowance -= len(line)
+        if self._framing_allowance < 0:
+            raise HttpError(413, "the chunk headers and trailers are too large")
+        if self._next_line == "trailer":
+            self._next_line = "trailer" if line else None
+        elif self._next_line == "chunk_end" and not line:
+            self._next_line = "size"
+        elif self._next_line == "size" and (size := _CHUNK_SIZE.fullmatch(line)):
+            self._expect(int(size[1], 16))
+            self._next_line = "chunk_end" if self._missing else "trailer"
+        else:
+            raise HttpError(400, "a chunk has an invalid size")
+
+    def _expect(self, size: int) -> None:
+        if len(self._body) + size > self._maximum_size:
+            raise HttpError(413, f"the body is larger than {self._maximum_size} bytes")
+        self._missing = size
 
 
 def parse_head(head: bytes, maximum_headers: int = MAXIMUM_HEADERS) -> Request:

@@ -30,6 +30,11 @@ def request_peer(peer: Peer, request: Request, origins: tuple[str, ...]) -> Peer
     return peer._replace(local=False, remote_reason=reason) if reason else peer
 
 
+def has_loopback_host(request: Request) -> bool:
+    """Return False if the request names another host, as it does after DNS rebinding."""
+    return _is_loopback_origin(f"http://{request.only('host') or 'localhost'}")
+
+
 def _remote_reason(request: Request, origins: tuple[str, ...]) -> str:
     for name in request.headers:
         if name in FORWARDING_HEADERS or name.startswith(FORWARDING_PREFIX):

@@ -7,6 +7,7 @@ import base64
 import binascii
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from broker.log_limiter import quote
@@ -33,11 +34,18 @@ SUBPROTOCOLS = ("mqtt", "mqttv3.1")  # the first one that a client offers is cho
 FRAMES = 1000  # bytes that a connection takes besides the raw one, about
 PONG_LIMIT = 64 * 1024  # bytes pending, beyond which a Ping gets no Pong
 
-# What serves a path. It gets the request, the connection, which is its own from then on, and the
-# bytes that followed the head. A Connection that it returns is handed to the listener's accept;
-# None means that it did, or will do, everything itself. An HttpError becomes the answer. It runs
-# in the task of the handshake, which the listener's stop() cancels.
-Handler = Callable[[Request, RawConnection, bytes], Awaitable[Connection | None]]
+
+@dataclass(frozen=True, slots=True)
+class KeepAlive:
+    """The request was answered, and the connection may send another. *rest* is its beginning."""
+
+    rest: bytes
+
+
+# Serves a path. It gets the request, the connection and the bytes that followed the head. A returned
+# Connection goes to the listener's accept; None means that the handler keeps or has closed the connection.
+# An HttpError becomes the response. The listener's stop() cancels a running handler.
+Handler = Callable[[Request, RawConnection, bytes], Awaitable[Connection | KeepAlive | None]]
 
 
 class Door:
@@ -46,20 +54,34 @@ class Door:
     def __init__(
         self, options: TransportOptions, path: str = "", routes: Mapping[str, Handler] | None = None
     ) -> None:
-        """*path* is where MQTT is served, empty or `/` for everywhere; *routes* come first."""
+        """MQTT is served at *path*, or everywhere if that is empty or `/`.
+
+        *routes* take precedence. A route that ends in `/*` serves every path below it.
+        """
         self._options = options
         self._path = "" if path == "/" else path
         self._routes = dict(routes or {})
 
     async def admit(self, raw: RawConnection) -> Connection | None:
         """Read a request and serve it. Raise HandshakeError, after answering, or SilentPeerError."""
-        request, rest = await read_head(raw, self._options)
-        handler = self._routes.get(request.path, self._serve_mqtt)
-        try:
-            return await handler(request, raw, rest)
-        except HttpError as error:
-            refuse(raw, error, head_only=request.method == "HEAD")
-            raise _http_failure(error) from None
+        rest = b""
+        while True:
+            request, rest = await read_head(raw, self._options, rest)
+            try:
+                result = await self._find_handler(request.path)(request, raw, rest)
+            except HttpError as error:
+                refuse(raw, error, head_only=request.method == "HEAD")
+                raise _http_failure(error) from None
+            if not isinstance(result, KeepAlive):
+                return result
+            rest = result.rest
+            await asyncio.sleep(0)  # pipelined requests must not monopolise the loop
+
+    def _find_handler(self, path: str) -> Handler:
+        if handler := self._routes.get(path) or self._routes.get(path.removesuffix("/")):
+            return handler
+        matches = [route for route in self._routes if route.endswith("/*") and path.startswith(route[:-1])]
+        return self._routes[max(matches, key=len)] if matches else self._serve_mqtt
 
     async def _serve_mqtt(self, request: Request, raw: RawConnection, rest: bytes) -> Connection:
         if request.method not in ("GET", "HEAD"):
@@ -89,20 +111,21 @@ class Door:
         )
 
 
-async def read_head(raw: RawConnection, options: TransportOptions) -> tuple[Request, bytes]:
+async def read_head(raw: RawConnection, options: TransportOptions, data: bytes = b"") -> tuple[Request, bytes]:
     """Return the request head and the bytes after it, or answer an invalid head with an HTTP error.
 
-    Raise HandshakeError or SilentPeerError.
+    *data* has been read already. Raise HandshakeError or SilentPeerError.
     """
     reader = HeadReader(options.maximum_header_size)
     prefix = b""
     try:
         async with asyncio.timeout(options.handshake_timeout):
-            while data := await raw.read():
+            while data := data or await raw.read():
                 prefix += data[: PREFIX_BYTES - len(prefix)]
                 request = reader.feed(data)
                 if request is not None:
                     return request, reader.rest
+                data = b""
         raise ConnectionError("end of stream")
     except HttpError as error:
         refuse(raw, error)
@@ -140,11 +163,7 @@ def check_upgrade(request: Request, origins: tuple[str, ...]) -> str:
     *origins* are the allowed ones, empty or `*` for all. A request without Origin does not come from a
     browser's page, so it passes.
     """
-    if (
-        request.version < (1, 1)
-        or int(request.only("content-length") or 0) > 0
-        or "transfer-encoding" in request.headers
-    ):
+    if request.method != "GET" or request.version < (1, 1) or request.has_body:
         raise HttpError(400, "An upgrade is an HTTP/1.1 GET without a body.")
     if "websocket" not in map(str.lower, request.tokens("upgrade")):
         raise HttpError(426, "Only an upgrade to websocket is served.", [("Upgrade", "websocket")])
@@ -161,6 +180,11 @@ def check_upgrade(request: Request, origins: tuple[str, ...]) -> str:
     if origin is not None and not is_allowed_origin(origin, origins):
         detail = f"{quote(origin)} is not in websocket.origins"
         raise HttpError(403, "Pages from this origin may not connect.", detail=detail)
+    return accept_key(key)
+
+
+def accept_key(key: str) -> str:
+    """Return the Sec-WebSocket-Accept for a Sec-WebSocket-Key."""
     return base64.b64encode(hashlib.sha1(key.encode("ascii") + GUID).digest()).decode("ascii")
 
 
@@ -173,10 +197,8 @@ def is_key(key: str) -> bool:
 
 def choose_subprotocol(request: Request, required: bool) -> str | None:
     """Ours that the client offers, `mqtt` before `mqttv3.1`. Raises HttpError 400 [MQTT5 6]."""
-    offered = request.tokens("sec-websocket-protocol")
-    for name in SUBPROTOCOLS:
-        if name in offered:
-            return name
+    if name := request.subprotocol(SUBPROTOCOLS):
+        return name
     if required:
         text = "Offer the WebSocket subprotocol mqtt: Sec-WebSocket-Protocol: mqtt"
         raise HttpError(400, text, detail="websocket.require_subprotocol")
