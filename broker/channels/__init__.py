@@ -1,0 +1,5 @@
+"""Private JSON channels between two clients. See docs/channels.md."""
+
+from broker.channels.client import Channel, ChannelClient, ChannelError
+
+__all__ = ["Channel", "ChannelClient", "ChannelError"]
