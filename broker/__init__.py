@@ -3,6 +3,7 @@
 from broker.broker import Broker
 from broker.config import VERSION as __version__
 from broker.config import Capacity, Config, Limits, Log, Protocol, Store, Tls, Transport, WebSocket
+from broker.config import Channels as ChannelsConfig
 from broker.config import Dedup as DedupConfig
 from broker.config import MessageLog as MessageLogConfig
 from broker.errors import (
@@ -35,6 +36,7 @@ __all__ = [
     "Broker",
     "BrokerError",
     "Capacity",
+    "ChannelsConfig",
     "ClientInfo",
     "Config",
     "ConfigError",

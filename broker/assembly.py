@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from broker.channels.service import ChannelService
 from broker.config import VERSION, Config
 from broker.core.access import Access
 from broker.core.housekeeping import Housekeeping
@@ -59,6 +60,7 @@ def build_services(core: MqttState) -> list[Service]:
     mqtt_server = MqttServer(core)
     return [
         mqtt_server,
+        *([ChannelService(core)] if core.config.channels.enabled else []),
         SysTopics(core),
         Housekeeping(core),
         Listeners(core, mqtt_server),

@@ -13,7 +13,8 @@ from broker.errors import MqttError, PayloadFormatInvalid, QuotaExceeded, Reason
 from broker.packet.message import Message
 from broker.packet.packets import Connect
 from broker.session.session import Session
-from broker.topic.subscription import MemberReadiness, Subscription
+from broker.topic.shared import MemberReadiness
+from broker.topic.subscription import Subscription
 from broker.web.json_text import split_object
 
 REQUEST_TOPICS = {f"$channels/{name}": request for name, request in REQUEST_TYPES.items()}

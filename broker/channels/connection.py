@@ -82,8 +82,6 @@ class ChannelSocket(WebSocket):
             self.close(CloseCode.UNSUPPORTED_DATA, f"Unknown request type: {shown}")
         elif (member := self._member) is not None:
             self.send_text(self._hub.handle(member, REQUEST_TYPES[name], fields))
-            if self.closed:  # by a hook, in the middle of the request
-                self._hub.remove(member)
 
     def send_text(self, text: str) -> None:
         self.send(text_frame(text.encode()))

@@ -17,7 +17,7 @@ PREFIX = "$SYS/channels"
 
 
 def role_level(role: str) -> str:
-    """Return *role* as one topic level. Unprintable characters are encoded because clients may refuse them."""
+    """Return *role* as one topic level. Unprintable characters are encoded, as clients may refuse them."""
     return "".join(
         char if char.isprintable() and char not in "/+#%" else quote(char, safe="", errors="surrogatepass")
         for char in role

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Sequence
+from dataclasses import replace
 
 from broker import Broker, Config
 from broker.config.paths import IN_MEMORY
@@ -38,6 +39,15 @@ def _anonymous_clients(address: Address, anonymous: str) -> str:
     if address.host in WILDCARD_HOSTS:
         return f"{local}; clients from other machines are refused without authentication {advice}"
     return f"nobody: clients are refused without authentication {advice}"
+
+
+def describe_front_ends(urls: Sequence[str], config: Config) -> list[str]:
+    """Return a line for each URL that serves a protocol other than MQTT."""
+    paths = []
+    if config.channels.enabled:
+        paths.append(("channels", config.channels.path))
+    addresses = [address for address in map(parse_address, urls) if address.websocket]
+    return [f"{name} at {replace(address, path=path)}" for address in addresses for name, path in paths]
 
 
 def describe_store(config: Config) -> str:

@@ -15,7 +15,7 @@ import argparse
 import asyncio
 import os
 
-from broker.cli.banner import describe_listener, describe_store
+from broker.cli.banner import describe_front_ends, describe_listener, describe_store
 from broker.cli.options import add_config_options, default_store_path, load_config
 from broker.cli.preflight import check_environment
 from broker.cli.serve import create_broker, loop_factory
@@ -39,6 +39,8 @@ def run(args: argparse.Namespace) -> int:
     check_environment(config)
     for url in config.listen:
         print("would listen on", describe_listener(url, broker))
+    for line in describe_front_ends(config.listen, config):
+        print(line)
     print(describe_store(config))
     for key, value in changed_settings(config).items():
         setting = every_setting()[key]

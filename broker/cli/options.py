@@ -14,6 +14,11 @@ from broker.cli import log_format
 from broker.config import CONFIG_VARIABLE, BadSetting, Config, Format, Level, load
 from broker.errors import ConfigError
 
+# Each flag --NAME is short for --set NAME.enabled=true.
+FRONT_ENDS = {
+    "channels": "serve JSON channels on the WebSocket listeners",
+}
+
 
 def add_config_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     """Add the flags that `load_config` reads, and return them."""
@@ -53,6 +58,10 @@ def add_config_options(parser: argparse.ArgumentParser) -> list[argparse.Action]
             action="append",
             default=[],
             help="add a hook from a module or a .py file; repeatable",
+        ),
+        *(
+            add(f"--{name}", dest="sets", action="append_const", const=f"{name}.enabled=true", help=text)
+            for name, text in FRONT_ENDS.items()
         ),
         add(
             "--log-format",

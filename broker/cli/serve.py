@@ -19,7 +19,7 @@ import signal
 from collections.abc import Callable
 
 from broker import Broker, Config, system
-from broker.cli.banner import describe_listener, describe_store, example_command
+from broker.cli.banner import describe_front_ends, describe_listener, describe_store, example_command
 from broker.cli.options import add_config_options, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
 
@@ -75,6 +75,8 @@ async def _serve(config: Config) -> None:
     _stop_on_signal(broker)
     for url in broker.addresses:
         print("listening on", describe_listener(url, broker))
+    for line in describe_front_ends(broker.addresses, config):
+        print(line)
     print(describe_store(config))
     print(example_command(broker.addresses), flush=True)
     await broker.serve()

@@ -12,6 +12,7 @@ from functools import cache
 from operator import attrgetter
 from typing import Annotated, Any, ClassVar
 
+from broker.config.channels import Channels as Channels
 from broker.config.dedup import Dedup as Dedup
 from broker.config.limits import Capacity as Capacity
 from broker.config.limits import Limits as Limits
@@ -60,6 +61,7 @@ class Config(Section):
     tls: Tls = field(default_factory=Tls)
     websocket: WebSocket = field(default_factory=WebSocket)
     store: Store = field(default_factory=Store)
+    channels: Channels = field(default_factory=Channels)
     dedup: Dedup = field(default_factory=Dedup)
     message_log: MessageLog = field(default_factory=MessageLog)
     log: Log = field(default_factory=Log)

@@ -111,7 +111,9 @@ class Door:
         )
 
 
-async def read_head(raw: RawConnection, options: TransportOptions, data: bytes = b"") -> tuple[Request, bytes]:
+async def read_head(
+    raw: RawConnection, options: TransportOptions, data: bytes = b""
+) -> tuple[Request, bytes]:
     """Return the request head and the bytes after it, or answer an invalid head with an HTTP error.
 
     *data* has been read already. Raise HandshakeError or SilentPeerError.

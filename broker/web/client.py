@@ -108,7 +108,9 @@ class ClientSocket:
                 opcode = first & 0x0F
                 if opcode == Opcode.CLOSE:
                     close = parse_close(payload)
-                    ending = ConnectionClosed(close.code, close.reason if isinstance(close, Close) else close.why)
+                    ending = ConnectionClosed(
+                        close.code, close.reason if isinstance(close, Close) else close.why
+                    )
                     self.send_close()
                     break
                 if opcode == Opcode.PING:

@@ -63,7 +63,9 @@ class HttpCall:
                 async with asyncio.timeout(self._core.config.limits.partial_packet_timeout):
                     self._body = await self._read_body(reader)
             except TimeoutError:
-                raise HttpError(408, "the body took too long", detail="limits.partial_packet_timeout") from None
+                raise HttpError(
+                    408, "the body took too long", detail="limits.partial_packet_timeout"
+                ) from None
         return self._body
 
     async def _read_body(self, reader: BodyReader) -> bytes:

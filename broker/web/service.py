@@ -18,10 +18,16 @@ from broker.web.socket import SocketGroup, WebSocket, peer_host
 MINIMUM_GRACE_SECONDS = 0.1  # lets `on_disconnect` run when `capacity.grace_time` is 0
 
 # Refusals after which the same credentials may succeed.
-TEMPORARY_REFUSALS = frozenset((
-    ReasonCode.QUOTA_EXCEEDED, ReasonCode.CONNECTION_RATE_EXCEEDED, ReasonCode.SERVER_BUSY,
-    ReasonCode.SERVER_UNAVAILABLE, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR, ReasonCode.UNSPECIFIED_ERROR,
-))
+TEMPORARY_REFUSALS = frozenset(
+    (
+        ReasonCode.QUOTA_EXCEEDED,
+        ReasonCode.CONNECTION_RATE_EXCEEDED,
+        ReasonCode.SERVER_BUSY,
+        ReasonCode.SERVER_UNAVAILABLE,
+        ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR,
+        ReasonCode.UNSPECIFIED_ERROR,
+    )
+)
 
 
 class WebService(SocketGroup, Service):
@@ -47,7 +53,9 @@ class WebService(SocketGroup, Service):
             except MqttError as refusal:  # Access has logged the cause
                 if refusal.reason in TEMPORARY_REFUSALS:
                     raise HttpError(503, "The broker cannot accept the connection now.") from None
-                raise HttpError(401, "Not authorized.", [("WWW-Authenticate", 'Basic realm="pybroker"')]) from None
+                raise HttpError(
+                    401, "Not authorized.", [("WWW-Authenticate", 'Basic realm="pybroker"')]
+                ) from None
 
         return serve
 

@@ -20,7 +20,17 @@ from broker.packet.packets import Connect
 from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import (
-    Binary, Close, CloseCode, Event, FrameReader, Invalid, Opcode, Ping, Text, encode_close, encode_frame,
+    Binary,
+    Close,
+    CloseCode,
+    Event,
+    FrameReader,
+    Invalid,
+    Opcode,
+    Ping,
+    Text,
+    encode_close,
+    encode_frame,
 )
 from broker.transport.http11 import HttpError, Request
 from broker.transport.websocket import accept_key, upgrade_response
@@ -171,7 +181,9 @@ class WebSocket:
         """Complete the upgrade."""
         if not self.closed:
             self._accepted = True
-            self._raw.write(upgrade_response(accept_key(request.only("sec-websocket-key") or ""), subprotocol))
+            self._raw.write(
+                upgrade_response(accept_key(request.only("sec-websocket-key") or ""), subprotocol)
+            )
 
     async def authenticate(self, connect: Connect, *, verified: bool = False) -> GatewayClient:
         """Apply the hooks and quotas, or raise MqttError. *verified* skips the check of credentials."""

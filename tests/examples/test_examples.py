@@ -31,6 +31,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 FILES = sorted(EXAMPLES.glob("*.py"))
 RUN_HERE = {
     "auth_and_acl": "test_auth_and_acl",
+    "channels_rpc": "test_channels_rpc",
     "durable": "test_durable",
     "embed": "test_embed",
     "message_log": "test_message_log",
@@ -105,6 +106,13 @@ def test_each_example_has_a_test() -> None:
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_short(file: Path) -> None:
     assert file.read_text().count("\n") < 60
+
+
+def test_channels_rpc() -> None:
+    command = [sys.executable, "-X", "dev", EXAMPLES / "channels_rpc.py"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    assert result.stdout.splitlines() == ["{'result': 5}", "{'result': 3.5}", "{'error': 'division by zero'}"]
+    assert "Traceback" not in result.stderr
 
 
 def test_durable(tmp_path: Path) -> None:
