@@ -215,6 +215,28 @@ class StoreUnavailable(MqttError):
         )
 
 
+class Conflict(MqttError):
+    """A conditional append was refused because the log did not end at the expected offset."""
+
+    reason = ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
+
+
+class SessionActive(MqttError):
+    """The queue client already has a session, on *node* since Unix time *connected_at*."""
+
+    reason = ReasonCode.QUOTA_EXCEEDED
+
+    def __init__(self, node: str, connected_at: float) -> None:
+        text = f"session active on {node}"
+        super().__init__(text, reason_string=text)
+        self.node = node
+        self.connected_at = connected_at
+
+
+class LeaseLost(BrokerError):
+    """A queue session tried to move its cursor after it ended or was taken over."""
+
+
 class AcknowledgeOnly(ImplementationSpecificError):
     """A hook's word on a PUBLISH: acknowledge it as if it had been routed, and do nothing else with it."""
 

@@ -15,6 +15,7 @@ import os
 import select
 import signal
 import socket
+import time
 from collections.abc import Callable, Mapping
 from types import ModuleType
 
@@ -176,6 +177,19 @@ def remove_reader(sock: socket.socket) -> None:
 
 
 # ---- the process
+
+
+def boot_id() -> str:
+    """Return a text that changes when the machine restarts.
+
+    Without Linux's boot ID it is the estimated time of the boot, in steps of ten seconds. That can
+    also change when the clock is adjusted or the machine sleeps.
+    """
+    try:
+        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+            return file.read().strip()
+    except OSError:
+        return str(round(time.time() - time.monotonic(), -1))
 
 
 def descriptor_limit() -> int | None:

@@ -69,6 +69,11 @@ class Table(IntEnum):
     NOTE = 7
     RUN = 8
     PART = 9
+    LOG = 10
+    CHUNK = 11
+    QUEUE_CLIENT = 12
+    CURSOR = 13
+    SESSION_STATE = 14
 
 
 class Row(NamedTuple):
@@ -85,6 +90,14 @@ class StoreClock(NamedTuple):
     wall: float
 
 
+class LogPoint(NamedTuple):
+    """A place in a log. A record is at or after it if none of the record's three values is lower."""
+
+    offset: int
+    position: int  # in bytes
+    timestamp_ms: int
+
+
 @dataclass(slots=True)
 class Batch:
     """What one commit writes, all or nothing: rows to put by table and identifier, None to delete."""
@@ -92,7 +105,8 @@ class Batch:
     number: int
     fsync: Fsync = Fsync.NEVER
     rows: dict[Table, dict[int, Row | None]] = field(default_factory=dict)
-    clock: StoreClock | None = None  # to be noted
+    clock: StoreClock | None = None  # written to `meta` if set
+    trims: dict[int, int] = field(default_factory=dict)  # log row -> delete its chunks below this offset
 
     def __len__(self) -> int:
         return sum(map(len, self.rows.values()))
@@ -108,6 +122,18 @@ class DurableStore(Protocol):
 
     def read(self, table: Table) -> Iterable[tuple[int, Row]]:
         """All rows in the order of their identifiers."""
+
+    def last_id(self, table: Table) -> int:
+        """Return the highest row ID of *table*, or 0, without reading the table."""
+
+    def read_chunks(self, log_id: int, start: int, count: int, size: int) -> list[bytes]:
+        """Return the first chunk that ends at or after offset *start*, and those that follow it.
+
+        The following ones hold up to about *count* records and *size* bytes.
+        """
+
+    def find_chunk(self, log_id: int, point: LogPoint, newest: int) -> bytes | None:
+        """Return the first chunk with a record at or after *point*. *newest* is the log's last offset."""
 
     def write(self, batch: Batch) -> None:
         """Commit *batch* as durably as it says. Raises StoreError, and then nothing of it is stored."""
@@ -159,3 +185,16 @@ class CommitWaiter(Protocol):
 
     def on_commit_failed(self, number: int, failure: Exception) -> bool:
         """Batch *number* could not be written, and its changes will be tried again; as `on_commit`."""
+
+
+class Participant(Protocol):
+    """Makes changes that a failed commit rolls back instead of retrying. It is called before any waiter."""
+
+    def has_changes_in(self, open_batch: int) -> bool:
+        """Return True if `roll_back` would also undo part of the open batch."""
+
+    def commit(self, number: int) -> None:
+        """Make the changes in all batches up to *number* visible."""
+
+    def roll_back(self, failure: Exception) -> None:
+        """Undo all uncommitted changes, in memory and in the journal."""

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import queue
-import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
 from broker.packet.message import Message
@@ -19,11 +17,13 @@ from broker.store.base import (
     DurableStore,
     Fsync,
     FsyncPolicy,
+    Participant,
     RowEncoder,
     StoreClock,
     Table,
 )
 from broker.store.rows import made, message_row
+from broker.store.writer import WriterThread
 
 log = logging.getLogger("broker.store")
 
@@ -37,7 +37,9 @@ GIL_YIELD_SECONDS = 0.0001  # seconds for which it does
 # Rows by which a copy of a message is acknowledged after a restart, and nobody hears of it again.
 DEDUPLICATING_TABLES = frozenset({Table.HELD, Table.NOTE})
 MESSAGE = Table.MESSAGE  # a member of an enumeration takes longer to be looked up
+TABLES = tuple(Table)
 
+T = TypeVar("T")
 Changes = dict[Table, dict[int, "tuple[RowEncoder, Any] | None"]]
 
 
@@ -83,10 +85,13 @@ class Journal:
         self.on_status_change: Callable[[StoreError | None], None] = lambda failure: None
         self.still_held: Callable[[], asyncio.Future[None] | None] = lambda: None  # what hooks keep elsewhere
         self.commits = self.rows = self.failures = 0
+        self.participant: Participant | None = None
+        self._trims: dict[int, int] = {}  # see `Batch.trims`
+        self._queries = 0  # that the writer thread has not answered yet
         self._last_id = 0
         self._message_row = partial(message_row, offset=0.0)
-        self._open: Changes = {table: {} for table in Table}
-        self._fresh: dict[Table, set[int]] = {table: set() for table in Table}  # not on disk, not on its way
+        self._open: Changes = {table: {} for table in TABLES}
+        self._fresh: dict[Table, set[int]] = {table: set() for table in TABLES}  # not on disk, not on its way
         self._fsync = Fsync.NEVER
         self._on_its_way: tuple[Changes, Fsync] = ({}, Fsync.NEVER)
         self._failed: dict[MessageRecord, list[Any]] = {}  # while waiters are told: what holds a message
@@ -200,6 +205,10 @@ class Journal:
         self.pending_batch = self.open_batch
         self._schedule()
 
+    def trim_log(self, log_id: int, oldest: int) -> None:
+        """Delete the chunks that end below offset *oldest*. The caller also puts or deletes the log's row."""
+        self._trims[log_id] = oldest
+
     def add_reference(self, message: Message) -> int:
         """One more holds *message*; gives its row."""
         record = message.record
@@ -243,6 +252,11 @@ class Journal:
             self._fsync = level
         return self.open_batch
 
+    def require_fsync(self, level: Fsync) -> None:
+        """Make the open batch at least as durable as *level*."""
+        if level > self._fsync:
+            self._fsync = level
+
     def add_waiter(self, waiter: CommitWaiter) -> None:
         """Tell *waiter* of every commit until it says that it waits no more."""
         self._waiting[waiter] = None
@@ -276,6 +290,21 @@ class Journal:
                 await self.wait_committed(self.pending_batch)
 
     # ---- the writer
+
+    async def query(self, read: Callable[[DurableStore], T]) -> T:
+        """Return `read(store)`, called in the writer thread between two commits. Raise StoreUnavailable."""
+        if self._writer is None:
+            raise StoreUnavailable(StoreError("the store is not open"))
+        self._queries += 1
+        try:
+            answer = self._writer.query(read)
+            if not self._giving_way:
+                self._give_way()
+            return await answer
+        except StoreError as error:
+            raise StoreUnavailable(error) from None
+        finally:
+            self._queries -= 1
 
     def _schedule(self) -> None:
         """Hand over at the end of this turn of the loop, unless that is seen to already."""
@@ -322,15 +351,16 @@ class Journal:
 
     def _close_batch(self) -> Batch:
         now = self._clock()
-        batch = Batch(self.open_batch, self._fsync)
+        batch = Batch(self.open_batch, self._fsync, trims=self._trims)
+        self._trims = {}
         batch.rows = {table: made(changes) for table, changes in self._open.items() if changes}
         if self._note_due or now - self._noted_at >= CLOCK_RECORD_SECONDS:
             batch.clock = StoreClock(now + self.clock_offset, self._wall())
             self._noted_at, self._note_due = now, False
             self._ahead = batch.clock.wall - now
         self._on_its_way = (self._open, self._fsync)
-        self._open = {table: {} for table in Table}
-        self._fresh = {table: set() for table in Table}
+        self._open = {table: {} for table in TABLES}
+        self._fresh = {table: set() for table in TABLES}
         self._fsync = Fsync.NEVER
         self.open_batch += 1
         return batch
@@ -343,7 +373,7 @@ class Journal:
         """
         writer, loop = self._writer, self._loop
         self._giving_way = False
-        if self._busy and writer is not None and loop is not None:
+        if (self._busy or self._queries) and writer is not None and loop is not None:
             self._giving_way = True
             writer.let_work(GIL_YIELD_SECONDS)
             loop.call_later(GIL_YIELD_INTERVAL_SECONDS, self._give_way)
@@ -354,6 +384,7 @@ class Journal:
         (changes, fsync), self._on_its_way = self._on_its_way, ({}, Fsync.NEVER)
         if failure is not None:
             self._merge(changes, fsync)
+            self._trims = batch.trims | self._trims
             self._fail(batch.number, failure, changes)
             return
         self.commits += 1
@@ -371,6 +402,8 @@ class Journal:
         self.committed_batch = number
         if self.pending_batch <= number:
             self.pending_batch = 0
+        if self.participant is not None:
+            self.participant.commit(number)
         self._tell(lambda waiter: waiter.on_commit(number))
 
     def _tell(self, tell: Callable[[CommitWaiter], bool]) -> None:
@@ -404,10 +437,18 @@ class Journal:
             log.error("%s; until it can be written again, what needs the store is refused", failure)
             self.on_status_change(failure)
         self.failure = failure
+        error = StoreUnavailable(failure)
+        if self.participant is not None:
+            if self.participant.has_changes_in(self.open_batch):
+                # The open batch fails too, or its waiters would acknowledge changes that were rolled back.
+                number = self.open_batch
+                changes = self._open
+                self.open_batch += 1
+                self.pending_batch = self.open_batch
+            self.participant.roll_back(error)
         for table in (Table.DELIVERY, Table.RETAINED):
             for _, source in filter(None, changes[table].values()):
                 self._failed.setdefault(source.message.record, []).append(source)
-        error = StoreUnavailable(failure)
         self._tell(lambda waiter: waiter.on_commit_failed(number, error))
         self._failed.clear()
         # At once for the first time: a commit that failed in its sync stands in the file until the next one
@@ -453,64 +494,3 @@ class FutureWaiter:
         if not self.future.done():
             self.future.set_exception(failure)
         return False
-
-
-class WriterThread(threading.Thread):
-    """The thread that commits: one batch at a time, each answered in the event loop's thread."""
-
-    def __init__(
-        self,
-        store: DurableStore,
-        loop: asyncio.AbstractEventLoop,
-        written: Callable[[Batch, StoreError | None], None],
-    ) -> None:
-        super().__init__(name="pybroker-store", daemon=True)
-        self._store = store
-        self._loop = loop
-        self._answer = written
-        self._batches: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
-        self._working = threading.Lock()  # held from the hand-over to the answer
-        self._idle = asyncio.Event()
-        self._idle.set()
-
-    def submit(self, batch: Batch) -> None:
-        """Commit *batch*; the writer must be idle."""
-        self._idle.clear()
-        self._working.acquire()
-        self._batches.put(batch)
-
-    def let_work(self, seconds: float) -> None:
-        """Give the interpreter away until the batch is done, for *seconds* at most."""
-        if self._working.acquire(timeout=seconds):
-            self._working.release()
-
-    async def idle(self) -> None:
-        """Wait until the last batch is answered."""
-        await self._idle.wait()
-
-    async def close(self) -> None:
-        """Close the store and end the thread."""
-        self._batches.put(None)
-        await asyncio.to_thread(self.join)
-
-    def run(self) -> None:
-        while (batch := self._batches.get()) is not None:
-            failure: StoreError | None = None
-            try:
-                self._store.write(batch)
-            except StoreError as error:
-                failure = error
-            except Exception as error:
-                log.exception("unexpected error in the store")
-                failure = StoreError(f"{self._store.path}: {error}")
-            self._working.release()
-            self._loop.call_soon_threadsafe(self._done, batch, failure)
-            del batch  # nothing is held until the next one
-        try:
-            self._store.close()
-        except StoreError as error:
-            log.error("%s", error)
-
-    def _done(self, batch: Batch, failure: StoreError | None) -> None:
-        self._idle.set()
-        self._answer(batch, failure)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import re
@@ -16,6 +17,7 @@ from broker.packet.raw import packet_bounds
 from broker.packet.reader import PacketReader
 from broker.packet.wire import varint_bytes
 from broker.store.base import Row, RowEncoder, Table
+from broker.store.chunks import decode_chunk
 from broker.store.schema import COLUMNS
 from broker.topic.name import check_topic_filter, check_topic_name, split_share
 
@@ -45,6 +47,11 @@ RANGES: dict[str, tuple[int, int]] = {
     "place": (0, 65542),
     "first": (0, MOST_PACKETS - 1),
     "count": (1, MOST_PACKETS),
+    **dict.fromkeys(("synced", "persistent"), FLAG),
+    **dict.fromkeys(("log", "oldest", "first_offset", "last_offset"), ID),
+    **dict.fromkeys(("newest", "acked", "oldest_ms", "last_ms"), (0, LAST_ID)),
+    **dict.fromkeys(("start_position", "end_position", "last_position"), (0, LAST_ID)),
+    "encoding": (1, 1),
 }
 STATES = {(0, 0), (1, 0), (2, 0), (1, 1), (2, 2), (2, 3)}  # QoS and State of a delivery
 
@@ -107,6 +114,12 @@ def fault(table: Table, number: int, row: Row) -> str:
             return _run_fault(row)
         elif table is Table.PART:
             return _part_fault(row)
+        elif table is Table.LOG:
+            _check_log(row)
+        elif table is Table.CHUNK:
+            _check_chunk(row)
+        elif table is Table.CURSOR:
+            _check_cursor(row)
         elif table is Table.NOTE:
             return "" if row.values[0].partition("/")[1] else "key names no owner"
         elif table is Table.SUBSCRIPTION:
@@ -176,3 +189,26 @@ def _part_fault(row: Row) -> str:
     if first + count > MOST_PACKETS or packet_id + count > MOST_PACKETS + 1:
         return f"{count} messages from {first}, with packet identifiers from {packet_id}, are too many"
     return ""
+
+
+def _check_log(row: Row) -> None:
+    name, _, _, _, oldest, newest, start_position, end_position, *_ = row.values
+    check_topic_name(name)
+    if oldest > newest + 1 or start_position > end_position:
+        raise ValueError("the log ends before it begins")
+
+
+def _check_chunk(row: Row) -> None:
+    records = decode_chunk(row.blobs[0])
+    last = records[-1]
+    if row.values[1:] != (records[0].offset, last.offset, last.position, last.timestamp_ms):
+        raise ValueError("the columns do not match the records")
+
+
+def _check_cursor(row: Row) -> None:
+    *_, acked, outstanding = row.values
+    pair = r"\[[1-9][0-9]*,[1-9][0-9]*\]"
+    if not re.fullmatch(rf"\[({pair}(,{pair})*)?\]", outstanding):
+        raise ValueError("outstanding is not a list of offsets and delivery counts")
+    if any(offset >= acked for offset, _ in json.loads(outstanding)):
+        raise ValueError("outstanding contains an offset that is not below acked")

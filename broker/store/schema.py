@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from broker.store.base import Batch, Row, Table
 
 APPLICATION_ID = 0x50794272  # "PyBr"
-FORMAT = 2  # PRAGMA user_version
+FORMAT = 3  # PRAGMA user_version
 
 # The BLOBs of a table first, then its plain columns. Every table has another number of columns, so that
 # a page can be told to its table when the tree above it is lost.
@@ -54,10 +54,34 @@ COLUMNS: dict[Table, tuple[tuple[str, ...], tuple[str, ...]]] = {
         (),
         ("session INTEGER", "run INTEGER", "first INTEGER", "count INTEGER", "packet_id INTEGER"),
     ),
+    Table.LOG: (
+        (),
+        (
+            *("name TEXT", "epoch TEXT", "defined_at REAL", "used_at REAL"),
+            *("oldest INTEGER", "newest INTEGER", "start_position INTEGER", "end_position INTEGER"),
+            *("oldest_ms INTEGER", "last_ms INTEGER", "synced INTEGER"),
+        ),
+    ),
+    Table.CHUNK: (
+        ("records BLOB",),
+        (
+            *("log INTEGER", "first_offset INTEGER", "last_offset INTEGER"),
+            *("last_position INTEGER", "last_ms INTEGER"),
+        ),
+    ),
+    Table.QUEUE_CLIENT: ((), ("name TEXT", "user_name TEXT", "persistent INTEGER", "defined_at REAL")),
+    Table.CURSOR: ((), ("client TEXT", "log_name TEXT", "epoch TEXT", "acked INTEGER", "outstanding TEXT")),
+    Table.SESSION_STATE: (("value BLOB",), ("key TEXT", "encoding INTEGER")),
 }
 
-SINCE = {Table.NOTE: 2, Table.RUN: 2, Table.PART: 2}  # format; all others are in each
+# The format that introduced each table, if later than 1.
+ADDED_IN_FORMAT = {
+    **dict.fromkeys((Table.NOTE, Table.RUN, Table.PART), 2),
+    **dict.fromkeys((Table.LOG, Table.CHUNK, Table.QUEUE_CLIENT, Table.CURSOR, Table.SESSION_STATE), 3),
+}
 
+CHUNK_INDEX = "CREATE INDEX chunk_order ON chunk (log, last_offset, last_position, last_ms)"
+RENEW_EPOCHS = "UPDATE log SET epoch = lower(hex(randomblob(8)))"
 META = "CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID"
 
 
@@ -69,7 +93,7 @@ def names(table: Table) -> tuple[str, ...]:
 
 def tables_of(version: int) -> list[Table]:
     """The tables of store format *version*, in the order in which they are made."""
-    return [table for table in Table if SINCE.get(table, 1) <= version]
+    return [table for table in Table if ADDED_IN_FORMAT.get(table, 1) <= version]
 
 
 def create_statements() -> list[str]:
@@ -78,7 +102,13 @@ def create_statements() -> list[str]:
         f"CREATE TABLE {table.name.lower()} (id INTEGER PRIMARY KEY, {', '.join((*blobs, *plain))})"
         for table, (blobs, plain) in COLUMNS.items()
     ]
-    return [META, *made, f"PRAGMA application_id = {APPLICATION_ID}", f"PRAGMA user_version = {FORMAT}"]
+    return [
+        META,
+        *made,
+        CHUNK_INDEX,
+        f"PRAGMA application_id = {APPLICATION_ID}",
+        f"PRAGMA user_version = {FORMAT}",
+    ]
 
 
 # Format -> the statements that make it of the format before.
@@ -90,6 +120,19 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
         "CREATE TABLE part (id INTEGER PRIMARY KEY, session INTEGER, run INTEGER, first INTEGER, "
         "count INTEGER, packet_id INTEGER)",
     ),
+    3: (
+        "CREATE TABLE log (id INTEGER PRIMARY KEY, name TEXT, epoch TEXT, defined_at REAL, used_at REAL, "
+        "oldest INTEGER, newest INTEGER, start_position INTEGER, end_position INTEGER, oldest_ms INTEGER, "
+        "last_ms INTEGER, synced INTEGER)",
+        "CREATE TABLE chunk (id INTEGER PRIMARY KEY, records BLOB, log INTEGER, first_offset INTEGER, "
+        "last_offset INTEGER, last_position INTEGER, last_ms INTEGER)",
+        "CREATE TABLE queue_client (id INTEGER PRIMARY KEY, name TEXT, user_name TEXT, persistent INTEGER, "
+        "defined_at REAL)",
+        "CREATE TABLE cursor (id INTEGER PRIMARY KEY, client TEXT, log_name TEXT, epoch TEXT, acked INTEGER, "
+        "outstanding TEXT)",
+        "CREATE TABLE session_state (id INTEGER PRIMARY KEY, value BLOB, key TEXT, encoding INTEGER)",
+        "CREATE INDEX chunk_order ON chunk (log, last_offset, last_position, last_ms)",
+    ),
 }
 
 
@@ -99,6 +142,13 @@ ROWS = 512  # for one statement at most; a power of two
 AT_ONCE = 1024 * 1024  # bytes of BLOBs for one statement, about
 PROBE = 65536  # bytes that must fit before a store that was full is tried with messages again
 PREPARED = 128  # statements that a connection remembers: each number of rows makes one for each table
+
+TRIM_LOGS = """
+    DELETE FROM chunk WHERE id IN (
+        SELECT chunk.id FROM json_each(?) AS trims CROSS JOIN chunk
+        WHERE log = CAST(trims.key AS INTEGER) AND last_offset < CAST(trims.value AS INTEGER)
+    )
+"""
 
 
 class Statement(NamedTuple):
@@ -125,6 +175,8 @@ def statements(batch: Batch, probe: bool = False) -> Iterator[Statement]:
             yield from _puts(table, changes, len(changes) - len(gone))
         if gone:
             yield Statement(_delete(table), [json.dumps(gone)])
+    if batch.trims:
+        yield Statement(TRIM_LOGS, [json.dumps(batch.trims)])
 
 
 def _puts(table: Table, changes: dict[int, Row | None], left: int) -> Iterator[Statement]:

@@ -13,16 +13,21 @@ from typing import Any
 
 from broker import system
 from broker.errors import StoreError
-from broker.store.base import Batch, Fsync, Row, StoreClock, Table
+from broker.store import chunk_queries
+from broker.store.base import Batch, Fsync, LogPoint, Row, StoreClock, Table
+from broker.store.rows import LAST_ID
 from broker.store.schema import (
     APPLICATION_ID,
     COLUMNS,
     FORMAT,
     MIGRATIONS,
     PREPARED,
+    RENEW_EPOCHS,
+    TRIM_LOGS,
     create_statements,
     names,
     statements,
+    tables_of,
 )
 
 log = logging.getLogger("broker.store")
@@ -32,6 +37,7 @@ BUSY_TIME = 5.0  # seconds that another program may hold the database's own writ
 PAGE = 4096  # bytes, about
 NEAR = 32  # rows with identifiers this near to each other are on one page, about
 OLDEST = (3, 32)  # of SQLite: the first that takes as many values in one statement as a batch has
+TABLE_CHECK_VERSION = (3, 33)  # the first SQLite that can check a single table
 CHECKED = 64 << 20  # bytes; a larger file is checked only after an unclean stop
 MERGE = 1000  # pages that the WAL grows by, about, until they are written to the database too
 FULL = ("SQLITE_FULL",)
@@ -69,6 +75,7 @@ class SqliteStore:
         self._lowest = lowest
         self._fsync: Fsync | None = None
         self._db: sqlite3.Connection | None = None
+        self._overwrites_deleted = False
         self._lock = -1
         self._identity = (0, 0)
         self._folder_changed = 0
@@ -101,7 +108,11 @@ class SqliteStore:
             self._check(db, clean=meta(db).get("clean") == 1)
         self._migrate(db)
         self._set_fsync(Fsync.ALWAYS)
-        db.execute("REPLACE INTO meta VALUES ('clean', 0), ('program', ?)", (self._program,))
+        boot_id = system.boot_id()
+        self._renew_epochs_after_power_loss(db, boot_id)
+        db.execute(
+            "REPLACE INTO meta VALUES ('clean', 0), ('program', ?), ('boot', ?)", (self._program, boot_id)
+        )
         # A sync may have failed when it was opened before, and its pages count as written since: all that is
         # in the WAL is written once more, the first page of a new file with it.
         self._write_wal_again()
@@ -120,6 +131,7 @@ class SqliteStore:
         if db.execute("PRAGMA journal_mode = WAL").fetchone() != ("wal",):
             raise StoreError(f"{self.path}: this file system cannot do WAL; choose another with store.path")
         db.execute("PRAGMA wal_autocheckpoint = 0")  # it says nothing of failures: see _merge
+        self._overwrites_deleted = db.execute("PRAGMA secure_delete").fetchone() == (1,)
         self._identity = identity(self.path)
         self._folder_changed = self._folder_time()
 
@@ -139,11 +151,18 @@ class SqliteStore:
 
     def _check(self, db: sqlite3.Connection, clean: bool) -> None:
         """Is the file whole? Cost: reads all of it, 0.6 ms a MB; not when it is large and was closed well."""
-        if clean and os.path.getsize(self.path) > CHECKED:
+        is_large = os.path.getsize(self.path) > CHECKED
+        if clean and is_large:
             return
         began = time.monotonic()
-        if found := wrong(db, "quick_check(10)"):
-            raise damaged(self.path, "; ".join(found))
+        checks = ["quick_check(10)"]
+        if is_large and sqlite3.sqlite_version_info >= TABLE_CHECK_VERSION:
+            tables = tables_of(db.execute("PRAGMA user_version").fetchone()[0])
+            checked = ["sqlite_master", "meta", *(table.name for table in tables if table is not Table.CHUNK)]
+            checks = [f"quick_check('{name}')" for name in checked]
+        for check in checks:
+            if found := wrong(db, check):
+                raise damaged(self.path, "; ".join(found[:10]))
         if not clean:
             took = time.monotonic() - began
             log.info("%s was not closed properly; checked in %.2f s: sound", self.path, took)
@@ -158,12 +177,41 @@ class SqliteStore:
             db.execute(f"PRAGMA user_version = {version}")
             db.execute("COMMIT")
 
+    def _renew_epochs_after_power_loss(self, db: sqlite3.Connection, boot_id: str) -> None:
+        """Give a new epoch to each log that may have lost committed records, whose offsets will be reused."""
+        previous = meta(db)
+        if previous.get("clean") == 1 or previous.get("boot") == boot_id:
+            return
+        if count := db.execute(f"{RENEW_EPOCHS} WHERE NOT synced").rowcount:
+            log.warning(
+                "%s: the machine restarted while the store was open; %d queues or streams with store.fsync "
+                "below 'always' have a new epoch, and their consumers restart at the oldest message",
+                self.path,
+                count,
+            )
+
     # ---- reading
 
     def read(self, table: Table) -> Iterable[tuple[int, Row]]:
         """All rows by identifier, over a connection of its own: the writer is not in the way."""
         with explained(self.path), contextlib.closing(connect(self.path, "ro")) as db:
             yield from rows_of(db, table)
+
+    def last_id(self, table: Table) -> int:
+        """See DurableStore. Like `read`, it may be called while the writer thread runs."""
+        with explained(self.path), contextlib.closing(connect(self.path, "ro")) as db:
+            query = f"SELECT max(id) FROM {table.name.lower()} WHERE id <= {LAST_ID}"
+            return db.execute(query).fetchone()[0] or 0
+
+    def read_chunks(self, log_id: int, start: int, count: int, size: int) -> list[bytes]:
+        """See DurableStore."""
+        with explained(self.path):
+            return chunk_queries.read_chunks(self._connection, log_id, start, count, size)
+
+    def find_chunk(self, log_id: int, point: LogPoint, newest: int) -> bytes | None:
+        """See DurableStore."""
+        with explained(self.path):
+            return chunk_queries.find_chunk(self._connection, log_id, point, newest)
 
     # ---- writing
 
@@ -195,12 +243,26 @@ class SqliteStore:
         db.execute("BEGIN IMMEDIATE")
         try:
             for sql, cells, _ in todo:
-                db.execute(sql, cells)
+                if sql is TRIM_LOGS:
+                    self._trim_logs(cells)
+                else:
+                    db.execute(sql, cells)
             db.execute("COMMIT")
         except BaseException:
             if db.in_transaction:
                 db.execute("ROLLBACK")
             raise
+
+    def _trim_logs(self, parameters: list[Any]) -> None:
+        """Delete old chunks. Some builds overwrite freed pages, which would need as much room in the WAL."""
+        db = self._connection
+        if self._overwrites_deleted:
+            db.execute("PRAGMA secure_delete = OFF")
+        try:
+            self._grown += db.execute(TRIM_LOGS, parameters).rowcount
+        finally:
+            if self._overwrites_deleted:
+                db.execute("PRAGMA secure_delete = ON")
 
     def _set_fsync(self, fsync: Fsync) -> None:
         fsync = max(fsync, self._lowest)
@@ -301,7 +363,7 @@ class SqliteStore:
                 if self._db is not None and not self._failing:
                     self._set_fsync(Fsync.ALWAYS)
                     self._db.execute("REPLACE INTO meta VALUES ('clean', 1)")
-                    self._db.execute("DELETE FROM meta WHERE key = 'probe'")
+                    self._db.execute("DELETE FROM meta WHERE key IN ('probe', 'boot')")
                     self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         finally:
             self._close_all()

@@ -38,6 +38,9 @@ class FakeStore:
     def read(self, table: Table) -> Iterable[tuple[int, Row]]:
         return sorted(self.rows[table].items())
 
+    def last_id(self, table: Table) -> int:
+        return max(self.rows[table], default=0)
+
     def write(self, batch: Batch) -> None:
         if self.failure is not None:
             raise self.failure

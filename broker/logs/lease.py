@@ -1,0 +1,73 @@
+"""Leases: the exclusive right to read as one client and move its cursors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from broker.errors import SessionActive
+
+
+@dataclass(eq=False, slots=True)
+class Lease:
+    """One grant. Cursors refuse changes made with a lease that was released or taken over."""
+
+    name: str
+    holder: object
+    token: int  # higher for each later grant
+    node: str
+    connected_at: float  # Unix time
+    on_lost: Callable[[], object] | None = field(repr=False)
+    _leases: Leases = field(repr=False)
+    is_held: bool = True
+
+    def release(self) -> None:
+        """Give the lease up. Do nothing if it has already ended."""
+        self._leases.release(self)
+
+
+class Leases:
+    """The current leases. Their holders live in this process, so leases are not stored or renewed."""
+
+    def __init__(self, node: str, wall: Callable[[], float]) -> None:
+        self._node = node
+        self._wall = wall
+        self._held: dict[str, Lease] = {}
+        self._last_token = 0
+        self.on_release: Callable[[], None] = lambda: None
+
+    def __iter__(self) -> Iterator[Lease]:
+        return iter(tuple(self._held.values()))
+
+    def get(self, name: str) -> Lease | None:
+        return self._held.get(name)
+
+    def acquire(
+        self,
+        name: str,
+        holder: object = None,
+        *,
+        takeover: bool = False,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Lease:
+        """Grant the lease on client *name*.
+
+        If it is held, raise SessionActive, or with *takeover* end that lease and call its `on_lost`.
+        """
+        previous = self._held.get(name)
+        if previous is not None and not takeover:
+            raise SessionActive(previous.node, previous.connected_at)
+        self._last_token += 1
+        lease = Lease(name, holder, self._last_token, self._node, self._wall(), on_lost, self)
+        self._held[name] = lease
+        if previous is not None:
+            previous.is_held = False
+            if previous.on_lost is not None:
+                previous.on_lost()
+        return lease
+
+    def release(self, lease: Lease) -> None:
+        if lease.is_held:
+            lease.is_held = False
+            del self._held[lease.name]
+            self.on_release()

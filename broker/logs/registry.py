@@ -1,0 +1,245 @@
+"""All logs of one broker, by name."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
+from broker.logs.appends import Append, Appender
+from broker.logs.clients import QueueClients
+from broker.logs.lease import Leases
+from broker.logs.log import Log
+from broker.logs.policy import LogPolicy, Retention
+from broker.logs.session_states import SessionStates
+from broker.logs.storage import RECORD_OVERHEAD_BYTES, LogStorage
+from broker.packet.message import Message
+from broker.store.base import Table
+from broker.store.budget import ByteBudget
+from broker.store.journal import Journal
+
+logger = logging.getLogger("broker.store")
+
+LOG_OVERHEAD_BYTES = 1000  # the Python objects of an empty log
+LOGS_PER_STEP = 200  # retention yields to the event loop after this many
+
+
+class Logs:
+    """Defines, appends to and deletes logs. A log's name is a Topic Name, which the caller validates."""
+
+    def __init__(
+        self,
+        journal: Journal,
+        budget: ByteBudget,
+        wall: Callable[[], float] = time.time,
+        *,
+        cursor_interval: float = 0.1,
+        maximum_clients: int = 0,
+        node: str = "local",
+    ) -> None:
+        self._journal = journal
+        self._storage = LogStorage(journal, budget, wall)
+        self._appender = Appender(self._storage, self.delete)
+        self._logs: dict[str, Log] = {}
+        self._policies = {"": LogPolicy()}
+        self.leases = Leases(node, wall)
+        self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
+        self.session_states = SessionStates(self._storage)
+        self.on_change: Callable[[str], object] = lambda name: None  # a log was defined or deleted
+        journal.participant = self._appender
+
+    def set_policy(self, prefix: str, policy: LogPolicy) -> None:
+        """Apply *policy* to names that start with *prefix*; the longest prefix wins. Call before `start`."""
+        self._policies[prefix] = policy
+
+    def _policy_for(self, name: str) -> LogPolicy:
+        return self._policies[max(filter(name.startswith, self._policies), key=len)]
+
+    async def start(self) -> None:
+        """Load everything except the records. The journal must be started."""
+        store = self._journal.store
+        if store is None:
+            return
+        self._journal.mark_id_used(store.last_id(Table.CHUNK))
+        async for row_id, row in self._storage.load(Table.LOG):
+            self._add(row_id, row.values[0]).restore(row)
+            self.on_change(row.values[0])
+        await self.clients.load(self._logs)
+        await self.session_states.load()
+
+    async def stop(self) -> None:
+        """End background reads and pass the cursors to the journal, which the caller stops next."""
+        self.clients.flush()
+        await self._storage.cancel_tasks()
+
+    async def sync(self) -> None:
+        """Wait until all changes so far, cursors included, are committed. Raise StoreUnavailable."""
+        journal = self._journal
+        before = journal.change_count
+        self.clients.flush()
+        await journal.wait_committed(journal.require_commit(before) or journal.pending_batch)
+
+    def gauges(self) -> dict[str, int | str]:
+        return {
+            "logs/count": len(self._logs),
+            "logs/bytes": sum(policy.size for policy in set(self._policies.values())),
+            "logs/memory": self._storage.memory_bytes,
+        }
+
+    # ---- defining and deleting
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._logs
+
+    def __iter__(self) -> Iterator[Log]:
+        return iter(tuple(self._logs.values()))
+
+    def get(self, name: str) -> Log | None:
+        return self._logs.get(name)
+
+    def open(self, name: str) -> Log:
+        """Return the log, defining it if necessary. Raise QuotaExceeded or StoreUnavailable."""
+        log = self._logs.get(name)
+        if log is None:
+            self._journal.check_open()
+            self._journal.check_writable()
+            self._policy_for(name).check_room(1, 0)
+            self._storage.check_memory(LOG_OVERHEAD_BYTES + len(name))
+            log = self._define(name)
+        log.is_provisional = False
+        return log
+
+    def delete(self, name: str) -> bool:
+        """Delete a log and its records. Return False if it does not exist."""
+        log = self._logs.pop(name, None)
+        if log is None:
+            return False
+        log.destroy()
+        log.policy.count -= 1
+        self._storage.release(LOG_OVERHEAD_BYTES + len(name))
+        self._journal.require_fsync(log.fsync)
+        self.on_change(name)
+        return True
+
+    def _add(self, row_id: int, name: str) -> Log:
+        log = self._logs[name] = Log(self._storage, row_id, name, self._policy_for(name))
+        log.policy.count += 1
+        self._storage.reserve(LOG_OVERHEAD_BYTES + len(name))
+        return log
+
+    def _define(self, name: str) -> Log:
+        log = self._add(self._journal.new_id(), name)
+        log.is_provisional = True
+        log.save()
+        self._journal.require_fsync(log.fsync)
+        self.on_change(name)
+        return log
+
+    # ---- appending
+
+    def append(
+        self,
+        names: Sequence[str],
+        message: Message,
+        *,
+        expect: int | None = None,
+        owned: bool = False,
+        on_commit: Callable[[Append], object] | None = None,
+    ) -> Append:
+        """Append *message* to all the named logs or to none, defining them if necessary.
+
+        With *expect*, append only if that is the last offset of the one log, counting appends that are
+        waiting for their commit. An *owned* message is one that the broker has already accepted: it is
+        exempt from quotas, and after a failed commit it is appended again, possibly at another offset.
+
+        Raise Conflict, QuotaExceeded or StoreUnavailable without changing anything.
+        """
+        if len(names) > 1:
+            names = list(dict.fromkeys(names))
+        logs = [self._logs[name] for name in names if name in self._logs]
+        timestamp_ms, encoded = self._appender.encode(logs, message)
+        self._journal.check_open()
+        if expect is not None:
+            self._check_head(names, expect)
+        if not owned:
+            self._check_room(names, len(encoded))
+        if len(logs) < len(names):
+            logs = [self._logs.get(name) or self._define(name) for name in names]
+        stored = message.with_()  # without the frames that routing caches on the original
+        stored.retain = False
+        append = Append(logs, stored, owned, on_commit)
+        self._appender.stage(append, timestamp_ms, encoded)
+        return append
+
+    def check_append(self, names: Sequence[str], message: Message, expect: int | None = None) -> None:
+        """Raise the error that `append` would raise now, if any."""
+        names = list(dict.fromkeys(names))
+        _, encoded = self._appender.encode([], message)
+        self._journal.check_open()
+        if expect is not None:
+            self._check_head(names, expect)
+        self._check_room(names, len(encoded))
+
+    def _check_head(self, names: Sequence[str], expect: int) -> None:
+        log = self._logs.get(names[0])
+        newest = log.newest if log else 0
+        if len(names) > 1:
+            reason = f"expect needs exactly one queue, got {len(names)}"
+        elif expect == (log.staged_newest if log else 0):
+            return
+        elif expect == newest:
+            reason = f"expected newest index {expect}, but another append is in progress"
+        else:
+            reason = f"expected newest index {expect}, but it is {newest}"
+        raise Conflict(reason, reason_string=reason)
+
+    def _check_room(self, names: Sequence[str], size: int) -> None:
+        self._journal.check_writable()
+        memory = (size + RECORD_OVERHEAD_BYTES) * len(names)
+        needs: dict[LogPolicy, tuple[int, int]] = {}
+        for name in names:
+            log = self._logs.get(name)
+            policy = self._policy_for(name) if log is None else log.policy
+            new_logs, new_bytes = needs.get(policy, (0, 0))
+            if log is None:
+                new_logs += 1
+                memory += LOG_OVERHEAD_BYTES + len(name)
+                _check_fits(name, policy.retention_for(name), 1, size)
+            elif log.retention.reject:
+                _check_fits(name, log.retention, log.staged_newest + 2 - log.oldest, log.staged_size + size)
+            else:  # older records make room, but retention must not drop this one immediately
+                _check_fits(name, log.retention, 1, size)
+            new_bytes += size
+            policy.check_room(new_logs, new_bytes)
+            needs[policy] = (new_logs, new_bytes)
+        self._storage.check_memory(memory)
+
+    # ---- retention
+
+    async def enforce_retention(self) -> None:
+        """Trim every log to its limits and delete the logs that have expired."""
+        for count, log in enumerate(self, 1):
+            try:
+                await log.enforce_retention()
+            except StoreUnavailable as error:
+                logger.error("cannot apply retention to %.100r: %s", log.name, error)
+            now = float(self._storage.wall())
+            if log.readers or log.staged_newest >= log.oldest or self.clients.has_cursor_on(log.name):
+                log.used_at = now
+            elif 0 < log.retention.expiry <= now - log.used_at and not log.deleted:
+                self.delete(log.name)
+            if count % LOGS_PER_STEP == 0:
+                await asyncio.sleep(0)
+
+
+def _check_fits(name: str, retention: Retention, count: int, size: int) -> None:
+    if 0 < retention.maximum_messages < count:
+        limit = f"maximum_messages = {retention.maximum_messages}"
+    elif 0 < retention.maximum_bytes < size:
+        limit = f"maximum_bytes = {retention.maximum_bytes}"
+    else:
+        return
+    reason = "the queue is full" if count > 1 else "the message is larger than the queue"
+    raise QuotaExceeded(f"cannot append to {name!r:.100}: {reason} ({limit})", reason_string=reason)

@@ -1,0 +1,157 @@
+"""The resources that all logs of a broker share: memory, the store and background tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from typing import Any, Protocol
+
+from broker.errors import QuotaExceeded, StoreError, StoreUnavailable
+from broker.store.base import LogPoint, Row, Table
+from broker.store.budget import ByteBudget
+from broker.store.chunks import Record, decode_chunk
+from broker.store.journal import Journal
+from broker.store.rows import fault
+
+logger = logging.getLogger("broker.store")
+
+RECORD_OVERHEAD_BYTES = 400  # the Python objects of one record in memory
+MAX_TAIL_BYTES = 16 << 20  # committed records that all stored logs together keep in memory
+MAX_READ_BYTES = 256 << 10
+LOW_MEMORY_READ_RECORDS = 16
+MAX_CONCURRENT_READS = 2  # reads share the writer thread, so a commit waits behind this many at most
+ROWS_PER_STEP = 1000
+
+
+def memory_cost(records: Sequence[Record]) -> int:
+    """Return the bytes that consecutive *records* count for in the memory budget."""
+    if not records:
+        return 0
+    size = records[-1].position + records[-1].size - records[0].position
+    return size + len(records) * RECORD_OVERHEAD_BYTES
+
+
+def is_at_or_after(record: Record, point: LogPoint) -> bool:
+    return (
+        record.offset >= point.offset
+        and record.position >= point.position
+        and record.timestamp_ms >= point.timestamp_ms
+    )
+
+
+class CachedTail(Protocol):
+    def shrink_tail(self) -> None:
+        """Drop some of the oldest records from memory."""
+
+
+class LogStorage:
+    """Accounts for the records in memory and reads the others from the store."""
+
+    def __init__(self, journal: Journal, budget: ByteBudget, wall: Callable[[], float]) -> None:
+        self.journal = journal
+        self.budget = budget
+        self.wall = wall
+        self.is_durable = journal.has_store
+        self.memory_bytes = 0  # committed and uncommitted records
+        self.tail_bytes = 0  # committed records only
+        self.tails: OrderedDict[CachedTail, None] = OrderedDict()  # least recently appended first
+        self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    # ---- memory
+
+    def check_memory(self, size: int) -> None:
+        """Raise QuotaExceeded if logs would use over half the budget. Their readers need the rest."""
+        budget = self.budget
+        if self.memory_bytes + size > budget.maximum // 2 or not budget.has_room(size):
+            raise QuotaExceeded(
+                f"no memory left for queues and streams (capacity.maximum_bytes = {budget.maximum})",
+                reason_string="memory limit reached",
+            )
+
+    def reserve(self, size: int) -> None:
+        self.memory_bytes += size
+        self.budget.reserve(size)
+
+    def release(self, size: int) -> None:
+        self.memory_bytes -= size
+        self.budget.release(size)
+
+    def evict_tails(self, appended: CachedTail) -> None:
+        """Bring the tails back within their limit, shrinking *appended* last."""
+        self.tails[appended] = None
+        self.tails.move_to_end(appended)
+        limit = min(MAX_TAIL_BYTES, self.budget.maximum // 16)
+        while self.tail_bytes > limit:
+            next(iter(self.tails)).shrink_tail()
+
+    # ---- the store
+
+    async def load(self, table: Table) -> AsyncIterator[tuple[int, Row]]:
+        """Yield the valid rows of *table* at start-up. Invalid rows are logged and stay in the file."""
+        store = self.journal.store
+        if store is None:
+            return
+        for count, (row_id, row) in enumerate(store.read(table), 1):
+            if problem := fault(table, row_id, row):
+                logger.error("%s: ignoring %s row %d: %s", store.path, table.name.lower(), row_id, problem)
+            else:
+                self.journal.mark_id_used(row_id)
+                yield row_id, row
+            if count % ROWS_PER_STEP == 0:
+                await asyncio.sleep(0)
+
+    async def read(self, log_id: int, start: int, limit: int) -> list[Record]:
+        """Return up to *limit* consecutive stored records, from the first at or after *start*."""
+        async with self._read_slots:
+            if self.budget.used > self.budget.maximum // 2:
+                limit = min(limit, LOW_MEMORY_READ_RECORDS)
+            chunks = await self.journal.query(
+                lambda store: store.read_chunks(log_id, start, limit, MAX_READ_BYTES)
+            )
+        if not chunks:
+            return []
+        records = [record for record in self._decode(chunks[0]) if record.offset >= start]
+        for chunk in chunks[1:]:
+            if not 0 < len(records) < limit:
+                break
+            try:
+                following = self._decode(chunk)
+            except StoreUnavailable:
+                break  # the read that starts at this chunk reports the damage
+            if following[0].offset != records[-1].offset + 1:
+                break  # a hole left by a salvage
+            records += following
+        return records[:limit]
+
+    async def find(self, log_id: int, point: LogPoint, newest: int) -> Record | None:
+        """Return the first stored record at or after *point*, up to offset *newest*."""
+        async with self._read_slots:
+            chunk = await self.journal.query(lambda store: store.find_chunk(log_id, point, newest))
+        for record in [] if chunk is None else self._decode(chunk):
+            if is_at_or_after(record, point) and record.offset <= newest:
+                return record
+        return None
+
+    def _decode(self, chunk: bytes) -> list[Record]:
+        try:
+            return decode_chunk(chunk, self.journal.clock_offset)
+        except ValueError as error:
+            text = f"stored records are damaged ({error}); stop the broker and run `pybroker store salvage`"
+            raise StoreUnavailable(StoreError(text)) from None
+
+    # ---- background tasks
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run *work* until it ends or `cancel_tasks` is called."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def cancel_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
