@@ -123,7 +123,7 @@ class Client:
         self.session: Session | None = None
         self.phase = Phase.NEW
         self.close_reason: MqttError | None = None  # the first reason wins
-        self.read_state: int = ReadState.IDLE
+        self.read_state = ReadState.IDLE
         self.reader: PacketReader | None = None  # borrowed from a pool while there is input to decode
         self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
         self.last_packet_at = 0.0  # before CONNECT, the time at which the connection was accepted
@@ -197,6 +197,11 @@ class Client:
     def handler_running(self) -> bool:
         """True while the broker is busy with this client's packets and reads no further ones."""
         return self.last_packet_at == HANDLER_RUNNING
+
+    @property
+    def blocked(self) -> bool:
+        """True while the client's socket accepts no more bytes."""
+        return self.output.blocked
 
     @property
     def full(self) -> bool:
@@ -494,7 +499,8 @@ class Client:
         else:
             data = message.frame(self.version, 0, retain)[0]
         context.stats.publish_sent += 1
-        self.count_publish_sent(1)
+        if self.cached_info is not None:
+            self.cached_info.publish_sent += 1
         if self.phase is CLOSED:
             return True
         if context.on_delivered is not None:
@@ -585,7 +591,11 @@ class Client:
         self, first_byte: int, packet_id: int, after: int = 0, subject: AckSubject = None
     ) -> None:
         """Queue a successful PUBACK, PUBREC, PUBREL or PUBCOMP without creating a packet object."""
-        self._queue_ack(SUCCESS_ACK.pack(first_byte, 2, packet_id), after, subject)
+        data = SUCCESS_ACK.pack(first_byte, 2, packet_id)
+        if after or self.output.backpressure.gate or self.phase is CLOSED:
+            self._queue_ack(data, after, subject)
+        else:
+            self.output.put_control(data)
 
     def send_ack(self, packet: Packet, after: int, subject: AckSubject = None) -> None:
         """Queue an acknowledgement with any Reason Code. See `OutputQueue.put_after_commit`."""
@@ -752,11 +762,6 @@ class Client:
         if self.optional.inbound_aliases is not None:
             self.optional.inbound_aliases.clear()
         self._connection.close()
-
-    # ---- temporary: forwards the former methods of Client until all callers use `output`
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.output, name)
 
 
 def time_slice_deadline(stats: Stats) -> float:

@@ -40,8 +40,7 @@ LOW_MEMORY_UNREAD_CONTROL_BYTES: Final = 1024
 MAX_GATED_ACKS: Final = 4096
 
 MAX_WITHHELD_BYTES: Final = 5 * 65535  # one acknowledgement for every Packet Identifier
-UNCHARGED_PACKETS: Final = 256  # beyond these, the budget also counts each waiting packet's object
-PACKET_OVERHEAD_BYTES: Final = 56
+MAX_JOINED_BYTES: Final = 2048  # small waiting packets are joined into chunks of up to this size
 
 # One unit of cost is about one retained message. All clients with a feed share the allowance.
 FEED_COST_PER_ITERATION: Final = 64
@@ -88,14 +87,16 @@ class Backpressure:
 
     __slots__ = (
         "blocked", "blocked_bytes", "blocked_since", "control_bytes", "cork_batch", "full", "gate",
-        "gated_bytes", "hold_future", "last_completed_count", "last_pending_bytes", "pending_reserved_bytes",
-        "read_waker", "retained_feeds", "withheld", "write_loop_running", "write_waker",
+        "gated_bytes", "hold_future", "joined_count", "last_completed_count", "last_pending_bytes",
+        "pending_reserved_bytes", "read_waker", "retained_feeds", "withheld", "write_loop_running",
+        "write_waker",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.blocked = False
         self.full = False
         self.control_bytes = 0  # control packets queued since the socket blocked
+        self.joined_count = 0  # waiting packets that were joined to the one before them
         self.cork_batch = 0
         self.gate: deque[GateEntry] | None = None
         self.hold_future: asyncio.Future[None] | None = None  # the first gate entry waits for it
@@ -268,24 +269,28 @@ class OutputQueue:
         self.put(data, count)
 
     def _reserve_blocked(self, size: int) -> None:
-        """Charge a packet that has to wait to the memory budget, and update `full`."""
+        """Charge the newest packet, which has to wait, to the memory budget, and update `full`."""
         if self.closed:
             self.discard()
             return
-        if len(self._packets) > UNCHARGED_PACKETS:
-            size += PACKET_OVERHEAD_BYTES
         state = self._ensure_backpressure()
+        packets = self._packets
+        # A tiny packet's object takes many times the memory that the budget counts for it.
+        if len(packets) > 1 and len(packets[-2]) + size <= MAX_JOINED_BYTES:
+            packets[-2:] = [b"".join(packets[-2:])]
+            state.joined_count += 1
         state.blocked_bytes += size
         self._context.budget.reserve(size)
         limits = self._context.limits
         unsent_bytes = self._queued_bytes + self._connection.pending()
-        too_many_packets = 0 < limits.maximum_outbound_packets <= len(self._packets)
+        too_many_packets = 0 < limits.maximum_outbound_packets <= len(packets) + state.joined_count
         state.full = too_many_packets or unsent_bytes >= limits.maximum_outbound_bytes
 
     def _release_blocked(self) -> None:
         if self.backpressure is not NO_BACKPRESSURE:
             self._context.budget.release(self.backpressure.blocked_bytes)
             self.backpressure.blocked_bytes = 0
+            self.backpressure.joined_count = 0
 
     # ---- slowing the client down
 

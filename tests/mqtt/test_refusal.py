@@ -198,7 +198,7 @@ def test_silent_refusal_is_silent_about_credentials_alone(code: int, version: Ve
         assert answer == encode_connack_refusal(MqttError("", code), version, None, Protocol())
 
 
-WHAT_HAPPENED = (AcknowledgeOnly, DisconnectedByClient, StreamEnded)  # for us: no peer is told of these
+WHAT_HAPPENED = (AcknowledgeOnly, DisconnectedByClient, errors.ProbeEnded, StreamEnded)  # never sent
 
 
 def test_every_error_class_has_its_code() -> None:

@@ -19,9 +19,8 @@ from typing import Any
 import pytest
 
 from broker.core.rate_limits import MAX_TRACKED_CLIENT_IDS
-from broker.mqtt.fastlane.connect import MAX_CACHED_OPTIONS
-from broker.mqtt.fastlane.runs import MAX_CACHED_PROPERTY_BLOCKS
-from broker.mqtt.identity import MAX_INTERNED_OPTIONS
+from broker.mqtt.client_state import MAX_INTERNED_OPTIONS
+from broker.mqtt.fastlane.properties import MAX_CACHED_PROPERTY_BLOCKS
 from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
@@ -54,7 +53,6 @@ BOUNDED: dict[str, int] = {
     "all SharedEmptyInflight": MAX_SHARED_EMPTY_TABLES,
     "all ConnectOptions": MAX_INTERNED_OPTIONS,
     "all Options": SHARED,
-    **dict.fromkeys(("ConnectPath._options", "ConnectOptions"), MAX_CACHED_OPTIONS),
     **dict.fromkeys(("Peers._last", "all Peer"), 3 * PEERS),  # listeners
     "Peer": 3 * PEERS * len(Peer._fields),  # as tuples they are tables
     "Poll._connections": 20_000,  # the highest descriptor that there was

@@ -1,4 +1,4 @@
-"""Sending: the OutputQueue of a Client that is connected, over a Wire, with what it does told."""
+"""A connected Client on a Wire, for testing its OutputQueue."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ EXPIRED = Message("t", b"", 1, expires_at=-1.0)
 
 
 class Sending:
-    """Its `outbound`, and how often that told the client to go on: in as many turns of the loop, that is."""
+    """Exposes `output`, and counts the loop iterations in which it told the client to resume sending."""
 
     alive = 0
 

@@ -1,1 +1,1 @@
-"""The fast lane: packets for which every decision is made already; see lane.py."""
+"""The fast lane handles packets that need no decision without decoding them. Start with lane.py."""

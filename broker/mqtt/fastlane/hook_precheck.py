@@ -1,348 +1,294 @@
-"""What hooks say before the fast lane takes something: who may publish where, and what of each message."""
+"""Runs the publish hooks ahead of the fast lane, and reports forwarded packets to `on_taken_run`.
+
+`on_publish` and `on_publish_received` must see every message, but they usually let it pass. `HookPrecheck`
+calls them for one packet after another. A message that passes unchanged and without waiting is *approved*,
+and the approved packets are then forwarded together as bytes. Two rules hide this batching from hooks:
+
+- Hooks run once per message. If a message has to go to the PUBLISH handler after all, its result is passed
+  along in `client.optional.prechecked`.
+- When a hook uses the broker, `flush_pending` first delivers the messages that were approved earlier.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from time import monotonic
-from typing import Any, Final
+from typing import Final
 
 from broker.errors import MqttError
+from broker.hook.context import ConnectionContext
 from broker.mqtt.client import Client
+from broker.mqtt.client_state import HookResult
+from broker.mqtt.fastlane.current_read import CurrentRead
 from broker.mqtt.fastlane.route_cache import RouteCache
+from broker.mqtt.fastlane.runs import MQTT_5, PUBLISH_0, PUBLISH_1, TYPE_MASK
 from broker.mqtt.fastlane.uniform import UniformPath
 from broker.mqtt.state import MqttState
-from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Publish
 from broker.packet.raw import packet_bounds
 from broker.packet.wire import TopicNames
 
-PUBLISH_0: Final = 0x30  # first bytes
-PUBLISH_1: Final = 0x32
-HOOK_SECONDS_PER_READ: Final = 0.002  # seconds for hooks that are asked about the messages of one read
+HOOK_SECONDS_PER_READ: Final = 0.002  # after this, the handlers run the hooks, in time slices
 
-
-class AllowedTopics:
-    """Where the client that is served may publish, as far as hooks were asked. One for all clients.
-
-    A hook may do whatever it likes while it is asked. So a run stops at a topic that nobody was asked about;
-    when all that it collected is handed over the hooks are asked, and a new run begins.
-    """
-
-    __slots__ = (
-        "_core",
-        "_names",
-        "_permissions",
-        "_route_cache",
-        "check_topic",
-        "topics",
-        "unchecked_topic",
-    )
-
-    def __init__(
-        self,
-        core: MqttState,
-        route_cache: RouteCache,
-        names: TopicNames,
-        check_topic: Callable[[MqttState, str], None],
-    ) -> None:
-        """See FastLane."""
-        self._core = core
-        self._route_cache = route_cache
-        self._names = names
-        self.check_topic = check_topic
-        self._permissions = core.access.permissions
-        self.topics: set[bytes] | None = None  # as raw bytes with their length; None: everywhere
-        self.unchecked_topic = b""  # the one at which a run has stopped
-
-    def begin_read(self, client: Client) -> None:
-        """A read of *client* begins."""
-        if self._permissions is not None:
-            self.topics, self.unchecked_topic = self._permissions.allowed_topics(client.info), b""
-
-    def authorize_unchecked(self, client: Client) -> bool:
-        """Ask about the topic at which a run has stopped; whether another one may begin with it.
-
-        If not, all else is the readable lane's, which asks once more.
-        """
-        topic, permissions = self.unchecked_topic, self._permissions
-        assert permissions is not None
-        try:
-            topic_name = self._names[topic[2:]]
-            self.check_topic(self._core, topic_name or "$")
-            permissions.check(client.info, topic_name)
-        except MqttError:
-            return False
-        self.begin_read(client)
-        if not self._route_cache.is_current:  # a hook has subscribed
-            self._route_cache.clear()
-        return not client.is_closing and topic in permissions.allowed_topics(client.info)
+PublishHandler = Callable[[MqttState, Client, Publish], Awaitable[None] | None]
 
 
 class RunNotifier:
-    """What was taken of a read, and hooks that hear of runs (`on_taken_run`) have not heard of yet."""
-
-    __slots__ = ("_at", "_before", "_hooks", "_stats", "enabled")
+    """Tracks the part of a read that has not yet been reported to `on_taken_run` hooks."""
 
     def __init__(self, core: MqttState) -> None:
         self._hooks = core.hooks
         self._stats = core.stats
-        self._at = 0  # in the read
-        self._before = 0  # so many PUBLISH packets had been received then
+        self._start = 0
+        self._publish_count_at_start = 0
         self.enabled = core.hooks.has_on_taken_run
 
-    def start_at(self, at: int) -> None:
-        """All before *at* is told, or is nobody's business."""
-        self._at, self._before = at, self._stats.publish_received
+    def start_at(self, offset: int) -> None:
+        """Exclude the packets before *offset* from the next report."""
+        self._start = offset
+        self._publish_count_at_start = self._stats.publish_received
 
-    def notify(self, client: Client, data: bytes, at: int) -> None:
-        """The packets of *data* up to *at* were taken."""
+    def notify(self, client: Client, data: bytes, end: int) -> None:
+        """Report the packets up to *end*, if they include a PUBLISH."""
         if not self.enabled:
             return
-        count, packets = self._stats.publish_received - self._before, data[self._at : at]
-        self.start_at(at)
+        count = self._stats.publish_received - self._publish_count_at_start
+        packets = data[self._start : end]
+        self.start_at(end)
         if count:
             client.info.publish_received += count
             self._hooks.on_taken_run(client.info, packets, count)
 
 
 class HookPrecheck:
-    """PUBLISH while hooks look at each message: what they let pass as it is, at once, is taken like others.
-
-    They are asked about the messages of a read one after the other, by the same call as in the readable lane.
-    The first that is refused, changed or has to wait is left to that lane, with what was said of it. What was
-    let pass is taken then, together. To a hook it looks as if it had been taken before the next one was asked
-    about: what it does to the broker, or asks of it, comes behind (`flush_pending`, which the Broker calls).
-    50 topics, a hook that allows and one that logs, coroutines both: 6.7 us a message of QoS 0 and 13 of
-    QoS 1 packet by packet, 4.3 and 7.0 so (CPython 3.11, 2 cores).
-    """
-
-    __slots__ = (
-        "_allowed",
-        "_begin",
-        "_client",
-        "_consume_packets",
-        "_core",
-        "_data",
-        "_disturbed",
-        "_handle",
-        "_hooks",
-        "_left",
-        "_messages",
-        "_names",
-        "_route_cache",
-        "_run_notifier",
-        "_unchecked_topic",
-        "_uniform",
-        "_until",
-        "_upto",
-        "clock",
-        "enabled",
-    )  # fmt: skip
+    """Runs the publish hooks for QoS 0 and 1 packets without properties. Shared by all clients."""
 
     def __init__(
         self,
         core: MqttState,
         names: TopicNames,
         route_cache: RouteCache,
-        allowed: AllowedTopics,
+        read: CurrentRead,
         uniform: UniformPath,
         run_notifier: RunNotifier,
-        consume: Callable[[Client, bytes, bool, int, bool], int],
-        handle: Callable[[MqttState, Client, Publish], object],
+        consume_packets: Callable[[Client, bytes, int, bool, bool], int],
+        handle_publish: PublishHandler,
     ) -> None:
-        """*consume* is FastLane._consume_packets, *handle* the readable lane's handler of PUBLISH."""
+        """*consume_packets* is `FastLane._consume_packets`."""
+        hooks = core.hooks
         self._core = core
-        self._hooks = core.hooks
+        self._hooks = hooks
         self._names = names
         self._route_cache = route_cache
-        self._allowed = allowed
+        self._read = read
         self._uniform = uniform
         self._run_notifier = run_notifier
-        self._consume_packets = consume
-        self._handle = handle
-        self._client: Client | None = None  # while its messages are asked about
-        self._data = b""
-        self._begin = self._upto = 0  # in it: what was let pass, and not taken
-        self._messages: list[Message] = []  # the same
-        self._until = 0.0
-        self._disturbed = False  # a hook has done more than to look at a message
-        self._left = False  # the next packet is the readable lane's
-        self._unchecked_topic = b""  # see AllowedTopics
+        self._consume_packets = consume_packets
+        self._handle_publish = handle_publish
         self.clock: Callable[[], float] = monotonic
-        # Whoever has the last word, or holds what is let pass, is asked by the handler.
-        self.enabled = core.hooks.inspects_publish and not (
-            core.hooks.has_on_accepted or core.hooks.may_hold_acks
-        )
+        # Only the handlers call `on_accepted` and let hooks delay an acknowledgement.
+        self.enabled = hooks.inspects_publish and not (hooks.has_on_accepted or hooks.may_hold_acks)
 
-    @property
-    def hook_running(self) -> bool:
-        """A hook is at work."""
-        return self._client is not None
+        self.active_client: Client | None = None  # set while hooks are running for its messages
+        self._data = b""
+        self._deadline = 0.0
+        self._unchecked_topic = b""  # see `CurrentRead`, whose own field is reset by forwarding
+        # The approved messages that have not been delivered yet, and their position in `_data`.
+        self._approved: list[Message] = []
+        self._approved_start = 0
+        self._approved_end = 0
 
     def consume(self, client: Client, data: bytes) -> int:
-        """Where the packets end that were served, PUBLISH and others."""
-        at, end, allowed = 0, len(data), self._allowed
-        self._until = self.clock() + HOOK_SECONDS_PER_READ
-        while at < end:
-            begin = at
-            if data[at] & 0xF0 != PUBLISH_0:
-                at = self._consume_packets(client, data, False, at, True)
-                self._left = at == begin
-            else:
-                at = self._take_publishes(client, data, at)
-                if self._unchecked_topic:
-                    allowed.unchecked_topic = self._unchecked_topic
-                    self._left = not allowed.authorize_unchecked(client)
-            if self._left:
+        """Handle the leading packets of *data*, of any type, and return the offset after them."""
+        self._deadline = self.clock() + HOOK_SECONDS_PER_READ
+        size = len(data)
+        offset = 0
+        while offset < size and not client.is_closing:
+            if data[offset] & TYPE_MASK != PUBLISH_0:
+                start = offset
+                offset = self._consume_packets(client, data, offset, True, False)  # up to the next PUBLISH
+                if offset == start:
+                    break
+                continue
+            self._unchecked_topic = b""
+            offset = self._consume_publishes(client, data, offset)
+            if self._unchecked_topic:
+                if not self._read.authorize(client, self._unchecked_topic):
+                    break
+            elif offset < size and data[offset] & TYPE_MASK == PUBLISH_0:
                 break
-        return at
+        return offset
 
-    def _take_publishes(self, client: Client, data: bytes, at: int) -> int:
-        """Ask about the PUBLISH packets from *at* on, and take what may be; where that ends.
-
-        A coroutine may need a task (asyncio.timeout, say): without the client's own such hooks are not asked.
-        """
+    def _consume_publishes(self, client: Client, data: bytes, offset: int) -> int:
+        """Run the hooks and forward the approved packets. Return the offset after those forwarded."""
         hooks = self._hooks
-        in_place = hooks.outside_task or client.task is None or client.task is not asyncio.current_task()
-        self._left, self._unchecked_topic = (
-            (in_place and hooks.has_async_hooks) or bool(client.optional.prechecked),
-            b"",
-        )
-        if self._left:
-            return at
-        before, hooks.outside_task = hooks.outside_task, in_place
-        self._client, self._data, self._begin, self._upto = client, data, at, at
-        self._allowed.begin_read(client)
+        was_outside_task = hooks.outside_task
+        outside_task = was_outside_task or client.task is None or client.task is not asyncio.current_task()
+        if outside_task and hooks.has_async_hooks:
+            return offset  # a coroutine may need the client's own task, for example for asyncio.timeout()
+        if client.optional.prechecked:
+            return offset  # the hooks have already seen the next packet
+        hooks.outside_task = outside_task
+        self.active_client = client
+        self._data = data
+        self._approved_start = offset
+        self._approved_end = offset
+        self._read.load_permissions(client)
         try:
-            self._ask(client, data, at)
-            self._serve(client)
+            context = hooks.contexts.for_connection(client.info)
+            unapproved = context.run(self._run_hooks, context, client, data, offset)
+            self._forward_approved(client)
+            if unapproved is not None:
+                message, result = unapproved
+                _leave_to_handler(client, message, result)
         finally:
-            hooks.outside_task = before
-            self._client, self._data = None, b""
-            self._messages.clear()
-        return self._begin
+            hooks.outside_task = was_outside_task
+            self.active_client = None
+            self._data = b""
+            self._approved.clear()
+        return self._approved_start
 
-    def _ask(self, client: Client, data: bytes, at: int) -> None:
-        """Ask about one packet after the other, as long as they are let pass.
+    def _run_hooks(
+        self, context: ConnectionContext, client: Client, data: bytes, offset: int
+    ) -> tuple[Message, HookResult] | None:
+        """Approve packets from *offset* on. Return the first message not approved, with the hooks' result.
 
-        A hot path: the header is read in place, as in FastLane. PacketReader is the plain version.
+        The caller has entered *context*. Return None if the hooks approved every message they saw.
         """
-        size, is_v5, inspect = len(data), client.version is Version.MQTT_5, self._hooks.inspect_publish
-        info, client_id, now, until = client.info, client.client_id, self.clock, self._until
-        second, topic_name, last_topic, allowed = self._second(client), "", b"", self._allowed.topics
-        self._left, self._disturbed = True, False
-        while at + 4 < size:
-            first, length, start = data[at], data[at + 1], at + 2
-            if first != PUBLISH_0 and first != second:
+        is_v5 = client.version is MQTT_5
+        info = client.info
+        client_id = client.client_id
+        hooks = self._hooks
+        clock = self.clock
+        allowed_topics = self._read.allowed_topics
+        accepts_qos1 = self._core.config.limits.maximum_qos > 0 and self._uniform.qos1.accepts_from(client)
+        size = len(data)
+        previous_topic = b""
+        topic_name = ""
+        while offset + 4 < size and client.close_reason is None:
+            if data[offset] == PUBLISH_0:
+                qos = 0
+            elif data[offset] == PUBLISH_1 and accepts_qos1:
+                qos = 1
+            else:
                 break
+            length = data[offset + 1]
+            topic_start = offset + 2
             if length > 0x7F:
-                if not 0 < data[at + 2] < 0x80:
-                    return
-                length, start = length & 0x7F | data[at + 2] << 7, at + 3
-            end = start + length
-            topic_end = start + 2 + (data[start] << 8 | data[start + 1])
-            qos = first >> 1 & 1
-            payload_at = topic_end + 2 * qos + is_v5
-            if end > size or payload_at > end or (is_v5 and data[payload_at - 1]):
-                return
-            topic = data[start:topic_end]
-            if topic != last_topic:
-                if not self._is_ours(topic, is_v5, qos):
-                    return
-                last_topic, topic_name = topic, self._names[topic[2:]]
-            if allowed is not None and topic not in allowed:
+                if not 0 < data[offset + 2] < 0x80:
+                    break
+                length = length & 0x7F | data[offset + 2] << 7
+                topic_start = offset + 3
+            end = topic_start + length
+            topic_end = topic_start + 2 + (data[topic_start] << 8 | data[topic_start + 1])
+            payload_start = topic_end + 2 * qos + is_v5
+            if end > size or payload_start > end or (is_v5 and data[payload_start - 1]):
+                break
+            if qos and data[topic_end : topic_end + 2] == b"\0\0":
+                break
+
+            topic = data[topic_start:topic_end]
+            if topic != previous_topic:
+                if not self._may_forward(topic, is_v5, qos):
+                    break
+                previous_topic = topic
+                topic_name = self._names[topic[2:]]
+            # Check every message, because the previous hook call may have withdrawn the permission.
+            if allowed_topics is not None and topic not in allowed_topics:
                 self._unchecked_topic = topic
-                return
-            if now() > until or (qos and data[topic_end : topic_end + 2] == b"\0\0"):
-                return
-            message = Message(topic_name, data[payload_at:end], qos, False, NO_PROPERTIES, client_id)
+                break
+            if clock() > self._deadline:
+                break
+
+            message = Message(topic_name, data[payload_start:end], qos, False, NO_PROPERTIES, client_id)
             try:
-                found = inspect(info, message)
+                result = hooks.inspect_publish_in_context(context, info, message)
             except MqttError as refusal:
-                self._leave(client, message, refusal)
-                return
-            if found is not message or message.mark is not None:
-                self._leave(client, message, found)
-                return
-            self._messages.append(message)
-            at = self._upto = end
-            if self._disturbed:
-                self._disturbed = False
-                if client.is_closing:
-                    return
-        self._left = at < size and data[at] & 0xF0 == PUBLISH_0
+                return message, refusal
+            if result is not message or message.mark is not None:
+                return message, result
+            self._approved.append(message)
+            self._approved_end = end
+            offset = end
+        return None
 
-    def _second(self, client: Client) -> int:
-        """What else is asked about besides PUBLISH of QoS 0: its first byte; 0: nothing."""
-        core, session = self._core, client.session
-        shut = core.config.limits.maximum_qos == 0 or core.journal.failure is not None
-        return 0 if shut or session is None or session.inflight.has_held else PUBLISH_1
+    def _may_forward(self, topic: bytes, is_v5: bool, qos: int) -> bool:
+        """Return False if the encoded topic is already known to need the handlers."""
+        cache = self._route_cache
+        routes = cache.qos_1[is_v5] if qos else cache.qos_0[is_v5]
+        if topic in routes:
+            return routes[topic] is not None
+        return cache.can_bypass(topic)
 
-    def _is_ours(self, topic: bytes, is_v5: bool, qos: int) -> bool:
-        """Whether messages to *topic*, length included, may be taken, as far as is known."""
-        found: dict[bytes, Any] = (self._route_cache.qos_1 if qos else self._route_cache.qos_0)[is_v5]
-        if topic in found:
-            return found[topic] is not None
-        try:
-            self._allowed.check_topic(self._core, self._names[topic[2:]] or "$")
-        except MqttError:
-            return False
-        return True
-
-    def _leave(self, client: Client, message: Message, found: Any) -> None:
-        """The readable lane goes on with *message*, of which hooks have said *found*."""
-        self._serve(client)
-        optional = client.ensure_optional()
-        if optional.prechecked is None:
-            optional.prechecked = deque()
-        optional.prechecked.append((message, found))
-
-    def flush_pending(self) -> None:
-        """Take what was let pass: a hook looks at what the broker did, or does something to it."""
-        client, self._disturbed = self._client, True
-        if client is None:
-            return
-        self._serve(client)
-        self._run_notifier.notify(client, self._data, self._begin)
-        prechecked = client.optional.prechecked
-        while prechecked and not client.is_closing:
-            message: Message = prechecked[0][0]
-            packet = Publish(message.topic_name, message.payload, message.qos)
-            start, end = packet_bounds(self._data, self._begin)
-            if message.qos:
-                at = start + 2 + int.from_bytes(self._data[start : start + 2], "big")
-                packet.packet_id = int.from_bytes(self._data[at : at + 2], "big")
-            self._begin = end
-            self._core.stats.messages_received += 1
-            try:
-                self._handle(self._core, client, packet)
-            except MqttError as error:
-                client.fail(error)
-        self._run_notifier.start_at(self._begin)
-
-    def _serve(self, client: Client) -> None:
-        """Take what was let pass. What cannot be taken, for want of room say, is left, and is in
-        `prechecked`.
-        """
-        data, messages = self._data, self._messages
+    def _forward_approved(self, client: Client) -> None:
+        """Forward the approved packets. Any that the lane cannot take are left to the handler."""
+        messages = self._approved
         if not messages:
             return
-        if self._begin or self._upto < len(data):
-            data = data[self._begin : self._upto]
-        self._messages = []
-        if not self._route_cache.is_current:
-            self._route_cache.clear()
-        took, count = self._uniform.consume(client, data), len(messages)
-        if took < len(data):
-            took = self._consume_packets(client, data, False, took, False)
-        self._begin += took
-        if took < len(data):
-            count = at = 0
-            while at < took:
-                count, at = count + 1, packet_bounds(data, at)[1]
-            client.ensure_optional().prechecked = deque((message, message) for message in messages[count:])
-        if not self._run_notifier.enabled:  # else it counts them
-            client.info.publish_received += count
+        self._approved = []
+        packets = self._data[self._approved_start : self._approved_end]
+        self._route_cache.clear_if_stale()
+        end = self._uniform.consume(client, packets)
+        if end < len(packets):
+            end = self._consume_packets(client, packets, end, False, False)
+        self._approved_start += end
+        forwarded_count = len(messages)
+        if end < len(packets):
+            forwarded_count = _count_packets(packets, end)
+            for message in messages[forwarded_count:]:
+                _leave_to_handler(client, message, message)
+        if not self._run_notifier.enabled:  # otherwise the notifier counts them
+            client.info.publish_received += forwarded_count
+
+    def flush_pending(self) -> None:
+        """Deliver all approved messages now, because a hook is about to observe or change the broker."""
+        client = self.active_client
+        if client is None:
+            return
+        self._forward_approved(client)
+        self._run_notifier.notify(client, self._data, self._approved_start)
+        prechecked = client.optional.prechecked
+        while prechecked and not client.is_closing:
+            message, _ = prechecked[0]  # the handler removes the entry
+            self._handle_now(client, message)
+        self._run_notifier.start_at(self._approved_start)
+
+    def _handle_now(self, client: Client, message: Message) -> None:
+        """Call the PUBLISH handler for the oldest approved packet, whose message is *message*."""
+        data = self._data
+        topic_start, end = packet_bounds(data, self._approved_start)
+        self._approved_start = end
+        packet = Publish(message.topic_name, message.payload, message.qos)
+        if message.qos:
+            topic_end = topic_start + 2 + (data[topic_start] << 8 | data[topic_start + 1])
+            packet.packet_id = data[topic_end] << 8 | data[topic_end + 1]
+        self._core.stats.messages_received += 1
+        try:
+            pause = self._handle_publish(self._core, client, packet)
+        except MqttError as error:
+            client.fail(error)
+            return
+        if pause is not None:
+            # Flow control wants reading to pause, which only the read loop can do. Give it the next packet.
+            self._deadline = float("-inf")
+            if isinstance(pause, Coroutine):
+                pause.close()
+
+
+def _leave_to_handler(client: Client, message: Message, result: HookResult) -> None:
+    optional = client.ensure_optional()
+    if optional.prechecked is None:
+        optional.prechecked = deque()
+    optional.prechecked.append((message, result))
+
+
+def _count_packets(data: bytes, end: int) -> int:
+    count = 0
+    offset = 0
+    while offset < end:
+        _, offset = packet_bounds(data, offset)
+        count += 1
+    return count

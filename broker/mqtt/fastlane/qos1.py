@@ -1,85 +1,220 @@
-"""QoS 1 in the fast lane: packets to all who get them, and their PUBACKs to the publisher."""
+"""Forwards and acknowledges QoS 1 PUBLISH packets in runs.
+
+Packets are collected for each list of recipients. Every recipient then gets the whole run with consecutive
+Packet Identifiers of its own, or queues it if it is offline or has a backlog. If a durable session receives
+the run, the publisher's PUBACKs wait for the journal.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Final
 
+from broker.core.state import Core
 from broker.mqtt.client import Client
+from broker.mqtt.fastlane.current_read import CurrentRead
+from broker.mqtt.fastlane.properties import PropertyBlockCache
 from broker.mqtt.fastlane.recipients import AckedRecipients
-from broker.mqtt.fastlane.runs import MixedRun, UniformRun
-from broker.mqtt.state import MqttState
+from broker.mqtt.fastlane.route_cache import RouteCache
+from broker.mqtt.fastlane.runs import ACK_BYTES, MQTT_5, PUBLISH_1, MixedRun, UniformRun
 from broker.packet.raw import convert_publishes
+from broker.session.record import StoredRun
 from broker.session.runs import SentRun
-from broker.session.session import Session
+
+QOS1_PACKETS_PER_WORK: Final = 10
+PUBACK_HEADER: Final = b"\x40\x02"
 
 
 class Qos1Path:
-    """One for all clients, as the FastLane."""
+    """Forwards and acknowledges runs of QoS 1 packets. Shared by all clients."""
 
-    def __init__(self, core: MqttState) -> None:
-        self._budget = core.budget
+    def __init__(
+        self, core: Core, route_cache: RouteCache, read: CurrentRead, blocks: PropertyBlockCache
+    ) -> None:
         self._clock = core.clock
         self._journal = core.journal
         self._stats = core.stats
-        self._overhead = core.sessions.context.overhead
+        self._session_context = core.sessions.context
+        self._route_cache = route_cache
+        self._read = read
+        self._blocks = blocks
 
-    def has_room(self, recipients: AckedRecipients, size: int) -> bool:
-        """Whether packets of a read, *size* bytes at most, may be sent now: `audience.room` says how many."""
-        budget = self._budget
-        return recipients.update_free_slots(size, budget.pressure_from - budget.used, self._overhead)
+    def accepts_from(self, client: Client) -> bool:
+        """Return False if a packet might be refused: its identifier may be held, or the store has failed."""
+        session = client.session
+        return session is not None and not session.inflight.has_held and self._journal.failure is None
 
-    def send_pubacks(self, client: Client, answer: bytes, stored: Any) -> None:
-        """PUBACKs, which wait until the messages are *stored*, unless that is None."""
-        count = len(answer) // 4
-        if stored is not None or client.output.backpressure.gate:
-            after = 0 if stored is None else self._journal.require_commit(-1)
-            client.output.put_after_commit(after, answer, stored, count)
+    def consume(self, client: Client, data: bytes, offset: int) -> int:
+        """Forward and acknowledge the QoS 1 packets from *offset* on, and return the offset after them."""
+        if not self.accepts_from(client):
+            return offset
+        is_v5 = client.version is MQTT_5
+        allowed_topics = self._read.allowed_topics
+        routes = self._route_cache.qos_1[is_v5]
+        size = len(data)
+        collecting: list[AckedRecipients] = []
+        packet_ids: list[bytes] = []  # not yet acknowledged
+        recipients: AckedRecipients | None = None
+        previous_topic = b""
+        while offset + 6 < size and data[offset] == PUBLISH_1:
+            length = data[offset + 1]
+            topic_start = offset + 2
+            if length > 0x7F:
+                if not 0 < data[offset + 2] < 0x80:
+                    break
+                length = length & 0x7F | data[offset + 2] << 7
+                topic_start = offset + 3
+            end = topic_start + length
+            topic_end = topic_start + 2 + (data[topic_start] << 8 | data[topic_start + 1])
+            tail_start = topic_end + 2
+            packet_id = data[topic_end:tail_start]
+            if end > size or tail_start + is_v5 > end or packet_id == b"\0\0":
+                break
+
+            topic = data[topic_start:topic_end]
+            block = b""
+            if is_v5 and data[tail_start]:
+                payload_start = tail_start + 1 + data[tail_start]
+                if payload_start > end:
+                    break
+                block = self._blocks[data[tail_start:payload_start]]
+                if not block:
+                    break
+                tail = block + data[payload_start:end]
+            else:
+                tail = data[tail_start:end]
+
+            if topic != previous_topic:
+                if allowed_topics is not None and topic not in allowed_topics:
+                    self._read.unchecked_topic = topic
+                    break
+                found = routes.get(topic) or self._route_cache.find_acked(topic, is_v5, 1)
+                if found is None:
+                    break
+                if found is not recipients and not self._switch_to(
+                    found, client, size, collecting, packet_ids
+                ):
+                    break
+                recipients = found
+                previous_topic = topic
+
+            if recipients is None or not recipients.free_slots:
+                break
+            if block and (recipients.queuing_count or recipients.has_durable_member):
+                break  # queued and stored runs cannot have properties
+            packet_ids.append(packet_id)
+            recipients.heads.append(data[offset:topic_end])
+            recipients.tails.append(tail)
+            recipients.free_slots -= 1
+            offset = end
+        self._flush_and_acknowledge(client, collecting, packet_ids)
+        return offset
+
+    def _switch_to(
+        self,
+        recipients: AckedRecipients,
+        client: Client,
+        total_bytes: int,
+        collecting: list[AckedRecipients],
+        packet_ids: list[bytes],
+    ) -> bool:
+        """Prepare *recipients* to collect the next packet. Return False if the path must stop."""
+        if self._read.work_left <= 0:
+            return False
+        self._read.work_left -= len(recipients.members)
+        # A stored run is acknowledged separately, so that a failed write refuses exactly its messages.
+        if collecting and collecting[-1].has_durable_member:
+            self._flush_and_acknowledge(client, collecting, packet_ids)
+        if recipients.is_collecting:
+            return True
+        # A session in two lists must get its messages in order, and its capacity must not be counted twice.
+        if collecting and not (recipients.is_disjoint and collecting[-1].is_disjoint):
+            self._flush(client, collecting)
+        if not recipients.update_free_slots(total_bytes, self._session_context):
+            return False
+        if recipients.has_durable_member:
+            self._flush_and_acknowledge(client, collecting, packet_ids)
+        recipients.is_collecting = True
+        collecting.append(recipients)
+        return True
+
+    def _flush_and_acknowledge(
+        self, client: Client, collecting: list[AckedRecipients], packet_ids: list[bytes]
+    ) -> None:
+        stored_run = self._flush(client, collecting)
+        if packet_ids:
+            self.send_pubacks(client, PUBACK_HEADER + PUBACK_HEADER.join(packet_ids), stored_run)
+            packet_ids.clear()
+
+    def _flush(self, client: Client, collecting: list[AckedRecipients]) -> StoredRun | None:
+        """Forward the collected packets and empty *collecting*. Return the stored run, if there is one."""
+        stored_run = None
+        is_v5 = client.version is MQTT_5
+        client_id = client.client_id
+        for recipients in collecting:
+            recipients.is_collecting = False
+            if recipients.heads:
+                run = MixedRun(recipients.heads, recipients.tails, is_v5, client_id)
+                recipients.heads = []
+                recipients.tails = []
+                self._read.work_left -= len(recipients.acked_members) * run.count // QOS1_PACKETS_PER_WORK
+                stored_run = self.forward(recipients, run)
+        collecting.clear()
+        return stored_run
+
+    def send_pubacks(self, client: Client, pubacks: bytes, stored_run: StoredRun | None) -> None:
+        """Queue *pubacks* behind earlier acknowledgements, to leave once *stored_run* is committed."""
+        count = len(pubacks) // ACK_BYTES
+        output = client.output
+        if stored_run is not None:
+            output.put_after_commit(self._journal.require_commit(-1), pubacks, stored_run, count)
+        elif output.backpressure.gate:
+            output.put_after_commit(0, pubacks, None, count)
         else:
-            client.output.put_control(answer, count)
+            output.put_control(pubacks, count)
 
-    def resume_after_acks(self, client: Client, session: Session, count: int) -> None:
-        """*client* has acknowledged *count* messages of runs for good: what waited may go on."""
-        if count == 1:  # who gets a message now and then: most of them
-            session.release_empty_inflight()
-        session.send_pending()
-        self._stats.messages_received += count
-        client.output.resume_retained_feeds()
-
-    def forward(self, recipients: AckedRecipients, stretch: MixedRun | UniformRun) -> Any:
-        """A *stretch* to all of *recipients*, who have room; gives what was stored of it, or None."""
-        stored: Any = None
-        count, is_v5, now = stretch.count, stretch.is_v5, self._clock()
-        made: dict[tuple[bool, int], bytes] = {}  # for those that are to get the same
+    def forward(self, recipients: AckedRecipients, run: MixedRun | UniformRun) -> StoredRun | None:
+        """Send or queue *run* for recipients that have room. Return the copy that durable sessions share."""
+        count = run.count
+        is_v5 = run.is_v5
+        overhead = self._session_context.overhead
+        now = self._clock()
+        stored_run: StoredRun | None = None
+        encodings: dict[tuple[bool, int], bytes] = {}  # by format and first Packet Identifier
         for member in recipients.acked_members:
-            state = member.session.state_recorder
+            session = member.session
+            recorder = session.state_recorder
             if member.must_queue:
-                queued = stretch.to_queued_run(self._overhead)
-                if state is not None:
-                    queued.stored_part = state.add_run(queued, stored)
-                    stored = queued.stored_part.stored_run
-                member.session.enqueue_run(queued)
+                queued_run = run.to_queued_run(overhead)
+                if recorder is not None:
+                    queued_run.stored_part = recorder.add_run(queued_run, stored_run)
+                    stored_run = queued_run.stored_part.stored_run
+                session.enqueue_run(queued_run)
                 continue
-            first = member.session.inflight.next_packet_id()
-            packets = made.get((is_v5, first))
+
+            # The session keeps the publisher's format, properties included: an MQTT 3 subscriber may
+            # reconnect with MQTT 5.
+            first_id = session.inflight.next_packet_id()
+            packets = encodings.get((is_v5, first_id))
             if packets is None:
-                packets = made[is_v5, first] = stretch.with_packet_ids(is_v5, first)
-            cost = len(packets) + count * self._overhead
-            # With the properties, whatever the client is told now: it may come back as one of 5.0.
-            run = SentRun(first, count, packets, cost, stretch.client_id, is_v5, now)
-            if state is not None:
-                run.stored_part = state.add_run(stretch.to_queued_run(self._overhead), stored, first)
-                stored = run.stored_part.stored_run
+                packets = run.with_packet_ids(is_v5, first_id)
+                encodings[is_v5, first_id] = packets
+            cost = len(packets) + count * overhead
+            sent_run = SentRun(first_id, count, packets, cost, run.client_id, is_v5, now)
+            if recorder is not None:
+                sent_run.stored_part = recorder.add_run(run.to_queued_run(overhead), stored_run, first_id)
+                stored_run = sent_run.stored_part.stored_run
+            session.track_sent_run(sent_run)
+
             if member.is_v5 != is_v5:
-                rewritten = made.get((member.is_v5, first)) or convert_publishes(
-                    packets, is_v5, 1, member.is_v5, 1
-                )
-                packets = made[member.is_v5, first] = rewritten
-            member.session.track_sent_run(run)
+                key = (member.is_v5, first_id)
+                if key not in encodings:
+                    encodings[key] = convert_publishes(packets, is_v5, 1, member.is_v5, 1)
+                packets = encodings[key]
             member.output.put(packets, count)
         for member in recipients.qos0_members:
-            member.output.put(stretch.as_qos0(member.is_v5), count)
+            member.output.put(run.as_qos0(member.is_v5), count)
         stats = self._stats
         stats.publish_received += count
         stats.messages_received += count
         stats.publish_sent += count * (len(recipients.members) - recipients.queuing_count)
-        return stored
+        return stored_run

@@ -1,4 +1,9 @@
-"""Who gets the messages of a Topic Name, as far as the fast lane can serve them."""
+"""The subscribers of a topic, their free capacity, and the packets collected for them during a read.
+
+The capacity checks are how the fast lane obeys flow control. It forwards a QoS 1 or 2 message only if every
+recipient stays within its queue limits and the broker stays below its memory pressure threshold. A message
+that could be refused, or could slow its publisher down, therefore always reaches the handlers.
+"""
 
 from __future__ import annotations
 
@@ -8,22 +13,20 @@ from typing import Final
 from broker.mqtt.client import Client
 from broker.mqtt.output import NO_BACKPRESSURE, OutputQueue
 from broker.packet.enums import Version
+from broker.session.context import SessionContext
 from broker.session.session import Session
 from broker.topic.subscription import Subscription
 
-# QoS 1 packets that are numbered at a time, one for each member: about 6 ms
-MAX_FANOUT_PACKETS: Final = 200_000
+MAX_FANOUT_PACKETS: Final = 200_000  # messages times recipients in one run, to bound its processing time
 
 
 class Recipient:
-    """A session, the connection that it had then, and what was collected for it of one read.
-
-    One without a connection can only queue QoS 1: it has none of the other fields.
-    """
+    """A session, and the connection that it had when the route was cached."""
 
     __slots__ = ("client", "is_collecting", "is_v5", "must_queue", "output", "pending_packets", "session")
 
-    output: OutputQueue  # the same as link, which may be None
+    # These are unset for an offline session, which can only queue QoS 1 messages.
+    output: OutputQueue
     is_v5: bool
 
     def __init__(self, session: Session, client: Client | None) -> None:
@@ -32,55 +35,56 @@ class Recipient:
         if client is not None:
             self.output = client.output
             self.is_v5 = client.version is Version.MQTT_5
-        self.pending_packets: list[bytes | memoryview] = []  # QoS 0 packets
-        self.is_collecting = False  # it was found to be ready in this read
-        self.must_queue = client is None  # QoS 1 waits in the session
+        self.pending_packets: list[bytes | memoryview] = []  # QoS 0 only
+        self.is_collecting = False  # it was found ready and will be flushed
+        self.must_queue = client is None  # QoS 1 messages go to the session's queue instead of the socket
 
     @property
     def ready(self) -> bool:
-        """Whether a packet may be sent without asking anybody."""
-        session, waiting = self.session, self.output.backpressure
-        if session.client is not self.client or session.optional.queued_qos_0:
+        """True if a packet can be sent now without waiting or overtaking a queued QoS 0 message."""
+        if self.session.client is not self.client or self.session.optional.queued_qos_0:
             return False
-        return not (waiting.blocked or waiting.cork_batch)
+        backpressure = self.output.backpressure
+        return not (backpressure.blocked or backpressure.cork_batch)
 
     def flush(self) -> None:
-        """The QoS 0 packets that were collected are to be sent; whoever collected them counts them."""
-        parts = self.pending_packets
+        """Move the collected QoS 0 packets to the output queue. The caller updates the statistics."""
         self.is_collecting = False
-        if parts:
-            packets = parts[0] if len(parts) == 1 else b"".join(parts)
-            parts.clear()
+        pending = self.pending_packets
+        if pending:
+            packets = pending[0] if len(pending) == 1 else b"".join(pending)
+            pending.clear()
             self.output.put(packets, 0)
 
-    def free_slots(self, size: int) -> int:
-        """How many QoS 1 messages, *size* bytes in all, it can be sent, or queue."""
+    def free_slots(self, total_bytes: int) -> int:
+        """Return how many QoS 1 or 2 messages of *total_bytes* together fit, and update `must_queue`."""
         session = self.session
-        inflight, context, state = session.inflight, session.context, session.state_recorder
-        if session.client is not self.client or (state is not None and not state.supports_runs):
+        recorder = session.state_recorder
+        if session.client is not self.client or (recorder is not None and not recorder.supports_runs):
             return 0
-        self.must_queue = self.client is None or len(session.queue) > 0 or len(inflight.resend) > 0
+        self.must_queue = self.client is None or session.has_unsent()
         if self.must_queue:
-            return session.free_queue_slots(size)
+            return session.free_queue_slots(total_bytes)
+        if self.output.backpressure is not NO_BACKPRESSURE and (not self.ready or self.output.gate):
+            return 0
+        inflight = session.inflight
         if inflight.is_shared_empty:
             inflight = session.ensure_inflight()
-        if self.output.backpressure is not NO_BACKPRESSURE and (
-            not self.ready or self.output.backpressure.gate
-        ):
-            return 0
-        room = (context.maximum_queued_bytes - session.message_bytes - size) // (context.overhead or 1)
-        slots, unused = inflight.window - inflight.used_slots, inflight.count_free_ids()
-        room = room if room < slots else slots  # `min` takes 150 ns, and this is asked for each read
-        return room if room < unused else unused
+        context = session.context
+        free_bytes = context.maximum_queued_bytes - session.message_bytes - total_bytes
+        slots = free_bytes // (context.overhead or 1)
+        # Comparisons are cheaper than min(), and this runs for every recipient of every read.
+        free_window = inflight.window - inflight.used_slots
+        if free_window < slots:
+            slots = free_window
+        free_ids = inflight.count_free_ids()
+        return slots if slots < free_ids else free_ids
 
 
 class Qos0Recipients:
-    """Who gets the messages of some topics that come from a 5.0 client, or from another, in QoS 0.
+    """The recipients of QoS 0 messages, grouped by whether they use the publisher's packet format."""
 
-    *append_same_version* take packets as they came, *append_other_version* in the form of the other version.
-    """
-
-    __slots__ = ("append_other_version", "append_same_version", "checked_in_read", "members", "size")
+    __slots__ = ("append_other_version", "append_same_version", "checked_in_pass", "members", "size")
 
     def __init__(self, members: Iterable[Recipient], is_v5: bool) -> None:
         self.members = tuple(members)
@@ -91,86 +95,79 @@ class Qos0Recipients:
         self.append_other_version = tuple(
             member.pending_packets.append for member in self.members if member.is_v5 != is_v5
         )
-        self.checked_in_read = 0  # the last read in which all of them were found to be ready
+        self.checked_in_pass = 0  # the latest pass of `Qos0Path` that found all members ready
 
 
 class AckedRecipients:
-    """The same for QoS 1, and what was collected for it of one read. Or for QoS 2.
-
-    *acked_members* get QoS 1 or 2, of these *qos2_members* QoS 2, *qos0_members* QoS 0. *is_disjoint*: no
-    member belongs to another audience, so that it does not matter which of them is served first.
-    """
+    """The recipients of QoS 1 or QoS 2 messages, and the packets collected for them."""
 
     __slots__ = (
-        "acked_members",
-        "free_slots",
-        "has_durable_member",
-        "heads",
-        "is_collecting",
-        "is_disjoint",
-        "members",
-        "qos0_members",
-        "qos2_members",
-        "queuing_count",
-        "tails",
+        "acked_members", "free_slots", "has_durable_member", "heads", "is_collecting", "is_disjoint",
+        "members", "qos0_members", "qos2_members", "queuing_count", "tails",
     )  # fmt: skip
 
-    def __init__(
-        self, members: Iterable[tuple[Recipient, int]], is_disjoint: bool = True, qos: int = 1
-    ) -> None:
-        pairs = tuple(members)
-        self.members = tuple(member for member, _ in pairs)
-        self.acked_members = tuple(member for member, granted in pairs if granted)
-        self.qos2_members = frozenset(member for member, granted in pairs if granted == qos == 2)
-        self.qos0_members = tuple(member for member, granted in pairs if not granted)
+    def __init__(self, grants: list[tuple[Recipient, int]], qos: int, is_disjoint: bool) -> None:
+        """*grants* pairs each recipient with its subscription's QoS, and *qos* is that of the messages."""
+        self.members = tuple(member for member, _ in grants)
+        self.qos0_members = tuple(member for member, granted in grants if not granted)
+        self.acked_members = tuple(member for member, granted in grants if granted)
+        self.qos2_members = frozenset(member for member, granted in grants if granted == qos == 2)
+        # No member is in another list, so this list can collect alongside others without reordering.
         self.is_disjoint = is_disjoint
-        self.heads: list[bytes] = []  # of packets, up to the identifier
-        self.tails: list[bytes] = []  # what is behind it
-        self.free_slots = 0  # for more of them
+
         self.is_collecting = False
-        self.queuing_count = 0  # members who queue them
-        self.has_durable_member = False  # a store is told
+        self.heads: list[bytes] = []
+        self.tails: list[bytes] = []
 
-    def update_free_slots(self, size: int, free: int, overhead: int) -> bool:
-        """Whether packets of a read, *size* bytes at most, may be collected now.
+        # Set by `update_free_slots`.
+        self.free_slots = 0
+        self.queuing_count = 0
+        self.has_durable_member = False
 
-        *free* bytes are left in the byte budget, and each message takes *overhead* besides its own.
-        """
+    def update_free_slots(self, total_bytes: int, context: SessionContext) -> bool:
+        """Compute how many messages of *total_bytes* together fit every member. Return False if none do."""
         for member in self.qos0_members:
             if not member.ready:
                 return False
-        room = size
+        slots = total_bytes  # more than the number of messages
         if self.acked_members:
-            count, queued, stored = len(self.acked_members), 0, False
-            room, most = (free // count - size) // (overhead or 1), MAX_FANOUT_PACKETS // count or 1
-            room = room if room < most else most
+            member_count = len(self.acked_members)
+            bytes_per_member = (context.budget.pressure_from - context.budget.used) // member_count
+            slots = (bytes_per_member - total_bytes) // (context.overhead or 1)
+            fanout_slots = MAX_FANOUT_PACKETS // member_count or 1
+            if fanout_slots < slots:
+                slots = fanout_slots
+            self.queuing_count = 0
+            self.has_durable_member = False
             for member in self.acked_members:
-                fits = member.free_slots(size)
-                room = room if room < fits else fits
-                queued += member.must_queue
-                stored = stored or member.session.state_recorder is not None
-            self.queuing_count = queued
-            self.has_durable_member = stored
-        self.free_slots = room
-        return room > 0
+                member_slots = member.free_slots(total_bytes)
+                if member_slots < slots:
+                    slots = member_slots
+                if member.must_queue:
+                    self.queuing_count += 1
+                if member.session.state_recorder is not None:
+                    self.has_durable_member = True
+        self.free_slots = slots
+        return slots > 0
 
 
 def find_eligible_sessions(
-    direct: Iterable[Subscription], qos: int
+    subscriptions: Iterable[Subscription], qos: int
 ) -> list[tuple[Session, Client | None, int]] | None:
-    """Who they are, with the QoS of each; None: for one of them each message of *qos* needs a decision."""
-    found: list[tuple[Session, Client | None, int]] = []
-    for subscription in direct:
-        subscriber, options = subscription.subscriber, subscription.options
-        if not isinstance(subscriber, Session) or options.identifiers or options.no_local:
+    """Return the session, client and QoS of each subscription, or None if any of them needs the handlers."""
+    eligible: list[tuple[Session, Client | None, int]] = []
+    for subscription in subscriptions:
+        session = subscription.subscriber
+        options = subscription.options
+        if not isinstance(session, Session) or options.identifiers or options.no_local:
             return None
-        client = subscriber.client
-        if isinstance(client, Client):
-            if client.needs_own_encoding:
-                return None
-            found.append((subscriber, client, options.qos))
+        client = session.client
+        if isinstance(client, Client) and not client.needs_own_encoding:
+            eligible.append((session, client, options.qos))
         elif client is None and qos == 1 and options.qos:
-            found.append((subscriber, None, options.qos))
+            eligible.append((session, None, options.qos))
         else:
             return None
-    return found
+    # Capacity and ordering are computed for one copy of a message per session.
+    distinct_sessions = {session for session, _, _ in eligible}
+    return eligible if len(distinct_sessions) == len(eligible) else None

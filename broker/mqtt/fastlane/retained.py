@@ -1,57 +1,99 @@
-"""The fast lane's door for messages to be retained: from the bytes of a PUBLISH to the store."""
+"""Stores and forwards retained QoS 0 messages that have a payload, an ASCII topic and no properties.
+
+The retained store keeps such a message as an encoded packet, ready to be sent to later subscribers.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-from broker.mqtt.state import MqttState
+from broker.core.state import Core
+from broker.mqtt.client import Client
+from broker.mqtt.fastlane.current_read import CurrentRead
+from broker.mqtt.fastlane.qos0 import Qos0Path, collect_slice
+from broker.mqtt.fastlane.recipients import Recipient
+from broker.mqtt.fastlane.route_cache import MAX_CACHED_TOPIC_BYTES, RouteCache
+from broker.mqtt.fastlane.runs import MQTT_5, PUBLISH_RETAINED
 from broker.packet.message import Plain
+from broker.packet.raw import packet_bounds
 from broker.packet.wire import varint_bytes
 
-PUBLISH_RETAINED: Final = 0x31  # first byte of QoS 0 with RETAIN
-# one that is stored costs about as much as so many slices that are handed out
 WORK_PER_RETAINED_MESSAGE: Final = 10
 
 
 class RetainedPath:
-    """What is to be retained of one read."""
+    """Handles QoS 0 packets with the RETAIN flag. Shared by all clients."""
 
-    __slots__ = ("_core", "_longest", "_most_slashes", "enabled", "pending")
-
-    def __init__(self, core: MqttState, longest: int) -> None:
-        """A Topic Name of more than *longest* bytes is not for us."""
-        limits, hooks = core.config.limits, core.hooks
+    def __init__(self, core: Core, route_cache: RouteCache, read: CurrentRead, qos0: Qos0Path) -> None:
+        limits = core.config.limits
         self._core = core
-        self._longest = min(longest, limits.maximum_topic_bytes)
-        self._most_slashes = limits.maximum_topic_levels - 1
-        self.enabled = limits.retain_available and not hooks.replaces_retained_store
-        self.pending: list[Plain] = []
+        self._route_cache = route_cache
+        self._read = read
+        self._qos0 = qos0
+        self._max_topic_bytes = min(MAX_CACHED_TOPIC_BYTES, limits.maximum_topic_bytes)
+        self._max_slashes = limits.maximum_topic_levels - 1
+        self.enabled = limits.retain_available and not core.hooks.replaces_retained_store
 
-    def free_slots(self, size: int) -> int:
-        """How many messages of *size* bytes together may be stored without asking about each."""
-        return self._core.retained.free_slots(size) if self.enabled else 0
+    def consume(self, client: Client, data: bytes, offset: int) -> int:
+        """Store and forward the retained packets from *offset* on, and return the offset after them."""
+        is_v5 = client.version is MQTT_5
+        client_id = client.client_id
+        read = self._read
+        allowed_topics = read.allowed_topics
+        routes = self._route_cache.retained[is_v5]
+        size = len(data)
+        free_slots = self._core.retained.free_slots(size - offset)
+        collecting: list[Recipient] = []
+        to_store: list[Plain] = []
+        sent = 0
+        while offset + 4 < size and data[offset] == PUBLISH_RETAINED:
+            if len(to_store) >= free_slots or read.work_left <= 0:
+                break
+            topic_start, end = packet_bounds(data, offset)
+            topic_end = topic_start + 2 + (data[topic_start] << 8 | data[topic_start + 1])
+            payload_start = topic_end + is_v5
+            # An empty payload deletes the retained message, which is left to the handler.
+            if end > size or payload_start >= end or (is_v5 and data[topic_end]):
+                break
+            topic = data[topic_start:topic_end]
+            if allowed_topics is not None and topic not in allowed_topics:
+                read.unchecked_topic = topic
+                break
+            topic_name = self._decode_simple_topic(topic[2:])
+            if not topic_name:
+                break
+            recipients = routes.get(topic) or self._route_cache.find_retained(topic, topic_name, is_v5)
+            if recipients is None:
+                break
+            if recipients.size:
+                if not self._qos0.start_collecting(recipients, collecting):
+                    break
+                without_retain = b"\x30" + data[offset + 1 : end]  # [MQTT-3.3.1-12]
+                collect_slice(recipients, without_retain, 0, end - offset, is_v5)
+                sent += recipients.size
+            packet = encode_retained_packet(topic, data[payload_start:end]) if is_v5 else data[offset:end]
+            to_store.append((packet, topic_name, client_id))
+            read.work_left -= WORK_PER_RETAINED_MESSAGE + recipients.size
+            offset = end
+        self._core.retained.put_encoded(to_store)
+        self._qos0.flush(collecting, len(to_store), sent)
+        return offset
 
-    def decode_simple_topic(self, raw: bytes) -> str:
-        """The Topic Name that *raw* is, if there is nothing to be asked about it; else ""."""
-        if not raw.isascii() or not 0 < len(raw) <= self._longest:
+    def _decode_simple_topic(self, raw_name: bytes) -> str:
+        """Return the Topic Name if it is clearly valid and within the limits, otherwise "".
+
+        This avoids the cache of decoded names, which many distinct retained topics would keep evicting.
+        """
+        if not raw_name.isascii() or not 0 < len(raw_name) <= self._max_topic_bytes:
             return ""
-        name, most = raw.decode(), self._most_slashes
-        if (
-            not name.isprintable()
-            or "+" in name
-            or "#" in name
-            or name[0] == "$"
-            or self._core.publishing.has_sink(name)
-        ):
+        name = raw_name.decode()
+        if not name.isprintable() or "+" in name or "#" in name or name[0] == "$":
             return ""
-        return name if len(name) <= most or name.count("/") <= most else ""
-
-    def store_pending(self) -> None:
-        """All that was found is retained from now on."""
-        self._core.retained.put_encoded(self.pending)
-        self.pending = []
+        if len(name) > self._max_slashes and name.count("/") > self._max_slashes:
+            return ""
+        return name
 
 
 def encode_retained_packet(topic: bytes, payload: bytes) -> bytes:
-    """The PUBLISH of a retained message as 3.x clients are sent it; *topic* has its length."""
+    """Return a retained QoS 0 PUBLISH in MQTT 3 format, given its encoded topic."""
     return b"".join((b"\x31", varint_bytes(len(topic) + len(payload)), topic, payload))

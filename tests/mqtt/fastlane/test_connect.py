@@ -277,18 +277,20 @@ async def test_an_error_inside_costs_one_connection(monkeypatch: pytest.MonkeyPa
 
     async with memory_broker(WITH_IT) as broker:
         for where in (
-            (connect.ConnectPath, "_start"),
-            (connect.ConnectPath, "_take_disconnect"),
+            (connect.ConnectPath, "_start_session"),
+            (connect.ConnectPath, "_consume_disconnect"),
             (server, "handle_empty_disconnect"),
         ):
             wire = Wire()
             broker._mqtt_server.accept(wire)
             with monkeypatch.context() as patch:
-                if where[1] != "_start":
+                if where[1] != "_start_session":
                     wire.incoming.put_nowait(plain(version=V5))
                 patch.setattr(*where, breaks)
-                wire.incoming.put_nowait(plain(version=V5) if where[1] == "_start" else GOODBYE)
+                wire.incoming.put_nowait(plain(version=V5) if where[1] == "_start_session" else GOODBYE)
                 await turns(8)
             assert (wire.aborted or wire.closed) and not len(broker._mqtt_server)
-            assert wire.writes[0][3] == (0x83 if where[1] == "_start" else 0), "the Reason Code of CONNACK"
+            assert wire.writes[0][3] == (0x83 if where[1] == "_start_session" else 0), (
+                "the Reason Code of CONNACK"
+            )
             assert not broker.clients or where[1] == "handle_empty_disconnect"

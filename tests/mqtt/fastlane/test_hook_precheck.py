@@ -42,7 +42,7 @@ class Waits(Looks):
 
 
 def judged(broker: Broker) -> hook_precheck.HookPrecheck:
-    found = broker._mqtt_server.flush_pending.__self__  # type: ignore[attr-defined]
+    found = broker._mqtt_server._context.fast_lane.__self__.precheck  # type: ignore[attr-defined]
     assert isinstance(found, hook_precheck.HookPrecheck)
     return found
 
@@ -97,12 +97,14 @@ async def test_other_packets_between_them_are_served_in_their_turn() -> None:
     looks = Looks()
     async with memory_broker(by_hand(), hooks=[looks]) as broker:
         wire = await joined(broker, "p", "#", qos=1)
-        data = publishes("t") + b"\xc0\0" + publishes("u", "v", qos=1) + b"\xc0\0" + publishes("w")
+        data = publishes("t", qos=1) + b"\x40\2\0\1" + publishes("u", "v", qos=1) + b"\x40\2\0\2"
+        data += publishes("w")
         assert take(broker, "p", data + data[:5]) == b"" and looks.shown == ["t", "u", "v", "w"]
         assert broker.clients["p"].partial_bytes == 5
         await turns()
         kinds = [type(each).__name__ for each in packets(wire)]
-        assert kinds.count("Pingresp") == 2 and kinds.count("Publish") == 4
+        assert kinds.count("Puback") == 3 and kinds.count("Publish") == 4
+        assert broker.clients["p"].session.inflight.used_slots == 1
 
 
 @run_async

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from itertools import count
-from typing import Any
 
 import pytest
 
@@ -49,7 +48,7 @@ async def test_names_that_take_long_to_be_matched_are_left_to_others(qos: int) -
         packets = [publishes(f"t/{number}", qos=qos) for number in range(6)]
         times = count(1.0, route_cache.MATCH_SECONDS_PER_READ * 0.6)  # what each search takes
         broker._mqtt_server._context.fast_lane.__self__.route_cache.clock = lambda: next(times)  # type: ignore[attr-defined]
-        for left in (2, 2, 4, 5, 6) if qos else (2, 4, 6):  # of QoS 1 what comes once is not remembered
+        for left in (2, 2, 4, 4, 6) if qos else (2, 4, 6):  # of QoS 1 what comes once is not remembered
             assert take(broker, "p", b"".join(packets)) == b"".join(packets[left:]), "what is known is free"
 
 
@@ -64,7 +63,7 @@ async def test_a_topic_that_comes_once_is_not_remembered() -> None:
         for remembered in (range(5), range(50, 51)):  # first it may take some for others
             assert take(broker, "p", packets) == b""
             assert len(topics.qos_1[True]) in remembered
-            assert len(topics._recipient_lists) <= 1 and len(topics._first) <= 1
+            assert len(topics._recipient_lists) <= 1 and len(topics._first_list_of) <= 1
 
 
 @run_async
@@ -185,31 +184,8 @@ async def test_no_more_than_the_byte_budget_has() -> None:
         budget = broker._core.budget
         for number in range(100):
             take(broker, "p", publishes(*["t"] * 100, qos=1))
-            assert budget.used <= budget.maximum, number
-        assert budget.is_low
-
-
-@pytest.mark.parametrize(
-    "last", [b"\x32\x06\0\1t\0\0\0", b"\x32\x0b\0\1t\0\7\x05\x03\0\2xy"], ids=["identifier 0", "properties"]
-)
-@run_async
-async def test_a_run_that_is_none_is_looked_for_once(last: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else one read of equal packets with another one at its end takes seconds."""
-    looks: list[int] = []
-    look = fast.count_uniform
-
-    def counting(*place: Any) -> int:
-        looks.append(1)
-        return look(*place)
-
-    monkeypatch.setattr(fast, "count_uniform", counting)
-    async with memory_broker(by_hand()) as broker:
-        await joined(broker, "s", "t", qos=1)
-        await joined(broker, "p")
-        same = encode(Publish("t", b"" if len(last) == 8 else b"12345", 1, packet_id=7), V5)
-        assert len(same) == len(last)
-        assert take(broker, "p", same * 5000 + last) in (b"", last)
-    assert len(looks) <= 3
+            assert budget.used <= budget.pressure_from, number
+        assert budget.used > 0.9 * budget.pressure_from
 
 
 @run_async

@@ -52,9 +52,9 @@ async def test_what_waits_goes_first() -> None:
         assert len(session.queue) == 1
         session.ensure_inflight().window = 10
         assert take(broker, "p", data) == b"" and session.queued_count == 3, "not before what is queued"
-        session.queued_qos_0 = 1
+        session.ensure_optional().queued_qos_0 = 1
         assert take(broker, "p", publishes("t")) == publishes("t"), "nor QoS 0 before QoS 0 that is"
-        session.queued_qos_0 = 0
+        session.ensure_optional().queued_qos_0 = 0
 
 
 @pytest.mark.parametrize("qos", [0, 1])
@@ -191,4 +191,4 @@ async def test_what_it_remembers_is_bounded(qos: int, monkeypatch: pytest.Monkey
             topics = [f"t/{number}", "l" * 2000, "t/0"]
             assert take(broker, "p", publishes(*topics[:: 2 if qos else 1], qos=qos)) == b""
             assert max(map(len, (*lane.route_cache.qos_0, *lane.route_cache.qos_1))) <= 10
-            assert len(lane.route_cache._recipient_lists) <= 12 and len(lane.route_cache._first) <= 12
+            assert len(lane.route_cache._recipient_lists) <= 12 and len(lane.route_cache._first_list_of) <= 12

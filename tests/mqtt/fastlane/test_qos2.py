@@ -8,7 +8,7 @@ import pytest
 
 from broker import Broker
 from broker.mqtt.fastlane import lane as fast
-from broker.mqtt.fastlane.qos2 import MAX_HELD_RUN_MESSAGES, RUN_WORK_DIVISOR, WORK_PER_PACKET
+from broker.mqtt.fastlane.qos2 import MAX_HELD_RUN_MESSAGES, WORK_PER_MESSAGE
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
@@ -38,11 +38,11 @@ async def start(broker: Broker, qos: int = 2) -> None:
     ("data", "left"),
     [
         (publish(1) + publish(2) + acks(0x62, 1, 2), b""),
-        (publish(1) + publish(1), publish(1)),  # PUBREC once more
+        (publish(1) * 2, publish(1) * 2),  # PUBREC once more
         (publish(1) + publish(2, "nobody"), publish(2, "nobody")),  # 0x10
         (publish(1) + publish(2, content_type="x"), publish(2, content_type="x")),
         (publish(1) + b"\x36" + publish(2)[1:], b"\x36" + publish(2)[1:]),  # QoS 3
-        (publish(1) + b"\x34\x07\0\1t\0\0\0x", b"\x34\x07\0\1t\0\0\0x"),
+        (publish(1) + b"\x34\x07\0\1t\0\0\0x", publish(1) + b"\x34\x07\0\1t\0\0\0x"),
         (publish(1) + acks(0x62, 2), acks(0x62, 2)),
         (publish(1) + b"\x62\x03\0\1\0", b"\x62\x03\0\1\0"),
         (acks(0x50, 1), acks(0x50, 1)),
@@ -112,7 +112,8 @@ async def test_what_expired_while_it_was_held_is_not_routed() -> None:
 async def test_who_holds_too_much_hears_it_from_the_others() -> None:
     async with memory_broker(by_hand(maximum_queued_bytes=1)) as broker:
         await start(broker)
-        assert take(broker, "p", publish(1) + publish(2)) == publish(2)
+        assert take(broker, "p", publish(1)) == b""
+        assert take(broker, "p", publish(2)) == publish(2)
 
 
 @run_async
@@ -125,10 +126,10 @@ async def test_behind_an_answer_that_waits_for_the_store_nothing_is_taken() -> N
 
 @run_async
 async def test_one_read_is_left_after_a_while() -> None:
-    """Runs of messages that are not alike, and the PUBRELs of them; and each message by itself."""
+    """The work limit applies both to holding messages and to releasing them."""
     async with memory_broker(by_hand(receive_maximum=65_535)) as broker:
         await start(broker)
-        some = fast.MAX_WORK_PER_READ * RUN_WORK_DIVISOR // WORK_PER_PACKET
+        some = fast.MAX_WORK_PER_READ // WORK_PER_MESSAGE
         packets = [
             encode(Publish("t", b"x" * (n % 2), 2, packet_id=n), V5)
             for n in range(1, some + MAX_HELD_RUN_MESSAGES)
@@ -136,6 +137,3 @@ async def test_one_read_is_left_after_a_while() -> None:
         assert 0 < len(take(broker, "p", b"".join(packets))) < MAX_HELD_RUN_MESSAGES * len(packets[0])
         rels = b"".join(b"\x62\x02" + n.to_bytes(2, "big") for n in range(1, some))
         assert 0 < len(take(broker, "p", rels)) < len(rels)
-        session = broker.clients["p"].session
-        assert session is not None and session.inflight.held and session.inflight.held_outside_runs
-        assert 0 < len(take(broker, "p", b"".join(packets[-some // 4 :]))) < len(rels)

@@ -18,7 +18,7 @@ from broker.session.delivery import Delivery
 from broker.session.inflight import Inflight
 from tests.mqtt.fastlane.by_hand import by_hand, joined, take
 from tests.support.peer import memory_broker, run_async
-from tests.support.wire import Wire, turns
+from tests.support.wire import Wire, turns, until
 
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
 
@@ -48,6 +48,12 @@ async def received(wire: Wire, version: Version) -> list[Publish]:
 
 def client(broker: Broker, client_id: str) -> Client:
     return broker.clients[client_id]
+
+
+async def release(broker: Broker, *packet_ids: int) -> None:
+    """Send PUBRELs from the publisher, so that the handlers get those that the lane leaves."""
+    assert client(broker, "p").take(acks(0x62, *packet_ids)) == b""
+    await until(lambda: not table(broker, "p").has_held)
 
 
 def known(broker: Broker) -> None:
@@ -141,21 +147,22 @@ ZERO = b"\x34\x09\0\1t\0\0\0" + b"000"  # as a burst would have it
 
 
 @pytest.mark.parametrize(
-    ("data", "left"),
+    "data",
     [
-        (burst(1, 2, 2, 3, alike=False), burst(2, 3, alike=False)),
-        (burst(*range(1, 16), 1), burst(1)),
-        (burst(*range(1, 16)) + ZERO, ZERO),
-        (burst(*range(1, 7), alike=False) + burst(3, alike=False), burst(3, alike=False)),
+        burst(1, 2, 2, 3, alike=False),
+        burst(*range(1, 16), 1),
+        burst(*range(1, 16)) + ZERO,
+        burst(*range(1, 7), 3, alike=False),
     ],
 )
 @run_async
-async def test_an_identifier_that_is_held_stops_the_run(data: bytes, left: bytes) -> None:
+async def test_run_with_a_repeated_or_zero_identifier_goes_to_the_handlers(data: bytes) -> None:
     async with memory_broker(by_hand()) as broker:
         known(broker)
         await joined(broker, "s", "t", qos=2)
         await joined(broker, "p")
-        assert take(broker, "p", data) == left
+        assert take(broker, "p", data) == data
+        assert not table(broker, "p").has_held
 
 
 @run_async
@@ -221,7 +228,8 @@ async def test_receive_maximum_holds_in_runs() -> None:
         await joined(broker, "p")
         await joined(broker, "q", version=V3)
         assert take(broker, "p", burst(*range(1, 16))) == b""
-        assert take(broker, "p", burst(*range(16, 31))) == burst(*range(21, 31))
+        assert take(broker, "p", burst(*range(16, 22))) == burst(*range(16, 22))
+        assert take(broker, "p", burst(*range(16, 21))) == b""
         assert take(broker, "q", burst(*range(1, 31), version=V3)) == b"", "3.1.1 knows none"
         assert table(broker, "q").held_run is not None and not table(broker, "q").held_outside_runs
 
@@ -247,7 +255,7 @@ async def test_what_is_not_so_any_more_at_pubrel_is_looked_at_one_by_one(why: st
         elif why == "no topic":
             broker._mqtt_server._context.fast_lane.__self__.route_cache.clear()  # type: ignore[attr-defined]
         await turns(10)
-        assert take(broker, "p", acks(0x62, *range(1, 16))) == b""
+        await release(broker, *range(1, 16))
         if why == "blocked":
             client(broker, "s").output._unblock()
         for wire in wires:
@@ -306,7 +314,7 @@ async def test_what_is_held_and_what_was_sent_outlive_the_connection() -> None:
         assert found == [(n, True, b"%03d" % n) for n in range(4, 8)]
         mine = await joined(broker, "p", clean_start=False, properties=later)
         assert take(broker, "p", burst(8)) == burst(8), "held since before"
-        assert take(broker, "p", acks(0x62, *range(8, 16))) == b""
+        await release(broker, *range(8, 16))
         got = await received(wire, V5)
         assert [p.payload for p in got] == [b"%03d" % n for n in range(8, 16)]
 
@@ -323,7 +331,7 @@ async def test_pubcomp_of_a_run_lets_retained_messages_go_on() -> None:
         assert take(broker, "p", burst(1, 2, 3)) == b"" and take(broker, "p", acks(0x62, 1, 2, 3)) == b""
         wire.incoming.put_nowait(encode(Subscribe(9, [SubscribeRequest("r/#", 2)]), V5))
         assert [p.payload for p in await received(wire, V5)] == [b"001", b"002", b"003"]
-        assert take(broker, "s", acks(0x50, 1, 2, 3)) == b"" and client(broker, "s").has_retained_feed
+        assert take(broker, "s", acks(0x50, 1, 2, 3)) == b"" and client(broker, "s").output.has_retained_feed
         assert not await received(wire, V5)
         assert take(broker, "s", acks(0x70, 1, 2, 3)) == b""
         assert [p.payload for p in await received(wire, V5)] == [b"kept"] * 3
@@ -389,7 +397,7 @@ async def test_one_of_several_audiences_has_no_room(why: str) -> None:
             client(broker, "su").output._ensure_backpressure().blocked = True
         for _ in range(2):  # the second time after what the first left behind
             assert take(broker, "p", data) == b""
-            assert take(broker, "p", acks(0x62, *numbers)) == b""
+            await release(broker, *numbers)
         if why == "blocked":
             client(broker, "su").output._unblock()
         session.send_pending()

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from broker.mqtt.fastlane.properties import expand_topic_aliases
 from broker.mqtt.fastlane.runs import (
     MAX_LANE_PACKET_BYTES,
     MIN_VIEW_BYTES,
@@ -16,7 +17,6 @@ from broker.mqtt.fastlane.runs import (
     ack_table,
     convert_publishes,
     count_uniform,
-    expand_topic_aliases,
     is_partial_packet,
     packet_bounds,
     slice_or_view,

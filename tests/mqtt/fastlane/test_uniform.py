@@ -170,9 +170,9 @@ async def test_properties_behind_packets_without_any_are_looked_at() -> None:
 async def test_qos_0_waits_behind_what_is_queued() -> None:
     async with memory_broker(by_hand()) as broker:
         await known(broker, 0)
-        broker.clients["s"].session.queued_qos_0 = 1  # type: ignore[union-attr]
+        broker.clients["s"].session.ensure_optional().queued_qos_0 = 1  # type: ignore[union-attr]
         assert take(broker, "p", packets(0, 2, V5)) == packets(0, 2, V5)
-        broker.clients["s"].session.queued_qos_0 = 0  # type: ignore[union-attr]
+        broker.clients["s"].session.ensure_optional().queued_qos_0 = 0  # type: ignore[union-attr]
 
 
 @run_async
