@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the Debian and npm packages that the tests need; with --full, also those of the long tests.
+# Installs the Debian, conda-forge and npm packages that the tests need; with --full, also for the long tests.
 # What cannot be installed is named in one message, and its tests are skipped. Under CI=true that is an error.
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -30,6 +30,7 @@ missing_packages() {
     fi
 }
 
+needs_consul() { ! has consul && [ ! -x ../build/consul/bin/consul ]; }
 needs_wine() { [ "$full" = --full ] && [ "$(uname -m)" = x86_64 ]; }
 
 apt_get() {
@@ -55,7 +56,11 @@ fi
 
 advice=
 [ "${#missing[@]}" -eq 0 ] || advice+=" On Debian, run as root: apt-get install ${missing[*]}."
-if needs_wine && ! has micromamba; then
+if needs_consul && has micromamba; then
+    micromamba create -qy -p "${PWD%/*}/build/consul" --override-channels -c conda-forge consul=1.7.3 ||
+        advice+=" Put consul on the PATH (micromamba could not install it)."
+fi
+if { needs_consul || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
 fi
 if [ -n "$advice" ]; then

@@ -21,6 +21,7 @@ COMMANDS = (
     "check",
     "settings",
     "store",
+    "bq",
 )
 
 EPILOG = """\

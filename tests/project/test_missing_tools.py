@@ -28,6 +28,7 @@ def test_install_script(tmp_path, user_id, sudo, installs, ci):
     calls = tmp_path / "calls"
     calls.touch()
     stand_ins = {"id": f"echo {user_id}", "apt-get": f'echo "$@" >> "{calls}"', "python3": ":", "sudo": sudo}
+    stand_ins["micromamba"] = ":"
     for name, body in stand_ins.items():
         if body:
             (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")

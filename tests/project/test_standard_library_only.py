@@ -1,4 +1,4 @@
-"""`broker` runs on the standard library alone; uvloop is asked for in one place, and may be missing."""
+"""`broker` runs on the standard library alone; each optional package is imported in one place."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 BROKER = Path(__file__).parents[2] / "broker"
-OPTIONAL = {"cli/serve.py": {"uvloop"}}
+OPTIONAL = {"cli/serve.py": {"uvloop"}, "broadcast/consul/client.py": {"aiohttp", "consul"}}
 
 
 def packages(tree: ast.AST) -> set[str]:

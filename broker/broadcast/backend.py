@@ -1,0 +1,97 @@
+"""The interfaces and errors that the broadcast queue's back ends share.
+
+Each message has a *number*, taken from a *counter*. Numbers grow but may have holes. A node's *mark* is
+the last number it has read, and its *lock* admits one receiver at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from typing import Literal, Protocol
+
+from broker.errors import BrokerError
+
+Start = Literal["oldest", "newest"]
+
+
+class ReceiverActive(BrokerError):
+    """Another receiver holds the node's lock."""
+
+
+class QueueUnavailable(BrokerError):
+    """The back end did not answer or failed temporarily. The request may have taken effect."""
+
+
+class PublishTimeout(BrokerError, TimeoutError):
+    """A publish was not confirmed in time. The message may or may not be stored."""
+
+    numbers: Sequence[int] = ()
+    """The numbers of the leading messages of `publish_many` that were confirmed."""
+
+
+class LockLost(Exception):
+    """The node's lock has expired or was taken over. The receiver handles this."""
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """The state of the queue as one node sees it."""
+
+    mark: int
+    oldest: int
+    """The first stored number, or `newest + 1` if the queue is empty."""
+    newest: int
+    """Below *mark* only if the counter and all stored numbers are."""
+    unread: Sequence[int]
+    """The next numbers to process, in order."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inventory:
+    """The state of the whole queue, without the contents of its messages."""
+
+    counter: int
+    numbers: Sequence[int]
+    marks: dict[str, int]
+    active: set[str]
+
+
+class Feed(Protocol):
+    """One node's access to the queue. Its methods may raise LockLost or QueueUnavailable."""
+
+    async def lock(self, start: Start) -> None:
+        """Take the node's lock or raise ReceiverActive. *start* applies if the node has no mark."""
+
+    async def poll(self) -> Backlog:
+        """Return the backlog. Wait for a change if the previous one was processed completely."""
+
+    async def read(self, number: int) -> bytes | None:
+        """Confirm the lock and return a message of the backlog, or None if it has been deleted."""
+
+    async def write_mark(self, number: int) -> bool:
+        """Store the mark. Return False if something else has changed it since `poll`."""
+
+    async def close(self) -> None:
+        """Release the lock if it is held."""
+
+
+class Backend(Protocol):
+    """Stores the messages, marks and locks."""
+
+    async def open(self) -> None: ...
+
+    async def close(self) -> None: ...
+
+    def append(self, messages: Sequence[bytes]) -> AsyncIterator[int]:
+        """Store *messages* in order, yielding each number once it is confirmed."""
+
+    def feed(self, node: str) -> Feed: ...
+
+    async def inventory(self) -> Inventory: ...
+
+    async def delete(self, numbers: Sequence[int]) -> None:
+        """Delete *numbers*, which are the oldest stored ones."""
+
+    async def forget(self, node: str) -> bool:
+        """Delete the node's mark and return whether it had one. Raises ReceiverActive."""

@@ -1,0 +1,1 @@
+"""The broadcast queue in Consul's key-value store."""

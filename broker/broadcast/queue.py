@@ -1,0 +1,192 @@
+"""BroadcastQueue: the public interface to both back ends."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Self, get_args
+
+from broker.broadcast import envelope
+from broker.broadcast.backend import Backend, PublishTimeout, Start
+from broker.broadcast.consul.backend import ConsulBackend
+from broker.broadcast.consul.client import ConsulClient
+from broker.broadcast.consul.keys import Keys
+from broker.broadcast.receiver import OnError, Receiver
+from broker.config.broadcast import Broadcast
+from broker.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    mark: int
+    unread: int
+    active: bool
+
+
+@dataclass(frozen=True, slots=True)
+class QueueStatus:
+    """The first and last stored numbers, and each node's progress. If empty, `oldest` is `newest + 1`."""
+
+    newest: int
+    oldest: int
+    nodes: dict[str, NodeStatus]
+
+
+class BroadcastQueue:
+    """A queue whose messages every node receives. Use `broker.broadcast` or `BroadcastQueue.consul()`."""
+
+    def __init__(self, backend: Backend, settings: Broadcast) -> None:
+        self._backend = backend
+        self._settings = settings
+        self.skipped = 0
+        """The number of messages that `follow` marked as read although their handler failed."""
+
+    @classmethod
+    def consul(
+        cls,
+        url: str | None = None,
+        *,
+        prefix: str = "bq",
+        counter_key: str = "epoch",
+        timeout: float = 10.0,
+        token: str | None = None,
+        ca_file: str | None = None,
+    ) -> Self:
+        """Return a queue in Consul's key-value store. Open it with `async with`.
+
+        *url*, *token* and *ca_file* default to CONSUL_HTTP_ADDR, CONSUL_HTTP_TOKEN and CONSUL_CACERT.
+        *timeout* is how many seconds any operation but `follow` may go without progress.
+        """
+        if not timeout > 0:
+            raise ConfigError(f"timeout must be greater than 0, got {timeout!r}")
+        return cls(
+            ConsulBackend(ConsulClient(url, token, ca_file), Keys(prefix, counter_key), timeout), Broadcast()
+        )
+
+    async def __aenter__(self) -> Self:
+        await self._backend.open()
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._backend.close()
+
+    async def publish(self, payload: object, *, message_type: str = envelope.DEFAULT_TYPE) -> int:
+        """Store a message and return its number. Anything but bytes is wrapped in a JSON object."""
+        [number] = await self.publish_many([payload], message_type=message_type)
+        return number
+
+    async def publish_many(
+        self, payloads: Iterable[object], *, message_type: str = envelope.DEFAULT_TYPE
+    ) -> list[int]:
+        """Store messages in order and return their numbers. An invalid payload prevents all of them."""
+        if isinstance(payloads, str | bytes | bytearray | Mapping):
+            raise TypeError(f"payloads must be a list, got {type(payloads).__name__}; use publish() for one")
+        messages = [envelope.encode(payload, message_type) for payload in payloads]
+        numbers = []
+        try:
+            async for number in self._backend.append(messages):
+                numbers.append(number)
+        except PublishTimeout as error:
+            error.numbers = numbers
+            raise
+        return numbers
+
+    async def follow(
+        self,
+        node: str,
+        handler: Callable[[int, bytes], object],
+        *,
+        start: Start = "oldest",
+        count: int | None = None,
+        wait: float = 0.0,
+        on_error: OnError = "skip",
+        maximum_attempts: int = 5,
+        on_gap: Callable[[int, int], object] | None = None,
+        on_reset: Callable[[int, int], object] | None = None,
+    ) -> None:
+        """Call `handler(number, data)` for each message that *node* has not read, then move its mark.
+
+        Run until cancelled, or for *count* messages. *start* applies to a node without a mark. Raise
+        ReceiverActive if another receiver still holds the node's lock after *wait* seconds.
+
+        If the handler raises, *on_error* skips the message, retries it up to *maximum_attempts* calls and
+        then skips it, or stops by re-raising. `on_gap(first, last)` reports unread numbers that are gone,
+        and `on_reset(mark, counter)` a queue that is behind the mark. Callbacks may be async.
+        """
+        if not callable(handler):  # every message would be skipped
+            raise TypeError(f"handler must be callable, got {handler!r}")
+        _check_choice("start", start, get_args(Start))
+        _check_choice("on_error", on_error, get_args(OnError))
+        _check_minimum("count", count or 0, 0)
+        _check_minimum("wait", wait, 0)
+        _check_minimum("maximum_attempts", maximum_attempts, 1)
+        receiver = Receiver(
+            feed=self._backend.feed(node),
+            node=node,
+            handler=handler,
+            on_error=on_error,
+            maximum_attempts=maximum_attempts,
+            on_gap=on_gap,
+            on_reset=on_reset,
+            on_skip=self._count_skip,
+            wait=wait,
+            remaining=count,
+        )
+        await receiver.run(start)
+
+    def _count_skip(self) -> None:
+        self.skipped += 1
+
+    async def status(self) -> QueueStatus:
+        """Return the stored range and the progress of each node that has a mark or a receiver."""
+        inventory = await self._backend.inventory()
+        numbers = inventory.numbers
+        nodes = {}
+        for node in sorted(inventory.marks.keys() | inventory.active):
+            mark = inventory.marks.get(node, 0)
+            nodes[node] = NodeStatus(
+                mark, len(numbers) - bisect_right(numbers, mark), node in inventory.active
+            )
+        if not numbers:
+            return QueueStatus(inventory.counter, inventory.counter + 1, nodes)
+        return QueueStatus(numbers[-1], numbers[0], nodes)
+
+    async def trim(self, keep: int | None = None, maximum_messages: int | None = None) -> int:
+        """Delete old messages and return how many. The newest message always stays.
+
+        Delete those that every node has read, except the newest *keep*, and all but the newest
+        *maximum_messages*, read or not. A large *keep* raises the default of *maximum_messages*.
+        """
+        if maximum_messages is None:
+            maximum_messages = max(self._settings.maximum_messages, keep or 0)
+        if keep is None:
+            keep = self._settings.keep
+        _check_minimum("keep", keep, 0)
+        _check_minimum("maximum_messages", maximum_messages, 1)
+        inventory = await self._backend.inventory()
+        numbers = inventory.numbers
+        deletable = len(numbers) - max(keep, 1)
+        newest = max([inventory.counter, *numbers[-1:]])
+        for node in inventory.marks.keys() | inventory.active:
+            mark = inventory.marks.get(node, 0)
+            # A mark beyond the newest number predates a reset, so that node will read everything.
+            deletable = min(deletable, bisect_right(numbers, mark) if mark <= newest else 0)
+        count = max(deletable, len(numbers) - maximum_messages, 0)
+        if count:
+            await self._backend.delete(numbers[:count])
+        return count
+
+    async def forget(self, node: str) -> bool:
+        """Delete the mark of *node* and return whether it had one. Raise ReceiverActive if it is in use."""
+        return await self._backend.forget(node)
+
+
+def _check_choice(name: str, value: str, choices: tuple[str, ...]) -> None:
+    if value not in choices:
+        raise ValueError(f"{name} must be one of {', '.join(choices)}, got {value!r}")
+
+
+def _check_minimum(name: str, value: float, minimum: int) -> None:
+    if not value >= minimum:
+        raise ValueError(f"{name} must be at least {minimum}, got {value!r}")

@@ -1,0 +1,20 @@
+"""The [broadcast] section."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from broker.config.schema import Between, Section
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Broadcast(Section):
+    """The broker's own broadcast queue, `$queue/bq`. See [broadcast-queue.md](broadcast-queue.md)."""
+
+    publishers: tuple[str, ...] = ()
+    """ClientIDs that may publish to the queue. If empty, every client may."""
+    keep: Annotated[int, Between(0, 1_000_000_000)] = 1000
+    """Number of recent messages to keep after every node has read them."""
+    maximum_messages: Annotated[int, Between(1, 1_000_000_000)] = 10_000
+    """Number of messages above which the oldest are deleted, even if a node has not read them."""
