@@ -39,7 +39,7 @@ from broker.hook.base import ClientInfo, Hold
 from broker.hook.hooks import Hooks
 from broker.hook.validation import combine_futures, future_error
 from broker.packet.message import NEVER_ROUTED, Message
-from broker.packet.packets import Properties
+from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.session.admission import check_room, needs_check
 from broker.session.flow_control import Backlog
 from broker.session.manager import SessionManager
@@ -84,7 +84,7 @@ class PublishPipeline:
         self._overflowed = self._flow.overflowed
         self._drop_log = drop_log
         self._flush_pending = flush_pending
-        self._has_commit_hooks = hooks.has_on_accepted or hooks.has_on_taken
+        self._has_commit_hooks = hooks.has_on_accepted or hooks.has_on_taken or hooks.has_store_retained
         self._has_store = journal.has_store
         # A topic with at most this many characters cannot exceed either limit.
         self._short_topic_length = min(
@@ -109,7 +109,8 @@ class PublishPipeline:
         self._journal.check_open()
         try:
             check_topic_name(message.topic_name)
-            self.start_expiry(message)
+            if message.properties is not NO_PROPERTIES or self._limits.message_expiry_interval:
+                self.start_expiry(message)
             if source.origin == "client":
                 admitted = self.admit(source, message)
                 message = admitted if isinstance(admitted, Message) else await admitted
@@ -148,8 +149,7 @@ class PublishPipeline:
         info = source.info
         if self._hooks.checks_publish and info is not None:
             try:
-                admitted = self._run_hooks(source, info, message, self._sinks_for(message.topic_name))
-                message = admitted if isinstance(admitted, Message) else await admitted
+                message = await self._admit_will(source, info, message)
             except MqttError as refusal:
                 self.report_refusal(source, message, refusal)
                 return
@@ -169,40 +169,46 @@ class PublishPipeline:
 
     # ---- admit
 
-    def admit(self, source: Source, message: Message, inspected: Any = None) -> Message | Awaitable[Message]:
+    def admit(
+        self,
+        source: Source,
+        message: Message,
+        inspected: Message | Awaitable[Message] | MqttError | None = None,
+    ) -> Message | Awaitable[Message]:
         """Check a client's message, and return it as the hooks have changed it.
 
         *inspected* is the result or error of `Hooks.inspect_publish`, if the fast lane has called it already.
         """
         topic_name = message.topic_name
-        is_reserved = topic_name[0] == "$"
-        if is_reserved or len(topic_name) > self._short_topic_length:
+        if topic_name[0] == "$" or len(topic_name) > self._short_topic_length:
             self.check_topic(topic_name)
-        if message.properties:
+        if message.properties is not NO_PROPERTIES:
             self.check_payload(message.payload, message.properties)
         if not self._hooks.checks_publish:
             return message
-        if inspected is not None:
-            self._access.check_publish(source, topic_name)
-            if isinstance(inspected, MqttError):
-                raise inspected
-            result: Message | Awaitable[Message] = inspected
-            return result
         info = source.info
         assert info is not None
-        sinks = self._sinks_for(topic_name) if is_reserved or self.sinks_watch_ordinary_topics else NO_SINKS
-        return self._run_hooks(source, info, message, sinks)
-
-    def _run_hooks(
-        self, source: Source, info: ClientInfo, message: Message, sinks: Sinks
-    ) -> Message | Awaitable[Message]:
-        if sinks and _permission_topics(sinks, message.topic_name) != [message.topic_name]:
+        if (self.sinks_watch_ordinary_topics or topic_name[0] == "$") and self._stands_for_others(topic_name):
             return self._run_hooks_per_topic(source, info, message)
         if self._access.permissions is not None:
-            self._access.check_publish(source, message.topic_name)
-        if self._hooks.inspects_publish:
-            return self._hooks.inspect_publish(info, message)
-        return message
+            self._access.permissions.check(info, topic_name)
+        if inspected is None:
+            return self._hooks.inspect_publish(info, message) if self._hooks.inspects_publish else message
+        if isinstance(inspected, MqttError):
+            raise inspected
+        return inspected
+
+    async def _admit_will(self, source: Source, info: ClientInfo, message: Message) -> Message:
+        if self._stands_for_others(message.topic_name):
+            return await self._run_hooks_per_topic(source, info, message)
+        self._access.check_publish(source, message.topic_name)
+        result = self._hooks.inspect_publish(info, message)
+        return result if isinstance(result, Message) else await result
+
+    def _stands_for_others(self, topic_name: str) -> bool:
+        """Return True if a sink wants the hooks to be asked about other topics instead of this one."""
+        sinks = self._sinks_for(topic_name)
+        return bool(sinks) and _permission_topics(sinks, topic_name) != [topic_name]
 
     async def _run_hooks_per_topic(self, source: Source, info: ClientInfo, message: Message) -> Message:
         await self.authorize(source, message)
@@ -259,19 +265,22 @@ class PublishPipeline:
         sinks = NO_SINKS
         if self.sinks_watch_ordinary_topics or message.topic_name[0] == "$":
             sinks = self._sinks_for(message.topic_name)
-        acknowledged = acknowledged or message.qos > 0
+        if message.qos:
+            acknowledged = True
         if (
             sinks
-            or message.retain
             or self._has_commit_hooks
             or (acknowledged and (self._has_store or needs_check(self._context, message)))
         ):
             return self._commit_in_steps(source, message, dup, acknowledged, sinks)
-        # Every step but routing and flow control would do nothing.
-        matched = self._router.route(message)
-        if self._overflowed:
-            return self._slow_down(source, Receipt(matched))
-        return MATCHED if matched else UNMATCHED
+        # Nothing records this message, so only the last three steps remain.
+        if message.retain:
+            try:
+                self._router.retain_builtin(message, False)
+            except QuotaExceeded:  # the outcome depends on the origin
+                return self._commit_in_steps(source, message, dup, acknowledged, sinks)
+        receipt = MATCHED if self._router.route(message) else UNMATCHED
+        return self._slow_down(source, receipt) if self._overflowed else receipt
 
     def _commit_in_steps(
         self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks
@@ -280,16 +289,17 @@ class PublishPipeline:
         if sinks:
             message = _apply_retain_policy(sinks, message)
         origin = source.origin
-        if origin == "will" or origin == "sys":
+        if origin != "client" and origin != "program":
             if message.retain and self._hooks.has_store_retained:
                 return self._commit_regardless_after_hook(source, message, sinks)
             return self._commit_regardless(source, message, sinks)
         if self._hooks.has_on_accepted:
             self._accept(source, message)
         try:
-            self._check(source, message, sinks, acknowledged, False)
-            if message.retain and self._hooks.has_store_retained:
-                return self._take_after_hook(source, message, dup, acknowledged, sinks, changes)
+            if acknowledged or sinks or message.retain:
+                self._check(source, message, sinks, acknowledged, False)
+                if message.retain and self._hooks.has_store_retained:
+                    return self._take_after_hook(source, message, dup, acknowledged, sinks, changes)
             return self._take(source, message, dup, acknowledged, sinks, changes)
         except MqttError:
             self._take_back(source, message)
@@ -346,21 +356,33 @@ class PublishPipeline:
         hold = None
         if self._hooks.has_on_taken:
             hold = self._hooks.on_taken(source.info, message, dup, source.origin)
-        routed: Message | None = message
-        written = UNMATCHED
         if sinks:
-            routed, written = _write_to_sinks(sinks, source, message)
-            hold = combine_holds(hold, written.hold)
+            return self._take_with_sinks(source, message, acknowledged, sinks, changes, hold)
+        matched = self.distribute(message) if message.retain else self._router.route(message)
+        batch = self._journal.require_commit(changes, message.topic_name) if acknowledged else 0
+        if batch or hold is not None:
+            receipt = Receipt(matched, batch, hold, NO_PROPERTIES, message)
+        else:
+            receipt = MATCHED if matched else UNMATCHED
+        return self._slow_down(source, receipt) if self._overflowed else receipt
+
+    def _take_with_sinks(
+        self,
+        source: Source,
+        message: Message,
+        acknowledged: bool,
+        sinks: Sinks,
+        changes: int,
+        hold: Hold | None,
+    ) -> Receipt:
+        routed, written = _write_to_sinks(sinks, source, message)
         matched = (routed is not None and self.distribute(routed)) or written.matched
         batch = 0
         if acknowledged:
             batch = self._journal.require_commit(changes, message.topic_name) or written.batch
-        receipt = MATCHED if matched else UNMATCHED
-        if batch or sinks or hold is not None:
-            receipt = Receipt(matched, batch, hold, written.properties, routed or message)
-        if self._overflowed and routed is not None:
-            return self._slow_down(source, receipt)
-        return receipt
+        hold = combine_holds(hold, written.hold)
+        receipt = Receipt(matched, batch, hold, written.properties, routed or message)
+        return self._slow_down(source, receipt) if self._overflowed and routed is not None else receipt
 
     def distribute(self, message: Message) -> bool:
         """Retain and route a message that has been taken. Return True if a subscription matched.

@@ -129,12 +129,15 @@ class Router:
         if not self._hooks.has_store_retained and not self._deletes_retained(message):
             self.retained.check_quota(message)
 
-    def retain_builtin(self, message: Message) -> None:
-        """Store, replace or delete a retained message [MQTT5 3.3.1.3]. The caller has checked the quota."""
+    def retain_builtin(self, message: Message, quota_checked: bool = True) -> None:
+        """Store, replace or delete a retained message [MQTT5 3.3.1.3].
+
+        Unless *quota_checked*, raise QuotaExceeded if there is no room.
+        """
         if self._deletes_retained(message):
             self.retained.delete(message.topic_name)
         else:
-            self.retained.put(message, owned=True)
+            self.retained.put(message, owned=quota_checked)
 
     def _deletes_retained(self, message: Message) -> bool:
         return not message.payload or (message.expires_at is not None and message.expires_at <= self._clock())

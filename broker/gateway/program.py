@@ -22,6 +22,7 @@ class DefaultMaximum(int):
 
 
 DEFAULT_MAXIMUM = DefaultMaximum(10_000)
+PAYLOAD_TYPES = (bytes, str, bytearray, memoryview)
 
 
 def build_message(
@@ -31,17 +32,22 @@ def build_message(
     check_text("topic_name", topic_name)
     if qos not in (0, 1, 2):
         raise ProtocolError(f"qos is 0, 1 or 2, not {qos!r}")
-    if properties and not hasattr(properties, "items"):
+    forwarded = _forwarded_properties(properties) if properties else NO_PROPERTIES
+    if not isinstance(payload, PAYLOAD_TYPES):
+        raise TypeError(f"payload is bytes or str, not {type(payload).__name__}")
+    data = payload.encode() if isinstance(payload, str) else bytes(payload)
+    return Message(topic_name, data, qos, retain, forwarded)
+
+
+def _forwarded_properties(properties: Properties) -> Properties:
+    if not hasattr(properties, "items"):
         raise wrong_type("properties", 'a mapping such as {"content_type": "text/plain"}', properties)
-    forwarded = travelling(properties or NO_PROPERTIES)
+    forwarded = travelling(properties)
     try:
         property_block(forwarded, Place.PUBLISH)
     except (ValueError, TypeError, AttributeError, KeyError) as error:
         raise ProtocolError(f"properties that no PUBLISH can carry: {error}") from error
-    if not isinstance(payload, str | bytes | bytearray | memoryview):
-        raise TypeError(f"payload is bytes or str, not {type(payload).__name__}")
-    data = payload.encode() if isinstance(payload, str) else bytes(payload)
-    return Message(topic_name, data, qos, retain, forwarded)
+    return forwarded
 
 
 class LocalSubscriptions:

@@ -50,7 +50,11 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
     session = client.session
     assert session is not None
     core.stats.publish_received += 1
-    client.count_publish_received()
+    client_id = session.client_id
+    if core.hooks.has_hooks:
+        info = client.info
+        info.publish_received += 1
+        client_id = info.client_id
     prechecks = client.optional.prechecked
     precheck = prechecks.popleft() if prechecks else None  # set if the fast lane has run the hooks
     limits = core.config.limits
@@ -61,9 +65,9 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
         if block.topic_alias:
             topic_name = _resolve_alias(core, client, packet)
         check_user_properties(core, block.properties)
-    if packet.retain or qos > limits.maximum_qos:
+    if qos > limits.maximum_qos or (packet.retain and not limits.retain_available):
         _check_capabilities(core, client, packet)
-    if qos:
+    if qos and not session.inflight.is_shared_empty:
         packet_id = packet.packet_id
         unreleased = client.optional.inbound_qos2_ids
         # Reading `held` expands the fast lane's runs, so the cheaper sets are tried first.
@@ -80,15 +84,16 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
     if precheck is not None:
         message, inspected = precheck
     elif block is None and not limits.message_expiry_interval and not packet.retain:
-        message = Message(topic_name, packet.payload, qos, False, NO_PROPERTIES, client.client_id)
+        message = Message(topic_name, packet.payload, qos, False, NO_PROPERTIES, client_id)
     else:
-        message = _build_message(core, client, packet, topic_name)
+        message = _build_message(core, client_id, packet, topic_name)
 
     try:
         admitted = core.publishing.admit(client, message, inspected)
-        if not isinstance(admitted, Message):
-            return _finish_admit(core, client, session, packet, message, admitted)
-        message = admitted
+        if admitted is not message:
+            if not isinstance(admitted, Message):
+                return _finish_admit(core, client, session, packet, message, admitted)
+            message = admitted
         if qos == 2:
             return _hold(core, client, session, packet, message)
         result = core.publishing.commit(client, message, packet.dup, qos == 1)
@@ -188,12 +193,12 @@ def check_user_properties(core: MqttState, properties: Properties) -> None:
         raise QuotaExceeded(f"more than {maximum} User Properties (limits.maximum_user_properties)")
 
 
-def _build_message(core: MqttState, client: Client, packet: Publish, topic_name: str) -> Message:
+def _build_message(core: MqttState, client_id: str, packet: Publish, topic_name: str) -> Message:
     block = packet.block
     limits = core.config.limits
     retain = packet.retain and limits.retain_available
     properties = NO_PROPERTIES if block is None else copied(block)
-    message = Message(topic_name, packet.payload, packet.qos, retain, properties, client.client_id)
+    message = Message(topic_name, packet.payload, packet.qos, retain, properties, client_id)
     message.block = block
     if limits.message_expiry_interval:
         core.publishing.start_expiry(message)
