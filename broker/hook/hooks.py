@@ -388,10 +388,18 @@ class Hooks:
 
     def on_taken(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
         """Return the combined Hold of all hooks. Raise MqttError if one refuses or fails."""
+        context = None if client is None else self.contexts.for_connection(client)
         held: Hold | None = None
         for method in self._on_taken:
             try:
-                found = self.contexts.select(client).run(method.call, client, message, dup, origin)
+                if context is None or context.entered:
+                    found = self.contexts.select(client).run(method.call, client, message, dup, origin)
+                else:
+                    context.entered = True  # ConnectionContext.run, inlined as in `inspect_publish`
+                    try:
+                        found = context.variables.run(method.call, client, message, dup, origin)
+                    finally:
+                        context.entered = False
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:

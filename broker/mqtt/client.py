@@ -273,10 +273,6 @@ class Client:
         if self.cached_info is not None:
             self.cached_info.bytes_received += size
 
-    def count_publish_received(self) -> None:
-        if self.cached_info is not None:
-            self.cached_info.publish_received += 1
-
     def count_publish_sent(self, count: int) -> None:
         if self.cached_info is not None:
             self.cached_info.publish_sent += count

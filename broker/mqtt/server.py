@@ -91,7 +91,11 @@ class MqttServer(Service):
         for client in self:
             check_deadlines(client, limits, now)
             session = client.session
-            if session is not None and session.disconnect_slow and session.client is client:
+            if session is None or session.client is not client:
+                continue
+            if session.message_bytes:
+                self._core.flow.observe(session)
+            if session.disconnect_slow:
                 session.disconnect_slow = False
                 client.end(QuotaExceeded("the session's queue is full"))
         return due_session_tasks(self._core, now)
