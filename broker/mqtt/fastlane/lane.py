@@ -12,6 +12,8 @@ packets take the same route. tests/mqtt/fastlane checks that clients see the sam
     qos2.py             QoS 2 PUBLISH and PUBREL, if there is no durable store
     acks.py             PUBACK, PUBREC and PUBCOMP from subscribers
 
+The lane answers PINGREQ itself, because the read loop would also decode the packets that follow it.
+
 A path's `consume` method returns the offset of the first packet that it did not handle. Recipients come from
 route_cache.py, and hook_precheck.py runs the publish hooks beforehand. The loops parse packet headers inline,
 because a function call per packet would be a large part of their cost; see runs.py for the layout.
@@ -19,6 +21,7 @@ because a function call per packet would be a large part of their cost; see runs
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from broker.mqtt.client import Client
@@ -51,6 +54,9 @@ from broker.mqtt.state import MqttState
 from broker.packet.wire import TopicNames
 
 CONNECTED: Final = Phase.CONNECTED
+PINGREQ: Final = 0xC0
+PINGREQS: Final = re.compile(rb"(?:\xc0\0)++")  # possessive, so that it keeps no state for backtracking
+PINGRESP: Final = b"\xd0\0"
 
 # Bounds the time for which one client occupies the event loop. One unit of work is the cost of passing one
 # slice of QoS 0 packets to one recipient.
@@ -66,6 +72,7 @@ class FastLane:
         limits = core.config.limits
         hooks = core.hooks
         self._budget = core.budget
+        self._stats = core.stats
         self.route_cache = RouteCache(core, names)
         self._read = CurrentRead(core, self.route_cache)
         self._blocks = PropertyBlockCache(core.config, names)
@@ -192,9 +199,21 @@ class FastLane:
                 offset = self._qos2.consume(client, data, offset)
             elif first_byte in (PUBREC, PUBCOMP) and self._qos2.enabled:
                 offset = self._acks.consume_qos2_acks(client, data, offset)
+            elif first_byte == PINGREQ:
+                offset = self._answer_pings(client, data, offset)
             else:
                 break
             if read.unchecked_topic and read.authorize(client, read.unchecked_topic):
                 read.work_left -= PERMISSION_CHECK_WORK
                 first_byte = -1  # the path stopped only for this permission, so let it continue
         return offset
+
+    def _answer_pings(self, client: Client, data: bytes, offset: int) -> int:
+        """Answer the PINGREQ packets from *offset* on, and return the offset after them."""
+        pings = PINGREQS.match(data, offset)
+        if pings is None:
+            return offset
+        count = (pings.end() - offset) // 2
+        client.output.put_control(PINGRESP * count, count)
+        self._stats.messages_received += count
+        return pings.end()

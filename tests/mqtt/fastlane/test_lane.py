@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -64,9 +65,9 @@ async def test_who_sees_what_is_published_leaves_it_all_else() -> None:
         for number in range(4):
             broker._core.router.route(Message("t", b"x", 1 + number // 3))
         assert session.inflight.used_slots == 4
-        data = b"\x40\x02\0\2\x40\x02\0\1\x40\x02\0\3\x50\x02\0\4\x70\x02\0\4"
+        data = b"\x40\x02\0\2\x40\x02\0\1\x40\x02\0\3\x50\x02\0\4\x70\x02\0\4\xc0\0"
         assert take(broker, "s", data) == b"" and session.inflight.used_slots == 0
-        assert broker.stats.messages_received - sent == 5 and session.message_bytes == 0
+        assert broker.stats.messages_received - sent == 6 and session.message_bytes == 0
         assert take(broker, "s", data[:4]) == data[:4], "nobody waits for it"
 
 
@@ -78,7 +79,7 @@ async def test_who_sees_what_is_published_leaves_it_all_else() -> None:
     [
         (publishes("t", "u", "t"), b""),
         (publishes("t", "t", qos=1), b""),
-        (publishes("t", qos=1) + b"\xc0\0" + publishes("t"), b"\xc0\0" + publishes("t")),
+        (publishes("t", qos=1) + b"\xc0\0" * 3 + publishes("t"), b""),
         (publishes("t", qos=2), b""),
         (publishes("t") + b"\x31\x05\0\1t\0r" + publishes("t"), b""),
         (b"\x31\x05\0\1t\0r" * 3 + b"\x31\x05\0\1t", b""),
@@ -160,6 +161,21 @@ async def test_within_a_long_read_nobody_collects_answers_without_end() -> None:
             wire.let_go()
             await turns()
         assert wire.sent() == b"\xd0\0" * (pings + 1)
+
+
+@run_async
+async def test_a_long_read_of_pings_takes_no_more_memory_than_its_answer() -> None:
+    async with memory_broker(by_hand()) as broker:
+        wire, pings = await joined(broker, "p"), b"\xc0\0" * 262_144
+        tracemalloc.start()
+        try:
+            assert take(broker, "p", pings) == b""
+            await turns()
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert peak < 4 * len(pings)
+        assert wire.sent() == b"\xd0\0" * 262_144
 
 
 @run_async
