@@ -54,8 +54,31 @@ class SessionClient(Protocol):
         """True while a handler is running or waiting, so that no further packet is read."""
 
     @property
+    def is_closing(self) -> bool:
+        """True once the connection is ending, so that a PUBLISH would be discarded."""
+
+    @property
     def full(self) -> bool:
         """True if the output buffer is full, so QoS 1 and 2 messages should stay in the session."""
+
+
+class DeliverySource(Protocol):
+    """Sends messages through a session when it has room, and stores them itself: queues and streams."""
+
+    def attached(self) -> None:
+        """The session has a new connection, and has not resent anything yet."""
+
+    def detached(self) -> None:
+        """The connection has ended."""
+
+    def resume(self) -> None:
+        """The session may have room again. Must not send from within this call."""
+
+    def acknowledged(self, delivery: Delivery, reason_code: int) -> None:
+        """A delivery of the session, not necessarily this source's, has advanced or ended."""
+
+    def close(self) -> None:
+        """The session has ended."""
 
 
 class SessionRecorder(Protocol):

@@ -16,7 +16,7 @@ from typing import Final
 
 from broker.packet.enums import Version
 from broker.packet.message import Message
-from broker.session.context import NEVER, SessionClient, SessionContext
+from broker.session.context import NEVER, DeliverySource, SessionClient, SessionContext
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.inflight import NO_DELIVERIES, Inflight, empty_inflight
 from broker.session.runs import QueuedRun, RunRecorder, SentRun
@@ -31,7 +31,7 @@ class OptionalSessionState:
 
     __slots__ = (
         "disconnect_slow", "extra_run_messages", "qos_0_span", "queue_expires_at", "queued_qos_0",
-        "shared_filters", "will", "will_client_info", "will_due",
+        "shared_filters", "source", "will", "will_client_info", "will_due",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -39,6 +39,7 @@ class OptionalSessionState:
         self.queued_qos_0 = 0
         self.qos_0_span = 0  # all queued QoS 0 messages are within this many entries of the queue's end
         self.shared_filters: set[str] | None = None
+        self.source: DeliverySource | None = None
         self.queue_expires_at = NEVER
         self.disconnect_slow = False
         self.will: PendingWill | None = None
@@ -50,7 +51,7 @@ class OptionalSessionState:
         """True if EMPTY_SESSION_STATE can replace this object."""
         if self.extra_run_messages or self.queued_qos_0 or self.shared_filters:
             return False
-        if self.queue_expires_at != NEVER or self.disconnect_slow:
+        if self.queue_expires_at != NEVER or self.disconnect_slow or self.source is not None:
             return False
         return self.will is None and self.will_due == NEVER and self.will_client_info is None
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from broker.errors import ReasonCode
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
 from broker.packet.packets import Pubrel
@@ -86,6 +87,9 @@ class Session(SessionQueue):
         if flow.congested or flow.offline:
             flow.reconnected(self)
         self.save()
+        source = self.optional.source
+        if source is not None:
+            source.attached()
 
     def detach(self, client: SessionClient) -> bool:
         """Take the session offline. Do nothing and return False if *client* no longer owns it."""
@@ -94,6 +98,9 @@ class Session(SessionQueue):
         self.client = None
         self.context.connection_generation += 1
         self.inflight = self.inflight.close()
+        source = self.optional.source
+        if source is not None:
+            source.detached()
         return True
 
     # ---- accepting messages for the client
@@ -213,6 +220,12 @@ class Session(SessionQueue):
             else:
                 self._send(delivery)
                 delivery.message.forget_frames()
+        self._resume_source()
+
+    def _resume_source(self) -> None:
+        source = self.optional.source
+        if source is not None:
+            source.resume()
 
     def _send(self, delivery: Delivery) -> None:
         """Send a delivery for the first time. Requires `can_send`."""
@@ -232,7 +245,7 @@ class Session(SessionQueue):
             message, delivery.qos, retain, delivery.subscription_ids, delivery.packet_id, after=batch
         )
         if not sent:  # a message too large for the client counts as delivered [MQTT-3.1.2-25]
-            self._abandon(delivery)
+            self.abandon(delivery)
 
     def _resend(self) -> None:
         """Resend unacknowledged deliveries in their original order [MQTT5 4.4]."""
@@ -273,10 +286,13 @@ class Session(SessionQueue):
             after=batch,
         )
         if not sent:
-            self._abandon(delivery)
+            self.abandon(delivery)
+            source = self.optional.source
+            if source is not None:
+                source.acknowledged(delivery, ReasonCode.PACKET_TOO_LARGE)
         return True
 
-    def _abandon(self, delivery: Delivery) -> None:
+    def abandon(self, delivery: Delivery) -> None:
         """End an in-flight delivery without an acknowledgement."""
         self.inflight.finish(delivery)
         self._release(delivery)
@@ -296,6 +312,9 @@ class Session(SessionQueue):
                 self.send_pending()
         elif delivery.record is not None:
             delivery.record.update_delivery(delivery)
+        source = self.optional.source
+        if source is not None:
+            source.acknowledged(delivery, reason_code)
         return delivery
 
     def complete(self, delivery: Delivery) -> None:
@@ -304,6 +323,32 @@ class Session(SessionQueue):
         self._release(delivery)
         if self.queue or self.inflight.resend:
             self.send_pending()
+        source = self.optional.source
+        if source is not None:
+            source.acknowledged(delivery, 0)
+
+    # ---- deliveries that a DeliverySource stores itself
+
+    @property
+    def has_backlog(self) -> bool:
+        """True while messages wait to be sent or resent. They go before those of a DeliverySource."""
+        return bool(self.queue or self.inflight.resend)
+
+    def track(self, delivery: Delivery) -> None:
+        """Put a delivery in flight without sending or storing it.
+
+        A restored delivery keeps its packet ID. A new one is given one, which requires `can_send`.
+        """
+        self.reserve_bytes(delivery.message.size + self.context.overhead)
+        if delivery.packet_id:
+            self.ensure_inflight().restore(delivery)
+        else:
+            self.ensure_inflight().start(delivery)
+
+    def replace_message(self, delivery: Delivery, message: Message) -> None:
+        """Change what a tracked delivery will resend."""
+        self.reserve_bytes(message.size - delivery.message.size)
+        delivery.message = message
 
     # ---- runs sent by the fast lane
 
@@ -318,10 +363,12 @@ class Session(SessionQueue):
     def complete_qos1_run(self, count: int) -> None:
         """Apply *count* PUBACKs to the oldest QoS 1 run. The caller must then call `send_pending`."""
         self._release_bytes(self.inflight.complete_qos1_run(count))
+        self._resume_source()
 
     def complete_qos2_run(self, count: int) -> None:
         """Apply *count* PUBCOMPs to the oldest QoS 2 run. The caller must then call `send_pending`."""
         self._release_bytes(self.inflight.complete_qos2_run(count))
+        self._resume_source()
 
     def expand_runs(self) -> None:
         """Expand in-flight runs into one `Delivery` per message."""
@@ -433,7 +480,7 @@ class Session(SessionQueue):
         in_flight = self.inflight.entries.values()
         removed = [entry for entry in in_flight if entry.shared_filter and entry.state is WAIT_PUBACK]
         for delivery in removed:
-            self._abandon(delivery)
+            self.abandon(delivery)
         return removed
 
     def requeue(self, removed: Delivery) -> None:
@@ -515,6 +562,9 @@ class Session(SessionQueue):
         if self.is_empty:
             self.reserve_fixed_bytes(-self.fixed_bytes)
             return
+        source = self.optional.source
+        if source is not None:
+            source.close()
         for run in self.inflight.all_runs():
             self._release_run(run)
         self._clear_queue()
@@ -539,7 +589,8 @@ class Session(SessionQueue):
             recorder.delete_subscription(topic_filter)
         for entry in (*self.queue, *self.inflight.entries.values()):
             if isinstance(entry, Delivery):
-                recorder.delete_delivery(entry)
+                if entry.record is not None:
+                    recorder.delete_delivery(entry)
             elif entry.stored_part is not None:
                 entry.stored_part.delete()
                 entry.stored_part = None

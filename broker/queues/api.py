@@ -1,0 +1,275 @@
+"""`broker.queues` and `broker.streams`. Their coroutines can be awaited in any thread's event loop."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Iterable
+from itertools import count
+
+from broker.errors import ClientIdentifierNotValid, PacketTooLarge, SessionActive, TopicNameInvalid
+from broker.gateway.arguments import check_text, wrong_type
+from broker.gateway.program import build_message
+from broker.logs import QueueClient
+from broker.packet.packets import Properties
+from broker.queues.descriptions import ClientDescription, QueueDescription, describe_client, describe_log
+from broker.queues.local import (
+    LocalFeed,
+    Position,
+    QueueSession,
+    StreamSubscription,
+    in_broker_loop,
+    queue_log_names,
+)
+from broker.queues.names import QUEUE, ReadOptions, parse_in_flight, parse_start, queue_log_name, stream_target
+from broker.queues.policy import QueuePolicy
+from broker.queues.service import QueueService
+from broker.queues.sink import ProgramAppend
+from broker.topic.name import MAXIMUM_LENGTH, check_topic_name
+
+
+class LogAdministration:
+    """The calls that queues and streams have in common. Changes are stored when a call returns."""
+
+    _is_queues: bool
+
+    def __init__(self, service: QueueService) -> None:
+        self._service = service
+        self._logs = service.logs
+
+    def _log_name(self, name: str) -> str:
+        """Validate *name* and return the name of its log."""
+        raise NotImplementedError
+
+    def _check(self, *, writing: bool = False) -> None:
+        self._service.check_usable(self._is_queues)
+        if writing:
+            self._service.core.journal.check_writable()
+
+    @in_broker_loop
+    async def list(self) -> builtins.list[QueueDescription]:
+        """Return all of them, sorted by name."""
+        self._check()
+        logs = (log for log in self._logs if log.name.startswith(QUEUE) == self._is_queues)
+        return sorted((describe_log(log) for log in logs if not log.is_provisional), key=lambda each: each.name)
+
+    @in_broker_loop
+    async def describe(self, name: str) -> QueueDescription | None:
+        """Return the description, or None if *name* is not defined."""
+        self._check()
+        log = self._logs.get(self._log_name(name))
+        return None if log is None or log.is_provisional else describe_log(log)
+
+    @in_broker_loop
+    async def trim(self, name: str, before: int) -> int:
+        """Delete the messages below index *before*, acknowledged or not. Return their number."""
+        self._check()
+        _check_index("before", before)
+        log = self._logs.get(self._log_name(name))
+        if log is None:
+            return 0
+        oldest = log.oldest
+        await log.trim(before)
+        deleted = log.oldest - oldest
+        self._service.membership.discard_dropped()
+        await self._service.sync(log.name)
+        return deleted
+
+    @in_broker_loop
+    async def delete(self, name: str) -> bool:
+        """Delete the messages and all cursors. Return False if *name* is not defined.
+
+        Subscriptions stay. They continue from index 1 of a new epoch once the name is used again.
+        """
+        self._check()
+        log_name = self._log_name(name)
+        if not self._logs.delete(log_name):
+            return False
+        for client in self._logs.clients:
+            self._logs.clients.delete_cursor(client, log_name)
+        await self._logs.sync()
+        return True
+
+
+class Queues(LogAdministration):
+    """Durable queues. As with `Broker.publish`, no hook is asked for permission to publish or subscribe."""
+
+    _is_queues = True
+
+    @property
+    def enabled(self) -> bool:
+        """False if the settings disable queues. The other methods then raise BrokerError."""
+        return self._service.has_queues
+
+    def set_policy(self, name: str, policy: QueuePolicy) -> None:
+        """Give a queue special rules. Call this before the broker starts."""
+        self._service.policies[self._log_name(name)] = policy
+
+    def _log_name(self, name: str) -> str:
+        check_text("a queue name", name)
+        return queue_log_name(name)
+
+    # ---- messages
+
+    @in_broker_loop
+    async def publish(
+        self,
+        client: str,
+        queues: str | Iterable[str],
+        message: bytes | str,
+        *,
+        properties: Properties | None = None,
+        expect: int | None = None,
+    ) -> dict[str, int]:
+        """Append a payload to all the queues or to none. Return its index in each, once it is stored.
+
+        With *expect*, append only if that is the newest index of the one queue, or else raise Conflict.
+        Also raise TopicNameInvalid, PacketTooLarge, QuotaExceeded or StoreUnavailable.
+        """
+        self._check()
+        _check_client_name(client)
+        if expect is not None:
+            _check_index("expect", expect)
+        names = [name.removeprefix(QUEUE) for name in queue_log_names(queues)]
+        if not names:
+            raise TopicNameInvalid("publish needs at least one queue")
+        built = build_message(QUEUE + ",".join(names), message, 1, False, properties)
+        built.client_id = client
+        core = self._service.core
+        maximum = core.config.limits.maximum_packet_size
+        if len(built.payload) > maximum:
+            raise PacketTooLarge(f"the payload has {len(built.payload)} bytes (limits.maximum_packet_size = {maximum})")
+        source = ProgramAppend(client, expect)
+        await core.publishing.publish(source, built)
+        assert source.result is not None
+        return dict(zip(names, source.result.offsets, strict=True))
+
+    def subscribe(
+        self,
+        client: str,
+        queues: str | Iterable[str],
+        *,
+        group: str = "",
+        start: Position | None = None,
+        seek: Position | None = None,
+        epoch: str | None = None,
+        in_flight: int | None = None,
+        ack_wait: float | None = None,
+    ) -> QueueSession:
+        """Return the client's session, to use with `async with` and `async for`.
+
+        *start* places a new cursor and *seek* moves an existing one: "oldest", "newest", an index or a
+        datetime. Members of a *group* share one cursor. Entering the session raises SessionActive if the
+        client has another one.
+        """
+        _check_client_name(client)
+        check_text("group", group)
+        if any(character in group for character in "/+#\0"):
+            raise ValueError(f"invalid group {group!r:.60}: it cannot contain / + # or U+0000")
+        if ack_wait is None:
+            ack_wait = self._service.core.config.queues.ack_wait
+        elif not isinstance(ack_wait, int | float) or not ack_wait >= 0:
+            raise ValueError(f"ack_wait must be 0 or more seconds, got {ack_wait!r}")
+        options = ReadOptions(parse_start("start", start), parse_start("seek", seek), epoch, parse_in_flight(in_flight))
+        return QueueSession(LocalFeed(self._service, client, ack_wait), queue_log_names(queues), group, options)
+
+    # ---- clients
+
+    def _describe(self, client: QueueClient) -> ClientDescription:
+        return describe_client(client, self._logs.leases.get(client.name))
+
+    @in_broker_loop
+    async def register(self, name: str, persistent: bool = True, *, user_name: str | None = None) -> ClientDescription:
+        """Create a client that belongs to *user_name*, or change `persistent` of an existing one."""
+        self._check()
+        _check_client_name(name)
+        if user_name is not None:
+            check_text("user_name", user_name)
+        client = self._logs.clients.register(name, bool(persistent), user_name)
+        await self._logs.sync()
+        return self._describe(client)
+
+    @in_broker_loop
+    async def unregister(self, name: str) -> bool:
+        """Delete a client and its cursors. Return False if it is unknown; raise SessionActive if active."""
+        self._check(writing=True)
+        existed = self._logs.clients.unregister(name)
+        await self._logs.sync()
+        return existed
+
+    @in_broker_loop
+    async def forget(self, client: str, queue: str) -> bool:
+        """Delete one cursor. Return False if there is none; raise SessionActive while it is being read."""
+        self._check(writing=True)
+        log_name = self._log_name(queue)
+        registered = self._logs.clients.get(client)
+        if registered is None or log_name not in registered.cursors:
+            return False
+        lease = self._logs.leases.get(client)
+        if lease is not None and self._service.membership.is_reading(registered.cursors[log_name]):
+            raise SessionActive(lease.node, lease.connected_at)
+        self._logs.clients.delete_cursor(registered, log_name)
+        await self._logs.sync()
+        return True
+
+    @in_broker_loop
+    async def describe_client(self, name: str) -> ClientDescription | None:
+        """Return the description, or None if the client is unknown. A group is called `$share/<group>`."""
+        self._check()
+        client = self._logs.clients.get(name)
+        return None if client is None else self._describe(client)
+
+    @in_broker_loop
+    async def list_clients(self, queue: str | None = None) -> builtins.list[ClientDescription]:
+        """Return all clients and groups, or those with a cursor in *queue*, sorted by name."""
+        self._check()
+        log_name = None if queue is None else self._log_name(queue)
+        clients = (client for client in self._logs.clients if log_name is None or log_name in client.cursors)
+        return sorted(map(self._describe, clients), key=lambda client: client.name)
+
+
+class Streams(LogAdministration):
+    """The logs of ordinary topics. Publish to them with `Broker.publish`."""
+
+    _is_queues = False
+
+    def __init__(self, service: QueueService) -> None:
+        super().__init__(service)
+        self._numbers = count(1)
+
+    def _log_name(self, name: str) -> str:
+        check_text("topic_name", name)
+        check_topic_name(name)
+        if name.startswith(QUEUE):
+            raise TopicNameInvalid(f"{name!r:.60} is a queue; manage it with broker.queues")
+        return name
+
+    @in_broker_loop
+    async def record(self, topic_name: str) -> QueueDescription:
+        """Start recording a topic, unless it has a stream already."""
+        self._check()
+        log = self._logs.open(stream_target(self._log_name(topic_name)).log_name)
+        await self._logs.sync()
+        return describe_log(log)
+
+    def subscribe(self, topic_name: str, *, start: Position = "newest", epoch: str | None = None) -> StreamSubscription:
+        """Replay a topic, or `$queue/<name>`, and then follow it. Use with `async with` and `async for`.
+
+        *start* is "oldest", "newest", an offset or a datetime. With *epoch*, entering raises
+        ImplementationSpecificError if the log has another one.
+        """
+        check_text("topic_name", topic_name)
+        check_topic_name(topic_name)
+        feed = LocalFeed(self._service, f"$local/stream-{next(self._numbers)}", ack_wait=0)
+        options = ReadOptions(parse_start("start", start), epoch=epoch)
+        return StreamSubscription(feed, [stream_target(topic_name)], options)
+
+
+def _check_client_name(name: str) -> None:
+    check_text("client", name)
+    if not 0 < len(name.encode()) <= MAXIMUM_LENGTH or "\0" in name:
+        raise ClientIdentifierNotValid(f"invalid client name {name!r:.60}: expected 1 to 65535 bytes without U+0000")
+
+
+def _check_index(argument: str, value: object) -> None:
+    if type(value) is not int:
+        raise wrong_type(argument, "an index", value)

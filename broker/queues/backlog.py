@@ -1,0 +1,122 @@
+"""The order in which a cursor's records are delivered: returned ones first, then new ones."""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Callable, Container
+
+from broker.logs import Cursor, Lease, Reader, Record
+from broker.logs.storage import RECORD_OVERHEAD_BYTES, memory_cost
+from broker.queues.names import QUEUE
+from broker.store.budget import ByteBudget
+
+READ_AHEAD_BYTES = 8 << 20
+READ_AHEAD_STEP = 16  # records
+READ_AHEAD_BUDGET_SHARE = 0.25  # no reading ahead once this much of the broker's memory is in use
+
+
+class Backlog:
+    """The records that a cursor has not acknowledged and that no subscriber currently holds.
+
+    *assigned* is a live view of the offsets that subscribers hold. After `pop` has returned None,
+    *on_ready* is called when it is worth trying again.
+
+    The log of an ordinary topic is often shorter than one burst from a publisher. Its backlog reads ahead,
+    so that retention does not overtake a subscriber that is only waiting for acknowledgements.
+    """
+
+    def __init__(
+        self,
+        cursor: Cursor,
+        lease: Lease,
+        assigned: Container[int],
+        budget: ByteBudget,
+        on_ready: Callable[[], None],
+    ) -> None:
+        self._cursor = cursor
+        self._lease = lease
+        self._assigned = assigned
+        self._budget = budget
+        self._on_ready = on_ready
+        self._reader = Reader(cursor.log, cursor.next_offset, self._on_new_records)
+        self._reads_ahead = not cursor.log.name.startswith(QUEUE)
+        self._ahead: deque[Record] = deque()
+        self._returned = sorted(cursor.outstanding)  # a heap; stale entries are skipped when they surface
+        self._rereader = Reader(cursor.log, 1, on_ready)
+        self._rereading = 0  # the offset that `_rereader` is looking for
+        self.dropped: tuple[int, int] | None = None  # lost offsets that no subscriber was told of yet
+        self._read_ahead()
+
+    def pop(self) -> Record | None:
+        """Return the next record if it is in memory. The caller must deliver it to the cursor."""
+        while self._returned:
+            offset = self._returned[0]
+            record = None
+            if offset in self._cursor.outstanding and offset not in self._assigned:
+                record = self._reread(offset)
+                if record is None and offset in self._cursor.outstanding:
+                    return None
+            heapq.heappop(self._returned)
+            if not self._returned:
+                self._rereading = 0
+                self._rereader.seek(1)  # frees its page
+            if record is not None:
+                return record
+        if self._ahead:
+            record = self._ahead.popleft()
+            self._budget.release(record.size + RECORD_OVERHEAD_BYTES)
+        elif records := self._reader.take(1):
+            record = records[0]
+            self._read_ahead()
+        else:
+            return None
+        if record.offset > self._cursor.next_offset:
+            self.note_dropped(self._cursor.next_offset, record.offset - 1)
+        return record
+
+    def put_back(self, offset: int) -> None:
+        heapq.heappush(self._returned, offset)
+
+    def note_dropped(self, first: int, last: int) -> None:
+        known_first, known_last = self.dropped or (first, last)
+        self.dropped = (min(first, known_first), max(last, known_last))
+
+    def close(self) -> None:
+        self._reader.close()
+        self._rereader.close()
+        self._budget.release(sum(record.size + RECORD_OVERHEAD_BYTES for record in self._ahead))
+        self._ahead.clear()
+
+    def _reread(self, offset: int) -> Record | None:
+        """Return an outstanding record, or None while it loads. Acknowledge it if it no longer exists."""
+        reader = self._rereader
+        if offset != self._rereading:
+            self._rereading = offset
+            if offset < reader.position:
+                reader.seek(offset)
+            reader.position = offset  # moving forward keeps the loaded page
+        records = reader.take(1)
+        if reader.position == offset:
+            return None
+        self._rereading = 0
+        if records and records[0].offset == offset:
+            return records[0]
+        self._cursor.ack(self._lease, offset)
+        self.note_dropped(offset, offset)
+        return None
+
+    def _on_new_records(self) -> None:
+        self._read_ahead()
+        self._on_ready()
+
+    def _read_ahead(self) -> None:
+        budget = self._budget
+        while self._reads_ahead and memory_cost(self._ahead) < READ_AHEAD_BYTES:
+            if budget.used > READ_AHEAD_BUDGET_SHARE * budget.maximum:
+                return
+            records = self._reader.take(READ_AHEAD_STEP)
+            budget.reserve(memory_cost(records))
+            self._ahead += records
+            if len(records) < READ_AHEAD_STEP:
+                return

@@ -1,0 +1,49 @@
+"""The subscriptions of one subscriber, served in turn."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import NamedTuple
+
+from broker.queues.consumer import Assignment, Member
+
+
+class Registration(NamedTuple):
+    """How subscribing registers a feed's client."""
+
+    persistent: bool | None = None  # None: an unknown client is transient and a known one stays as it is
+    user_name: str | None = None
+    check_owner: bool = False
+
+
+class Feed:
+    """Takes one message from each member in turn, so that a deep queue does not starve a shallow one."""
+
+    def __init__(self, client_id: str) -> None:
+        self.client_id = client_id
+        self._ready: OrderedDict[Member, None] = OrderedDict()  # members that may have a message
+
+    def registration(self) -> Registration:
+        return Registration()
+
+    def notify(self) -> None:
+        """Arrange for `take` to be called soon, but not from within this call."""
+        raise NotImplementedError
+
+    def wake(self, member: Member) -> None:
+        if member not in self._ready:
+            self._ready[member] = None
+            self.notify()
+
+    def take(self) -> Assignment | None:
+        """Return the next message. After None, `notify` is called when there may be more."""
+        ready = self._ready
+        while ready:
+            member = next(iter(ready))
+            if member.consumer is not None:
+                assignment = member.consumer.take(member)
+                if assignment is not None:
+                    ready.move_to_end(member)
+                    return assignment
+            del ready[member]
+        return None

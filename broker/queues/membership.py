@@ -1,0 +1,218 @@
+"""Connect subscriptions to consumers: registration, leases and start positions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+from broker.errors import ImplementationSpecificError, MqttError, NotAuthorized, SessionActive
+from broker.logs import Cursor, Lease, Leases, Log
+from broker.queues.consumer import Consumer, ConsumerContext, Member
+from broker.queues.feed import Feed
+from broker.queues.names import GROUP, NEWEST, OLDEST, ReadOptions, Start, refusal
+from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
+
+
+class Membership:
+    """Owns every consumer, and holds a client's lease while one of its cursors has a consumer."""
+
+    def __init__(self, context: ConsumerContext, policies: Mapping[str, QueuePolicy]) -> None:
+        self._context = context
+        self._logs = context.logs
+        self._policies = policies
+        self._consumers: dict[Cursor, Consumer] = {}
+        self._lease_users: Counter[Lease] = Counter()
+        self._feeds: dict[str, dict[Member, Feed]] = {}  # of the connected members, by log name
+        self._waiting: dict[Member, Feed] = {}  # connected members without a consumer
+        # Each stream cursor belongs to one subscription, so one lease that never ends serves them all.
+        self._stream_lease = Leases("", lambda: 0.0).acquire("")
+
+    def is_reading(self, cursor: Cursor) -> bool:
+        return cursor in self._consumers
+
+    # ---- joining
+
+    async def resolve_times(self, log_name: str, options: ReadOptions) -> ReadOptions:
+        """Replace the times in *options* by offsets, as `join` requires. This may read the store."""
+
+        async def resolve(start: Start | None) -> Start | None:
+            if start is None or start.time is None:
+                return start
+            log = self._logs.get(log_name)
+            return OLDEST if log is None else Start(offset=await log.offset_at(start.time))
+
+        return replace(options, start=await resolve(options.start), seek=await resolve(options.seek))
+
+    def join(self, feed: Feed, requests: Sequence[tuple[Member, ReadOptions]]) -> None:
+        """Start or update all the subscriptions, or raise MqttError and change nothing."""
+        for member, options in requests:
+            self._check_client(feed, member)
+            self._check_position(member, options)
+        with ExitStack() as undo:
+            cursors = [self._open_cursor(feed, member, options, undo) for member, options in requests]
+            undo.pop_all()
+        for cursor, (member, options) in zip(cursors, requests, strict=True):
+            consumer = self._consumers.get(cursor) or self._start_consumer(feed, member, cursor)
+            self._feeds.setdefault(cursor.log.name, {})[member] = feed
+            self._waiting.pop(member, None)
+            member.in_flight = options.in_flight
+            consumer.add(member)
+            seek = options.seek or (options.start if member.target.is_stream else None)
+            if seek is not None:
+                consumer.seek(_offset(cursor.log, seek))
+                self._logs.clients.flush()
+
+    def rejoin(self, feed: Feed, member: Member) -> None:
+        """Resume an accepted subscription, now or as soon as possible. A deleted queue stays deleted."""
+        log_name = member.target.log_name
+        self._feeds.setdefault(log_name, {})[member] = feed
+        self._waiting[member] = feed
+        if log_name in self._logs or member.cursor is None:
+            with suppress(MqttError):  # another session is active, or a limit is reached
+                self.join(feed, [(member, ReadOptions(in_flight=member.in_flight))])
+
+    def _check_client(self, feed: Feed, member: Member) -> None:
+        if member.target.is_stream or member.target.group:
+            return
+        if feed.client_id.startswith(GROUP):
+            raise refusal(NotAuthorized, f"client names that start with {GROUP} are reserved for groups")
+        client = self._logs.clients.get(feed.client_id)
+        wanted = feed.registration()
+        if client is not None and wanted.check_owner and client.user_name != wanted.user_name:
+            raise refusal(NotAuthorized, "the queue client belongs to another user")
+        lease = self._logs.leases.get(feed.client_id)
+        if lease is not None and lease.holder is not feed:
+            raise SessionActive(lease.node, lease.connected_at)
+
+    def _check_position(self, member: Member, options: ReadOptions) -> None:
+        log = self._logs.get(member.target.log_name)
+        if options.epoch is not None and (log is None or options.epoch != log.epoch):
+            text = f"unknown epoch {options.epoch:.60}, current {log.epoch if log else 'none'}"
+            raise refusal(ImplementationSpecificError, text)
+        start = options.seek
+        if start is None and (member.target.is_stream or self.registered_cursor(member) is None):
+            start = options.start
+        newest = log.newest if log else 0
+        if start is not None and start.offset is not None and start.offset > newest + 1:
+            raise refusal(ImplementationSpecificError, f"offset {start.offset} is beyond {newest}")
+
+    def registered_cursor(self, member: Member) -> Cursor | None:
+        """Return the cursor that a queue subscription would continue with."""
+        client = self._logs.clients.get(_client_name(member))
+        cursor = client.cursors.get(member.target.log_name) if client else None
+        return None if cursor is None or cursor.log.deleted else cursor
+
+    def _open_cursor(self, feed: Feed, member: Member, options: ReadOptions, undo: ExitStack) -> Cursor:
+        log_name = member.target.log_name
+        if log_name not in self._logs:
+            undo.callback(self._logs.delete, log_name)
+        log = self._logs.open(log_name)
+        if member.target.is_stream:
+            if member.cursor is not None and member.cursor.log is log:
+                return member.cursor
+            return stream_cursor(log, _offset(log, NEWEST if member.cursor is None else OLDEST))
+
+        clients = self._logs.clients
+        name = _client_name(member)
+        persistent, user_name, _ = feed.registration()
+        if member.target.group:  # one persistent member makes the group persistent, and no user owns it
+            persistent = persistent or None
+            user_name = None
+        if self._policies.get(log_name, DEFAULT_POLICY).persistent:
+            persistent = True
+        known = clients.get(name)
+        was_persistent = known is not None and known.persistent
+        client = clients.register(name, was_persistent if persistent is None else persistent, user_name)
+        if known is None:
+            undo.callback(clients.unregister, name)
+        else:
+            undo.callback(clients.register, name, was_persistent)
+        if (cursor := self.registered_cursor(member)) is not None:
+            return cursor
+        self._context.core.journal.check_writable()
+        undo.callback(clients.delete_cursor, client, log_name)
+        return clients.open_cursor(client, log, _offset(log, options.seek or options.start or OLDEST))
+
+    def _start_consumer(self, feed: Feed, member: Member, cursor: Cursor) -> Consumer:
+        is_stream = member.target.is_stream
+        lease = self._stream_lease
+        policy = DEFAULT_POLICY
+        if not is_stream:
+            leases = self._logs.leases
+            holder = None if member.target.group else feed
+            lease = leases.get(cursor.client_name) or leases.acquire(cursor.client_name, holder)
+            self._lease_users[lease] += 1
+            policy = self._policies.get(cursor.log.name, DEFAULT_POLICY)
+        consumer = self._consumers[cursor] = Consumer(self._context, cursor, lease, policy, is_stream)
+        return consumer
+
+    # ---- leaving
+
+    def leave(self, member: Member) -> None:
+        """Stop delivering to *member*. Its cursor stays, with the unacknowledged records outstanding."""
+        feeds = self._feeds.get(member.target.log_name, {})
+        if feeds.pop(member, None) is not None and not feeds:
+            del self._feeds[member.target.log_name]
+        self._waiting.pop(member, None)
+        self._leave_consumer(member)
+
+    def _leave_consumer(self, member: Member) -> None:
+        consumer = member.consumer
+        if consumer is None:
+            return
+        consumer.remove(member)
+        self._logs.clients.flush()
+        if consumer.members:
+            return
+        consumer.close()
+        del self._consumers[consumer.cursor]
+        lease = consumer.lease
+        if lease is not self._stream_lease:
+            self._lease_users[lease] -= 1
+            if not self._lease_users[lease]:
+                del self._lease_users[lease]
+                lease.release()
+
+    # ---- housekeeping
+
+    def log_changed(self, log_name: str) -> None:
+        """Suspend the subscriptions of a deleted log, or resume them when it is defined again."""
+        for member, feed in self._feeds.get(log_name, {}).items():
+            if log_name in self._logs:
+                asyncio.get_running_loop().call_soon(self._retry, member)
+            else:
+                self._leave_consumer(member)
+                self._waiting[member] = feed
+
+    def _retry(self, member: Member) -> None:
+        if member in self._waiting:
+            self.rejoin(self._waiting[member], member)
+
+    def sweep(self, now: float) -> None:
+        for assignment in [each for each, due in self._context.deadlines.items() if due <= now]:
+            assignment.consumer.time_out(assignment)
+        for member in tuple(self._waiting):
+            self._retry(member)
+
+    def discard_dropped(self) -> None:
+        """Free the windows that are occupied by records which retention has deleted."""
+        for consumer in self._consumers.values():
+            consumer.discard_dropped()
+
+
+def stream_cursor(log: Log, start: int) -> Cursor:
+    """Return a cursor that is neither registered nor stored."""
+    return Cursor(0, "", log, start, lambda cursor: None)
+
+
+def _client_name(member: Member) -> str:
+    return GROUP + member.target.group if member.target.group else member.client_id
+
+
+def _offset(log: Log, start: Start) -> int:
+    if start.offset is not None:
+        return start.offset
+    return log.newest + 1 if start.newest else log.oldest

@@ -1,0 +1,114 @@
+"""Serve the `$queue/` and `$stream/` filters of MQTT sessions."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+from broker.core.source import Source
+from broker.core.subscriptions import FilterProvider
+from broker.errors import MqttError, TopicFilterInvalid
+from broker.log_limiter import quote
+from broker.packet.packets import Connect, Properties
+from broker.queues.consumer import ConsumerContext
+from broker.queues.membership import Membership
+from broker.queues.names import QUEUE, ReadOptions, Target, parse_filter, parse_options, refusal
+from broker.queues.restore import restore_feed
+from broker.queues.scheduler import Scheduler
+from broker.queues.session_feed import SessionFeed
+from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
+from broker.topic.name import split_share
+from broker.topic.subscription import Subscriber, Subscription
+
+logger = logging.getLogger("broker.queues")
+
+
+class QueueProvider(FilterProvider):
+    """Passes each subscription to the feed of its session."""
+
+    exclusive = True
+
+    def __init__(self, context: ConsumerContext, membership: Membership, prefixes: tuple[str, ...]) -> None:
+        self._context = context
+        self._membership = membership
+        self._prefixes = prefixes
+        self.scheduler = Scheduler()
+        for prefix in prefixes:
+            context.core.subscriptions.add_provider(prefix, self)
+        if QUEUE in prefixes:
+            context.core.on_session_attached.append(self._connected)
+
+    def _feed(self, session: Subscriber) -> SessionFeed:
+        assert isinstance(session, Session)
+        feed = session.optional.source
+        if isinstance(feed, SessionFeed):
+            return feed
+        return SessionFeed(session, self._context, self._membership, self.scheduler)
+
+    def _check_enabled(self, target: Target) -> None:
+        if target.log_name.startswith(QUEUE) and QUEUE not in self._prefixes:
+            raise refusal(TopicFilterInvalid, "queues are disabled")
+
+    def serves(self, subscriber: Subscriber, topic_filter: str) -> bool:
+        """Leave `Broker.subscribe`, and filters such as `$queue/#` that 0.1.0 stored, to the router."""
+        if not isinstance(subscriber, Session) or not split_share(topic_filter)[1].startswith(self._prefixes):
+            return False
+        try:
+            self._check_enabled(parse_filter(topic_filter)[0])
+        except MqttError:
+            return False
+        return True
+
+    def permission_filter(self, topic_filter: str) -> str:
+        target, _ = parse_filter(topic_filter)
+        return target.log_name if target.is_stream else topic_filter
+
+    async def prepare(self, source: Source, subscription: Subscription, properties: Properties) -> ReadOptions:
+        target, start = parse_filter(subscription.topic_filter)
+        self._check_enabled(target)
+        return await self._membership.resolve_times(target.log_name, parse_options(properties, target, start))
+
+    def subscribed(self, subscriber: Subscriber, subscription: Subscription, prepared: ReadOptions) -> None:
+        self._feed(subscriber).subscribe(subscription, parse_filter(subscription.topic_filter)[0], prepared)
+
+    def unsubscribed(self, subscriber: Subscriber, topic_filter: str) -> None:
+        self._feed(subscriber).unsubscribe(topic_filter)
+
+    def _connected(self, session: Session, connect: Connect) -> None:
+        """Remember what CONNECT says about the registration, if the session itself does not show it."""
+        properties = connect.properties
+        if not properties:
+            return
+        option = dict(properties.get("user_property", ())).get("queue-persistent")
+        is_capped = session.expiry_interval < NEVER_EXPIRES_INTERVAL == properties.get("session_expiry_interval")
+        if option is None and not is_capped:
+            return
+        feed = self._feed(session)
+        feed.persistent_option = "true" if option is None else option
+        logs = self._context.logs
+        lease = logs.leases.get(session.client_id)
+        if lease is not None and lease.holder is feed:  # a resumed session, which need not subscribe again
+            with suppress(MqttError):
+                logs.clients.register(session.client_id, bool(feed.registration().persistent))
+
+    # ---- restarts
+
+    async def load(self) -> None:
+        logs = self._context.logs
+        for client_id, stored in logs.session_states.take_restored().items():
+            session = self._context.core.sessions.get(client_id)
+            if session is None or session.state_recorder is None:
+                logs.session_states.delete(client_id)
+                continue
+            feed = self._feed(session)
+            try:
+                await restore_feed(feed, stored, logs, self._membership)
+            except (LookupError, TypeError, ValueError, MqttError) as error:
+                text = "cannot restore the queue deliveries of %s; it continues from its cursors: %r"
+                logger.error(text, quote(client_id), error)
+            for topic_filter in tuple(feed.members):
+                if not self.serves(session, topic_filter):  # the settings have changed
+                    feed.unsubscribe(topic_filter)
+
+    def restored(self, session: Session, subscription: Subscription) -> None:
+        self._feed(session).member_for(subscription, parse_filter(subscription.topic_filter)[0])

@@ -1,0 +1,139 @@
+"""Assemble queues and streams, and run their periodic work."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from math import inf
+from typing import Any, TypeVar
+
+from broker.core.service import Service
+from broker.core.state import Core
+from broker.errors import BrokerError
+from broker.log_limiter import LogLimiter
+from broker.logs import Logs
+from broker.queues.consumer import ConsumerContext
+from broker.queues.membership import Membership
+from broker.queues.names import QUEUE, STREAM
+from broker.queues.policy import QueuePolicy, queue_limits, stream_limits
+from broker.queues.provider import QueueProvider
+from broker.queues.sink import LogSink
+from broker.queues.status import StatusTopics
+from broker.threads import await_in_loop, running_loop
+
+logger = logging.getLogger("broker.queues")
+
+T = TypeVar("T")
+
+RETENTION_INTERVAL_SECONDS = 60.0
+STATUS_INTERVAL_SECONDS = 1.0
+
+
+class QueueService(Service):
+    """Owns the broker's logs. Other services give a topic a stream with `logs.open(topic_name)`."""
+
+    def __init__(self, core: Core) -> None:
+        settings = core.config.queues
+        self.core = core
+        self.policies: dict[str, QueuePolicy] = {}  # by log name
+        self.logs = Logs(
+            core.journal,
+            core.budget,
+            core.wall,
+            cursor_interval=settings.cursor_interval,
+            maximum_clients=settings.maximum_clients,
+        )
+        self.logs.set_policy(QUEUE, queue_limits(settings, self.policies))
+        self.logs.set_policy("", stream_limits(core.config.streams))
+        self.logs.on_change = self._log_changed
+        # A prefix that the configuration uses for ordinary topics keeps that meaning.
+        listed = {prefix.partition("/")[0] + "/" for prefix in core.config.protocol.dollar_topics}
+        self._prefixes = tuple(each for each in (QUEUE, STREAM) if settings.enabled and each not in listed)
+        self.has_queues = QUEUE in self._prefixes
+        self.has_streams = settings.enabled
+
+        context = ConsumerContext(core, self.logs, LogLimiter(logger, core.clock))
+        self.membership = Membership(context, self.policies)
+        self._provider = QueueProvider(context, self.membership, self._prefixes)
+        self._status = StatusTopics(core, self.logs)
+        self._sink = LogSink(core, self.logs, self.policies, self.has_queues)
+        if settings.enabled:
+            core.publishing.add_sink(self._sink)
+
+        self.loop: asyncio.AbstractEventLoop | None = None  # set while the broker runs
+        self.on_stop: set[Callable[[], None]] = set()  # ends the open Python subscriptions
+        self._due = {"retention": core.clock() + RETENTION_INTERVAL_SECONDS, "status": 0.0, "dropped": 0.0}
+
+    def _log_changed(self, log_name: str) -> None:
+        self._sink.log_changed(log_name)
+        self.membership.log_changed(log_name)
+
+    async def load(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        await self.logs.start()
+        await self._provider.load()
+        if not self.has_streams:
+            return
+        await self.logs.enforce_retention()  # messages have aged while the broker was down
+        for prefix in sorted({QUEUE, STREAM}.difference(self._prefixes)):
+            logger.info("%s topics are ordinary topics, because protocol.dollar_topics lists them", prefix)
+
+    async def stop(self) -> None:
+        for close in tuple(self.on_stop):
+            close()
+        self._provider.scheduler.stop()
+        try:
+            await self.logs.stop()
+        finally:
+            self.loop = None
+
+    def gauges(self) -> Mapping[str, int | str]:
+        gauges = self.logs.gauges()
+        return gauges if gauges["logs/count"] else {}
+
+    # ---- periodic work
+
+    def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None]]:
+        self.membership.sweep(now)
+        if now >= self._due["dropped"]:
+            self._due["dropped"] = now + STATUS_INTERVAL_SECONDS
+            self.membership.discard_dropped()
+        if now >= self._due["retention"] and self.has_streams:
+            yield self._run_once("retention", now + RETENTION_INTERVAL_SECONDS, self._enforce_retention)
+        if now >= self._due["status"] and self._status.is_watched:
+            yield self._run_once("status", now + STATUS_INTERVAL_SECONDS, self._status.refresh)
+
+    async def _run_once(self, name: str, next_due: float, work: Callable[[], Awaitable[None]]) -> None:
+        self._due[name] = inf  # runs must not overlap
+        try:
+            await work()
+        finally:
+            self._due[name] = next_due
+
+    async def _enforce_retention(self) -> None:
+        self.logs.clients.expire_transient(self.core.config.queues.transient_retention)
+        await self.logs.enforce_retention()
+        self.membership.discard_dropped()
+
+    # ---- for the Python interfaces
+
+    def in_loop(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Return *work*, forwarded to the broker's event loop if the caller runs in another one."""
+        loop = self.loop
+        return work if loop is None or loop is running_loop() else await_in_loop(loop, work)
+
+    def check_usable(self, needs_queues: bool) -> None:
+        """Raise BrokerError if the feature is disabled or the store is not open."""
+        if not self.has_streams:
+            raise BrokerError("queues and streams are disabled (queues.enabled = false)")
+        if needs_queues and not self.has_queues:
+            raise BrokerError("queues are disabled, because protocol.dollar_topics lists $queue/")
+        self.core.journal.check_open()
+        self.core.flush_pending()
+
+    async def sync(self, log_name: str) -> None:
+        """Wait until every cursor is stored as durably as the messages of that log."""
+        self.logs.clients.flush()
+        self.core.journal.require_commit(-1, log_name)
+        await self.logs.sync()

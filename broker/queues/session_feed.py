@@ -1,0 +1,286 @@
+"""Deliver queues and streams through an MQTT session.
+
+Consumers and leases exist only while the client is connected. In between, the session keeps its
+unacknowledged deliveries, and on reconnect each is either assigned again or withdrawn.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import cast
+
+from broker.errors import ReasonCode
+from broker.logs import Log, Reader, Record
+from broker.packet.enums import Version
+from broker.queues.consumer import Assignment, ConsumerContext, Member
+from broker.queues.feed import Feed, Registration
+from broker.queues.membership import Membership
+from broker.queues.names import ReadOptions, Target, bad_option
+from broker.queues.scheduler import Scheduler
+from broker.session.delivery import DONE, WAIT_PUBCOMP, Delivery
+from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
+from broker.topic.subscription import Subscription
+
+REQUEUE_CODES = (ReasonCode.QUOTA_EXCEEDED, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR)
+MEMBER_OVERHEAD_BYTES = 3000  # the Python objects of a member with its own consumer
+LOW_MEMORY_RETRY_SECONDS = 0.1
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class SessionMember(Member):
+    subscription: Subscription
+    pin: Reader | None = None  # keeps a stream from expiring while the client is offline
+
+
+@dataclass(slots=True)
+class Unacknowledged:
+    """The record behind a delivery that waits for PUBACK or PUBREC."""
+
+    member: SessionMember
+    log: Log
+    record: Record
+    assignment: Assignment | None = None  # None while the client is offline
+
+
+class SessionFeed(Feed):
+    """The `$queue/` and `$stream/` subscriptions of one session. Implements its DeliverySource."""
+
+    def __init__(
+        self, session: Session, context: ConsumerContext, membership: Membership, scheduler: Scheduler
+    ) -> None:
+        super().__init__(session.client_id)
+        self.session = session
+        self._context = context
+        self._membership = membership
+        self._scheduler = scheduler
+        self.members: dict[str, SessionMember] = {}  # by Topic Filter
+        self.in_flight: dict[Delivery, Unacknowledged | None] = {}  # None: only PUBCOMP is missing
+        self.persistent_option: str | None = None  # `queue-persistent` of the current connection
+        session.ensure_optional().source = self
+
+    def registration(self) -> Registration:
+        session = self.session
+        if self.persistent_option is not None:
+            persistent = {"true": True, "false": False}.get(self.persistent_option.lower())
+            if persistent is None:
+                raise bad_option("queue-persistent", self.persistent_option, "true or false")
+        elif session.version is Version.MQTT_5:
+            persistent = session.expiry_interval == NEVER_EXPIRES_INTERVAL or None
+        else:
+            persistent = session.expiry_interval > 0 or None
+        return Registration(persistent, session.user_name, self._context.core.access.protects_client_ids)
+
+    # ---- subscriptions
+
+    def subscribe(self, subscription: Subscription, target: Target, options: ReadOptions) -> None:
+        """Add or update a subscription, or raise MqttError and change nothing."""
+        is_new = subscription.topic_filter not in self.members
+        member = self.member_for(subscription, target)
+        try:
+            self._membership.join(self, [(member, options)])
+        except Exception:
+            if is_new:
+                self._remove(member)
+            raise
+        member.subscription = subscription
+        member.qos = subscription.qos
+        member.is_draining = False
+        self.save()
+
+    def member_for(self, subscription: Subscription, target: Target) -> SessionMember:
+        """Return the member for a filter, creating it without a consumer if necessary."""
+        member = self.members.get(subscription.topic_filter)
+        if member is None:
+            member = SessionMember(target, self.client_id, self.wake, subscription.qos, subscription=subscription)
+            self.members[subscription.topic_filter] = member
+            self.session.reserve_fixed_bytes(MEMBER_OVERHEAD_BYTES)
+        return member
+
+    def unsubscribe(self, topic_filter: str) -> None:
+        """Stop sending. Acknowledgements of messages already sent still count [MQTT-3.10.4-3]."""
+        member = self.members.get(topic_filter)
+        if member is not None:
+            member.is_draining = True
+            self._remove_if_drained(member)
+            self._context.logs.clients.flush()
+            self.save()
+
+    def _remove_if_drained(self, member: SessionMember) -> None:
+        rejected = self._context.deadlines
+        if member.target.is_stream or all(each in rejected for each in member.assigned.values()):
+            self._remove(member)
+
+    def _remove(self, member: SessionMember) -> None:
+        if self.members.get(member.subscription.topic_filter) is member:
+            del self.members[member.subscription.topic_filter]
+            self._membership.leave(member)
+            self._ready.pop(member, None)
+            _unpin(member)
+            self.session.reserve_fixed_bytes(-MEMBER_OVERHEAD_BYTES)
+
+    # ---- connections
+
+    def attached(self) -> None:
+        for member in self.members.values():
+            _unpin(member)
+            self._membership.rejoin(self, member)
+        for delivery, sent in tuple(self.in_flight.items()):
+            if sent is None:
+                continue
+            consumer = sent.member.consumer
+            if consumer is not None and consumer.log is sent.log:
+                sent.assignment = consumer.retake(sent.member, sent.record)
+            if sent.assignment is None:
+                self.withdraw(delivery)
+            else:
+                self.session.replace_message(delivery, sent.assignment.message)
+        if self.session.state_recorder is None:
+            self._context.logs.session_states.delete(self.client_id)
+        self.save()
+
+    def detached(self) -> None:
+        self.persistent_option = None
+        for delivery, sent in tuple(self.in_flight.items()):
+            if sent is not None:
+                if not _is_resumable(sent):
+                    self.withdraw(delivery)
+                sent.assignment = None
+        for member in tuple(self.members.values()):
+            self._membership.leave(member)
+            if member.is_draining:
+                self._remove(member)
+            elif member.target.is_stream and member.cursor is not None:
+                member.pin = Reader(member.cursor.log, 1)
+        self.save()
+
+    def withdraw(self, delivery: Delivery) -> None:
+        """Do not resend a message. At QoS 2 the client may remember its packet ID, so PUBREL is sent."""
+        if delivery.qos == 2:
+            delivery.state = WAIT_PUBCOMP
+            self.in_flight[delivery] = None
+        else:
+            del self.in_flight[delivery]
+            self.session.abandon(delivery)
+
+    def close(self) -> None:
+        for member in tuple(self.members.values()):
+            self._remove(member)
+        self.in_flight.clear()
+        self._context.logs.session_states.delete(self.client_id)
+        self.session.ensure_optional().source = None
+
+    # ---- sending
+
+    def notify(self) -> None:
+        self._scheduler.add(self)
+
+    def resume(self) -> None:
+        if self._ready:
+            self._scheduler.add(self)
+
+    def send_one(self) -> int:
+        session = self.session
+        client = session.client
+        if client is None or not session.can_send or session.has_backlog or client.is_closing:
+            return 0
+        limits = session.context
+        # Leave half of the session's memory to ordinary messages, which cannot wait in a log.
+        if self.in_flight and (2 * session.message_bytes > limits.maximum_queued_bytes or limits.budget.is_low):
+            return 0
+        assignment = self.take()
+        if assignment is None:
+            return 0
+        consumer = assignment.consumer
+        member = cast(SessionMember, assignment.member)
+        message = assignment.message
+        options = member.subscription.options
+        qos = options.qos
+        if options.no_local and message.client_id == self.client_id:
+            consumer.ack(assignment)
+        elif qos:
+            delivery = Delivery(message, qos, False, options.identifiers)
+            session.track(delivery)
+            self.in_flight[delivery] = Unacknowledged(member, consumer.log, assignment.record, assignment)
+            batch = 0
+            if self.save() and qos == 2:  # a crash must not resend it under another packet ID
+                batch = self._context.core.journal.require_commit(-1, consumer.log.name)
+            if not client.publish(message, qos, False, options.identifiers, delivery.packet_id, False, batch):
+                session.abandon(delivery)
+                self.acknowledged(delivery, ReasonCode.PACKET_TOO_LARGE)
+            message.forget_frames()
+        elif client.publish(message, 0, False, options.identifiers):
+            consumer.ack(assignment)
+            if member.target.is_stream:
+                self.save()
+        elif client.fits_packet_size(message, 0, options.identifiers):
+            consumer.requeue(assignment, LOW_MEMORY_RETRY_SECONDS)
+        else:
+            consumer.dead_letter(assignment, "packet_too_large")
+        return message.size + limits.overhead
+
+    def acknowledged(self, delivery: Delivery, reason_code: int) -> None:
+        self.resume()
+        if delivery not in self.in_flight:
+            return
+        sent = self.in_flight.pop(delivery)
+        if delivery.state is not DONE:
+            self.in_flight[delivery] = None
+        is_stored = self.save()
+        if sent is None or sent.assignment is None:
+            return
+        assignment = sent.assignment
+        if reason_code < 0x80:
+            assignment.consumer.ack(assignment)
+        elif reason_code != ReasonCode.PACKET_TOO_LARGE:
+            assignment.consumer.reject(assignment, reason_code in REQUEUE_CODES)
+        elif assignment.is_current:
+            assignment.consumer.dead_letter(assignment, "packet_too_large")
+        if is_stored and delivery.qos == 2:
+            self._context.logs.clients.flush()  # PUBREL waits for this, so a crash cannot repeat the message
+        if sent.member.is_draining:
+            self._remove_if_drained(sent.member)
+
+    # ---- the store (read by `restore.py`)
+
+    def save(self) -> bool:
+        """Store the state with the journal's open batch. Return False if the session is not stored."""
+        if self.session.state_recorder is None:
+            return False
+        self._context.logs.session_states.save(self.client_id, self._encode)
+        return True
+
+    def _encode(self) -> bytes:
+        numbers = {}
+        subscriptions = []
+        for number, (topic_filter, member) in enumerate(self.members.items()):
+            numbers[member] = number
+            entry: dict[str, object] = {"filter": topic_filter, "in_flight": member.in_flight}
+            if member.cursor is not None:
+                entry["epoch"] = member.cursor.log.epoch
+                if member.target.is_stream:
+                    entry["next"] = member.cursor.next_offset
+                    entry["outstanding"] = list(member.cursor.outstanding)
+            subscriptions.append(entry)
+        deliveries = []
+        releasing = []
+        for delivery, sent in self.in_flight.items():
+            if sent is not None and _is_resumable(sent):
+                deliveries.append((numbers[sent.member], sent.record.offset, delivery.packet_id, delivery.qos))
+            elif delivery.qos == 2:
+                releasing.append(delivery.packet_id)
+        state = {"subscriptions": subscriptions, "deliveries": deliveries, "releasing": releasing}
+        return json.dumps(state, separators=(",", ":")).encode()
+
+
+def _is_resumable(sent: Unacknowledged) -> bool:
+    """Return True if the message stays with this session when its connection ends."""
+    if sent.member.target.group or sent.member.is_draining:
+        return False
+    return sent.assignment is None or sent.assignment.is_current
+
+
+def _unpin(member: SessionMember) -> None:
+    if member.pin is not None:
+        member.pin.close()
+        member.pin = None

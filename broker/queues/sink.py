@@ -1,0 +1,164 @@
+"""Append published messages to queues and streams."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from broker.config.queues import parse_rule
+from broker.core.receipt import UNMATCHED, Receipt
+from broker.core.sink import TopicSink
+from broker.core.source import Source
+from broker.core.state import Core
+from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
+from broker.hook.base import Origin
+from broker.logs import Append, Logs
+from broker.packet.message import Message
+from broker.queues.names import QUEUE, parse_expect, parse_queue_topic, refusal
+from broker.queues.policy import QueuePolicy
+from broker.topic.match import match
+
+MAX_CACHED_TOPICS = 10_000
+MAX_CACHED_TOPIC_LENGTH = 300
+
+
+@dataclass(eq=False, slots=True)
+class ProgramAppend:
+    """The Source of one `Queues.publish` call, which carries its condition in and its result out."""
+
+    client_id: str
+    expect: int | None
+    result: Append | None = None
+    origin: Origin = "program"
+    info: None = None
+    session: None = None
+
+
+class LogSink(TopicSink):
+    """Handles `$queue/` topics, topics that match `queues.rules`, and topics with a stream.
+
+    The message is also routed as usual. Only log readers see an offset, and only after its commit.
+    """
+
+    def __init__(self, core: Core, logs: Logs, policies: Mapping[str, QueuePolicy], has_queues: bool) -> None:
+        self._core = core
+        self._logs = logs
+        self._policies = policies
+        self._has_queues = has_queues
+        self._rules = [parse_rule(rule) for rule in core.config.queues.rules] if has_queues else []
+        self._stream_filters = core.config.streams.topics
+        self._has_filters = bool(self._rules or self._stream_filters)
+        self._streams: set[str] = set()
+        self._destinations: dict[str, tuple[str, ...]] = {}  # a cache of log names by topic
+        self.watches_ordinary_topics = self._has_filters
+
+    def log_changed(self, log_name: str) -> None:
+        """Start or stop recording a topic whose stream was defined or deleted."""
+        if log_name.startswith(QUEUE) or self._is_configured_stream(log_name):
+            return
+        if log_name in self._logs:
+            self._streams.add(log_name)
+        else:
+            self._streams.discard(log_name)
+        self._destinations.pop(log_name, None)
+        self.watches_ordinary_topics = self._has_filters or bool(self._streams)
+        self._core.publishing.invalidate_routes()
+
+    def _is_configured_stream(self, topic_name: str) -> bool:
+        return any(match(topic_filter, topic_name) for topic_filter in self._stream_filters)
+
+    def _log_names(self, topic_name: str) -> tuple[str, ...]:
+        names = self._destinations.get(topic_name)
+        if names is not None:
+            return names
+        if topic_name.startswith(QUEUE):
+            names = parse_queue_topic(topic_name)
+        else:
+            queues = (QUEUE + queue for topic_filter, queue in self._rules if match(topic_filter, topic_name))
+            names = tuple(dict.fromkeys(queues))
+            if topic_name in self._streams or self._is_configured_stream(topic_name):
+                names = (topic_name, *names)
+        if len(topic_name) <= MAX_CACHED_TOPIC_LENGTH:
+            if len(self._destinations) >= MAX_CACHED_TOPICS:
+                self._destinations.clear()
+            self._destinations[topic_name] = names
+        return names
+
+    def handles(self, topic_name: str) -> bool:
+        if topic_name[0] == "$" and topic_name.startswith(QUEUE):
+            return self._has_queues
+        return bool(self._log_names(topic_name)) if self._has_filters else topic_name in self._streams
+
+    def opens_to_clients(self, topic_name: str) -> bool:
+        return topic_name.startswith(QUEUE)
+
+    def permission_topics(self, topic_name: str) -> Sequence[str]:
+        return self._log_names(topic_name) if topic_name.startswith(QUEUE) else (topic_name,)
+
+    def retains(self, topic_name: str) -> bool:
+        return not topic_name.startswith(QUEUE)
+
+    def check(self, source: Source, message: Message) -> None:
+        names = self._log_names(message.topic_name)
+        if source.origin in ("client", "will"):
+            for name in names:
+                policy = self._policies.get(name)
+                if policy is not None and policy.publishers and source.client_id not in policy.publishers:
+                    raise refusal(NotAuthorized, f"this client may not publish to {name}")
+        # In the other cases nothing happens before `write`, which makes the same checks.
+        if (message.qos == 2 or self._core.hooks.has_hooks) and not _is_best_effort(message):
+            self._logs.check_append(names, _stored_form(message, names), _expected_index(source, message))
+
+    def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:
+        names = self._log_names(message.topic_name)
+        # PUBREC has accepted a released message, so quotas no longer apply to it.
+        is_release = message.qos == 2 and source.origin == "client" and source.session is not None
+        try:
+            if is_release:
+                self._core.journal.check_writable()
+            expect = _expected_index(source, message)
+            append = self._logs.append(names, _stored_form(message, names), expect=expect, owned=is_release)
+        except MqttError as error:
+            if is_release and isinstance(error, Conflict):  # PUBCOMP has no failure code
+                self._core.publishing.report_refusal(source, message, error)
+                return None, Receipt(properties={"reason_string": str(error)})
+            if not _is_best_effort(message):
+                raise
+            reason = "store_failed" if isinstance(error, StoreUnavailable) else "queue_full"
+            self._core.dropped(source.client_id, message, reason)
+            return message, UNMATCHED
+        append.owned = source.origin == "will"  # after a failed commit, any other sender can try again
+        if isinstance(source, ProgramAppend):
+            source.result = append
+        return message, Receipt(True, append.batch, None, {"user_property": _positions(append)})
+
+
+def _is_best_effort(message: Message) -> bool:
+    """Return True if live subscribers should get the message even when it cannot be recorded."""
+    return message.qos == 0 and not message.topic_name.startswith(QUEUE)
+
+
+def _stored_form(message: Message, names: Sequence[str]) -> Message:
+    """Do not copy a list of queues into every queue. Delivery sets the topic anyway."""
+    if len(names) > 1 and message.topic_name.startswith(QUEUE):
+        return message.with_(topic_name=QUEUE)
+    return message
+
+
+def _expected_index(source: Source, message: Message) -> int | None:
+    if isinstance(source, ProgramAppend):
+        return source.expect
+    if message.properties and message.topic_name.startswith(QUEUE):
+        return parse_expect(message.properties)
+    return None
+
+
+def _positions(append: Append) -> list[tuple[str, str]]:
+    """Return the User Properties of the acknowledgement."""
+    if len(append.logs) == 1:
+        return [("offset", str(append.offsets[0])), ("epoch", append.logs[0].epoch)]
+    pairs = []
+    for log, offset in zip(append.logs, append.offsets, strict=True):
+        label = f"{log.name.removeprefix(QUEUE)}=" if log.name.startswith(QUEUE) else ""
+        pairs += [("offset", f"{label}{offset}"), ("epoch", label + log.epoch)]
+    return pairs
