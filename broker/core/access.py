@@ -104,6 +104,9 @@ class Access:
         self._clock = clock
         self._mqtt_clients = mqtt_clients  # maintained by the MQTT front end
         self._gateway_clients: dict[str, GatewayClient] = {}
+        # Whether a ClientID belongs to its user. Unverified names protect nothing.
+        verifies_users = hooks.verifies_users or config.tls.user_name != "connect"
+        self.protects_client_ids = verifies_users and config.protocol.takeover == "same_user"
         self._connect_rate = RateLimiter(config.capacity.maximum_connect_rate)
         self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
         self.users: Counter[str] = Counter()  # connections by User Name

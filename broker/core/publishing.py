@@ -240,7 +240,7 @@ class PublishPipeline:
             return True
         if topic_name.startswith("$SYS/"):  # stays reserved even if a sink records it
             return match(BRIDGE_STATE_FILTER, topic_name)
-        return self.has_sink(topic_name)
+        return any(sink.opens_to_clients(topic_name) for sink in self._sinks_for(topic_name))
 
     def check_payload(self, payload: bytes, properties: Properties, name: str = "payload") -> None:
         """Raise PayloadFormatInvalid if the payload is declared as UTF-8 but is not."""

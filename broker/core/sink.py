@@ -23,6 +23,10 @@ class TopicSink:
         """Return True to receive the messages on this topic. The fast lane caches the answer."""
         raise NotImplementedError
 
+    def opens_to_clients(self, topic_name: str) -> bool:
+        """Return False to keep a handled `$` topic reserved, because the sink only records it."""
+        return True
+
     def permission_topics(self, topic_name: str) -> Sequence[str]:
         """Return the topics to ask `may_publish` and `on_publish` about, or raise MqttError."""
         return (topic_name,)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 from broker.config import Limits
@@ -19,6 +19,8 @@ from broker.session.session import Session
 from broker.topic.name import check_topic_filter, levels, split_share
 from broker.topic.subscription import Subscriber, Subscription, footprint
 
+PROVIDED_CHUNK_MESSAGES = 256
+
 
 class FilterProvider:
     """Serves the filters with a given prefix. Its methods get the full filter, including any `$share/`.
@@ -28,6 +30,10 @@ class FilterProvider:
     """
 
     exclusive: bool = False  # its filters stay out of the tree and match no retained message
+
+    def serves(self, subscriber: Subscriber, topic_filter: str) -> bool:
+        """Return False to leave an accepted or stored subscription to the router. It must not vary."""
+        return True
 
     def permission_filter(self, topic_filter: str) -> str:
         """Return the filter to show to `on_subscribe`. A hook can rewrite it only if it is a suffix."""
@@ -88,11 +94,16 @@ class Subscriptions:
         self._providers.append((prefix, provider))
         self._prefixes += (prefix,)
 
-    def _providers_for(self, topic_filter: str) -> list[FilterProvider]:
+    def _providers_for(self, topic_filter: str, subscriber: Subscriber | None = None) -> list[FilterProvider]:
         if not topic_filter.startswith(self._prefixes):
             return []
         unshared = split_share(topic_filter)[1]
-        return [provider for prefix, provider in self._providers if unshared.startswith(prefix)]
+        return [
+            provider
+            for prefix, provider in self._providers
+            if unshared.startswith(prefix)
+            and (subscriber is None or provider.serves(subscriber, topic_filter))
+        ]
 
     # ---- deciding
 
@@ -156,7 +167,7 @@ class Subscriptions:
         """Add a subscription. Return True if it replaces one. Raise MqttError if a provider refuses it."""
         self._flush_pending()
         topic_filter = subscription.topic_filter
-        providers = self._providers_for(topic_filter)
+        providers = self._providers_for(topic_filter, subscriber)
         existed = False
         if providers:
             existed = isinstance(subscriber, Session) and topic_filter in subscriber.subscriptions
@@ -169,12 +180,12 @@ class Subscriptions:
 
     def activate(self, subscriber: Subscriber, subscription: Subscription) -> None:
         """Let the providers of a confirmed subscription begin delivering."""
-        for provider in self._providers_for(subscription.topic_filter):
+        for provider in self._providers_for(subscription.topic_filter, subscriber):
             provider.activate(subscriber, subscription)
 
     def restore(self, session: Session, subscription: Subscription) -> None:
         """Add a subscription that *session* was given from the store."""
-        providers = self._providers_for(subscription.topic_filter)
+        providers = self._providers_for(subscription.topic_filter, session)
         self._restored.extend((provider, session, subscription) for provider in providers)
         if not _is_exclusive(providers):
             self._tree.subscribe(session, subscription)
@@ -211,7 +222,7 @@ class Subscriptions:
         self._router.redistribute_shared(session, unfinished)
 
     def _unlink(self, subscriber: Subscriber, topic_filter: str) -> bool:
-        providers = self._providers_for(topic_filter)
+        providers = self._providers_for(topic_filter, subscriber)
         if not self._tree.unsubscribe(subscriber, topic_filter) and not _is_exclusive(providers):
             return False
         for provider in providers:
@@ -227,22 +238,27 @@ class Subscriptions:
         retained = await self._router.find_retained(topic_filter)
         return chain(_provided_messages(self._providers_for(topic_filter), topic_filter), retained)
 
-    def builtin_initial_messages(self, topic_filter: str) -> Iterator[list[Retained]]:
+    def builtin_initial_messages(
+        self, topic_filter: str, subscriber: Subscriber | None = None
+    ) -> Iterator[list[Retained]]:
         """Like `initial_messages`, but without asking a `get_retained` hook."""
-        providers = self._providers_for(topic_filter)
+        providers = self._providers_for(topic_filter, subscriber)
         retained = self._router.retained.find_in_chunks(topic_filter, self._context.clock())
         if not providers:
             return retained
         provided = _provided_messages(providers, topic_filter)
-        return iter(provided) if _is_exclusive(providers) else chain(provided, retained)
+        return provided if _is_exclusive(providers) else chain(provided, retained)
 
 
 def _is_exclusive(providers: list[FilterProvider]) -> bool:
     return any(provider.exclusive for provider in providers)
 
 
-def _provided_messages(providers: list[FilterProvider], topic_filter: str) -> list[list[Retained]]:
-    return [list(provider.initial_messages(topic_filter)) for provider in providers]
+def _provided_messages(providers: list[FilterProvider], topic_filter: str) -> Iterator[list[Retained]]:
+    for provider in providers:
+        messages: Iterator[Retained] = iter(provider.initial_messages(topic_filter))
+        while chunk := list(islice(messages, PROVIDED_CHUNK_MESSAGES)):
+            yield chunk
 
 
 def _tell_subscribed(

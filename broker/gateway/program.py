@@ -82,7 +82,7 @@ class LocalSubscriptions:
         core.publishing.program_backlogs.add(local)
         core.subscriptions.activate(local, subscription)
         if retained and not share_name:
-            for message in chain(*core.subscriptions.builtin_initial_messages(topic_filter)):
+            for message in chain(*core.subscriptions.builtin_initial_messages(topic_filter, local)):
                 core.router.deliver(local, as_message(message), subscription)
         return local
 

@@ -299,7 +299,5 @@ def _check_takeover_rate(core: MqttState, client: Client, previous: Client) -> N
 
 def check_session_owner(core: MqttState, owner: str | None, client: Client) -> None:
     """Refuse a ClientID that belongs to another user. Unverified names protect nothing and are ignored."""
-    if owner == client.user_name or core.config.protocol.takeover != "same_user":
-        return
-    if core.hooks.verifies_users or core.config.tls.user_name != "connect":
+    if owner != client.user_name and core.access.protects_client_ids:
         raise NotAuthorized('the ClientID belongs to another user (protocol.takeover = "same_user")')
