@@ -2,7 +2,19 @@
 
 from broker.broker import Broker
 from broker.config import VERSION as __version__
-from broker.config import Capacity, Config, Limits, Log, Protocol, Store, Tls, Transport, WebSocket
+from broker.config import (
+    Capacity,
+    Config,
+    Limits,
+    Log,
+    Protocol,
+    Queues,
+    Store,
+    Streams,
+    Tls,
+    Transport,
+    WebSocket,
+)
 from broker.config import Channels as ChannelsConfig
 from broker.config import Dedup as DedupConfig
 from broker.config import MessageLog as MessageLogConfig
@@ -11,11 +23,14 @@ from broker.errors import (
     BadUserNameOrPassword,
     BrokerError,
     ConfigError,
+    Conflict,
+    LeaseLost,
     MqttError,
     NotAuthorized,
     ProtocolError,
     QuotaExceeded,
     ReasonCode,
+    SessionActive,
     StoreError,
     StoreUnavailable,
     TopicFilterInvalid,
@@ -40,10 +55,12 @@ __all__ = [
     "ClientInfo",
     "Config",
     "ConfigError",
+    "Conflict",
     "Connect",
     "Dedup",
     "DedupConfig",
     "HookBase",
+    "LeaseLost",
     "Limits",
     "LocalSubscription",
     "Log",
@@ -55,11 +72,14 @@ __all__ = [
     "Protocol",
     "ProtocolError",
     "QoS",
+    "Queues",
     "QuotaExceeded",
     "ReasonCode",
+    "SessionActive",
     "Store",
     "StoreError",
     "StoreUnavailable",
+    "Streams",
     "SubscribeRequest",
     "Tls",
     "TopicFilterInvalid",

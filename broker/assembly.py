@@ -31,6 +31,7 @@ from broker.mqtt.server import MqttServer
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.packet.wire import Seen
+from broker.queues.service import QueueService
 from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
 from broker.session.manager import SessionManager
@@ -59,6 +60,7 @@ def build_services(core: MqttState) -> list[Service]:
     """
     mqtt_server = MqttServer(core)
     return [
+        QueueService(core),
         mqtt_server,
         *([ChannelService(core)] if core.config.channels.enabled else []),
         SysTopics(core),

@@ -38,6 +38,8 @@ from broker.mqtt.session_lifecycle import (
     maybe_await,
 )
 from broker.packet.packets import Properties
+from broker.queues.api import Queues, Streams
+from broker.queues.service import QueueService
 from broker.stats import Stats
 from broker.store.notes import ScopedNotes
 from broker.threads import (
@@ -86,6 +88,8 @@ class Broker:
         self.config = config
         self._core = build_core(config, make_hooks(hooks, config), clock, wall)
         self._core.services.extend(build_services(self._core))
+        self.queues = Queues(self._service(QueueService))
+        self.streams = Streams(self._service(QueueService))
         self._mqtt_server = self._service(MqttServer)
         self._listeners = self._service(Listeners).bound
         self._locals = LocalSubscriptions(self._core, lambda: self._loop)

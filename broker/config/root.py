@@ -23,6 +23,8 @@ from broker.config.network import Tls as Tls
 from broker.config.network import Transport as Transport
 from broker.config.network import WebSocket as WebSocket
 from broker.config.protocol import Protocol as Protocol
+from broker.config.queues import Queues as Queues
+from broker.config.queues import Streams as Streams
 from broker.config.schema import BadSetting, Like, Resolver, Section, Setting, settings_below, settings_of
 from broker.config.store import Store as Store
 
@@ -62,6 +64,8 @@ class Config(Section):
     websocket: WebSocket = field(default_factory=WebSocket)
     store: Store = field(default_factory=Store)
     channels: Channels = field(default_factory=Channels)
+    queues: Queues = field(default_factory=Queues)
+    streams: Streams = field(default_factory=Streams)
     dedup: Dedup = field(default_factory=Dedup)
     message_log: MessageLog = field(default_factory=MessageLog)
     log: Log = field(default_factory=Log)

@@ -20,7 +20,14 @@ from broker.queues.local import (
     in_broker_loop,
     queue_log_names,
 )
-from broker.queues.names import QUEUE, ReadOptions, parse_in_flight, parse_start, queue_log_name, stream_target
+from broker.queues.names import (
+    QUEUE,
+    ReadOptions,
+    parse_in_flight,
+    parse_start,
+    queue_log_name,
+    stream_target,
+)
 from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
 from broker.queues.sink import ProgramAppend
@@ -50,7 +57,9 @@ class LogAdministration:
         """Return all of them, sorted by name."""
         self._check()
         logs = (log for log in self._logs if log.name.startswith(QUEUE) == self._is_queues)
-        return sorted((describe_log(log) for log in logs if not log.is_provisional), key=lambda each: each.name)
+        return sorted(
+            (describe_log(log) for log in logs if not log.is_provisional), key=lambda each: each.name
+        )
 
     @in_broker_loop
     async def describe(self, name: str) -> QueueDescription | None:
@@ -137,7 +146,9 @@ class Queues(LogAdministration):
         core = self._service.core
         maximum = core.config.limits.maximum_packet_size
         if len(built.payload) > maximum:
-            raise PacketTooLarge(f"the payload has {len(built.payload)} bytes (limits.maximum_packet_size = {maximum})")
+            raise PacketTooLarge(
+                f"the payload has {len(built.payload)} bytes (limits.maximum_packet_size = {maximum})"
+            )
         source = ProgramAppend(client, expect)
         await core.publishing.publish(source, built)
         assert source.result is not None
@@ -167,10 +178,14 @@ class Queues(LogAdministration):
             raise ValueError(f"invalid group {group!r:.60}: it cannot contain / + # or U+0000")
         if ack_wait is None:
             ack_wait = self._service.core.config.queues.ack_wait
-        elif not isinstance(ack_wait, int | float) or not ack_wait >= 0:
+        elif not ack_wait >= 0:
             raise ValueError(f"ack_wait must be 0 or more seconds, got {ack_wait!r}")
-        options = ReadOptions(parse_start("start", start), parse_start("seek", seek), epoch, parse_in_flight(in_flight))
-        return QueueSession(LocalFeed(self._service, client, ack_wait), queue_log_names(queues), group, options)
+        options = ReadOptions(
+            parse_start("start", start), parse_start("seek", seek), epoch, parse_in_flight(in_flight)
+        )
+        return QueueSession(
+            LocalFeed(self._service, client, ack_wait), queue_log_names(queues), group, options
+        )
 
     # ---- clients
 
@@ -178,7 +193,9 @@ class Queues(LogAdministration):
         return describe_client(client, self._logs.leases.get(client.name))
 
     @in_broker_loop
-    async def register(self, name: str, persistent: bool = True, *, user_name: str | None = None) -> ClientDescription:
+    async def register(
+        self, name: str, persistent: bool = True, *, user_name: str | None = None
+    ) -> ClientDescription:
         """Create a client that belongs to *user_name*, or change `persistent` of an existing one."""
         self._check()
         _check_client_name(name)
@@ -251,11 +268,13 @@ class Streams(LogAdministration):
         await self._logs.sync()
         return describe_log(log)
 
-    def subscribe(self, topic_name: str, *, start: Position = "newest", epoch: str | None = None) -> StreamSubscription:
+    def subscribe(
+        self, topic_name: str, *, start: Position = "newest", epoch: str | None = None
+    ) -> StreamSubscription:
         """Replay a topic, or `$queue/<name>`, and then follow it. Use with `async with` and `async for`.
 
         *start* is "oldest", "newest", an offset or a datetime. With *epoch*, entering raises
-        ImplementationSpecificError if the log has another one.
+        MqttError if the log has another one.
         """
         check_text("topic_name", topic_name)
         check_topic_name(topic_name)
@@ -267,7 +286,9 @@ class Streams(LogAdministration):
 def _check_client_name(name: str) -> None:
     check_text("client", name)
     if not 0 < len(name.encode()) <= MAXIMUM_LENGTH or "\0" in name:
-        raise ClientIdentifierNotValid(f"invalid client name {name!r:.60}: expected 1 to 65535 bytes without U+0000")
+        raise ClientIdentifierNotValid(
+            f"invalid client name {name!r:.60}: expected 1 to 65535 bytes without U+0000"
+        )
 
 
 def _check_index(argument: str, value: object) -> None:

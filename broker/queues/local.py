@@ -34,7 +34,7 @@ def in_broker_loop(method: Method) -> Method:
     return cast(Method, forward)
 
 
-def queue_log_names(queues: str | Iterable[str]) -> list[str]:
+def queue_log_names(queues: object) -> list[str]:
     """Return the distinct log names of one queue name or several. Raise TypeError or TopicNameInvalid."""
     if isinstance(queues, bytes) or not isinstance(queues, Iterable):
         raise wrong_type("queues", "a queue name or a list of names", queues)
@@ -131,7 +131,8 @@ class LocalFeed(Feed):
         if self.is_closed:
             raise BrokerError("the subscription has ended; create a new one")
         members = [
-            self._members.get(target.log_name) or Member(target, self.client_id, self.wake, ack_wait=self._ack_wait)
+            self._members.get(target.log_name)
+            or Member(target, self.client_id, self.wake, ack_wait=self._ack_wait)
             for target in targets
         ]
         journal = self.service.core.journal
@@ -249,7 +250,9 @@ class QueueSession(LocalReader[QueueDelivery]):
         self, queues: str | Iterable[str], *, start: Position | None = None, seek: Position | None = None
     ) -> None:
         """Read more queues in this session. With *seek*, this also moves the cursor of one being read."""
-        options = ReadOptions(parse_start("start", start), parse_start("seek", seek), None, self._options.in_flight)
+        options = ReadOptions(
+            parse_start("start", start), parse_start("seek", seek), None, self._options.in_flight
+        )
         await self._feed.add([Target(name, group=self._group) for name in queue_log_names(queues)], options)
 
     @in_broker_loop

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
-from broker.errors import ImplementationSpecificError, MqttError, NotAuthorized, SessionActive
+from broker.errors import MqttError, NotAuthorized, SessionActive
 from broker.logs import Cursor, Lease, Leases, Log
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import Feed
-from broker.queues.names import GROUP, NEWEST, OLDEST, ReadOptions, Start, refusal
+from broker.queues.names import GROUP, NEWEST, OLDEST, InvalidOption, ReadOptions, Start, refusal
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 
 
@@ -91,13 +91,13 @@ class Membership:
         log = self._logs.get(member.target.log_name)
         if options.epoch is not None and (log is None or options.epoch != log.epoch):
             text = f"unknown epoch {options.epoch:.60}, current {log.epoch if log else 'none'}"
-            raise refusal(ImplementationSpecificError, text)
+            raise refusal(InvalidOption, text)
         start = options.seek
         if start is None and (member.target.is_stream or self.registered_cursor(member) is None):
             start = options.start
         newest = log.newest if log else 0
         if start is not None and start.offset is not None and start.offset > newest + 1:
-            raise refusal(ImplementationSpecificError, f"offset {start.offset} is beyond {newest}")
+            raise refusal(InvalidOption, f"offset {start.offset} is beyond {newest}")
 
     def registered_cursor(self, member: Member) -> Cursor | None:
         """Return the cursor that a queue subscription would continue with."""

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from broker.config.queues import QUEUE_NAME, QUEUE_NAME_RULE
 from broker.errors import (
-    ImplementationSpecificError,
     MqttError,
     QuotaExceeded,
+    ReasonCode,
     TopicFilterInvalid,
     TopicNameInvalid,
     WildcardSubscriptionsNotSupported,
@@ -28,6 +28,12 @@ MAX_IN_FLIGHT = 65535
 MILLISECONDS_FROM = 10**11  # a larger Unix time is in milliseconds
 INTEGER = re.compile(r"[0-9]{1,20}")
 NUMBER = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20})?")
+
+
+class InvalidOption(MqttError):
+    """A start position, epoch or other option that cannot be used. Trying again will not help."""
+
+    reason = ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
 
 
 class Start(NamedTuple):
@@ -67,7 +73,7 @@ def refusal(kind: type[MqttError], text: str) -> MqttError:
 
 
 def bad_option(name: str, value: object, expected: str) -> MqttError:
-    return refusal(ImplementationSpecificError, f"invalid {name} {value!r:.60}: expected {expected}")
+    return refusal(InvalidOption, f"invalid {name} {value!r:.60}: expected {expected}")
 
 
 def queue_log_name(name: str, error: type[MqttError] = TopicNameInvalid) -> str:

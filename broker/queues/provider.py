@@ -63,7 +63,9 @@ class QueueProvider(FilterProvider):
         target, _ = parse_filter(topic_filter)
         return target.log_name if target.is_stream else topic_filter
 
-    async def prepare(self, source: Source, subscription: Subscription, properties: Properties) -> ReadOptions:
+    async def prepare(
+        self, source: Source, subscription: Subscription, properties: Properties
+    ) -> ReadOptions:
         target, start = parse_filter(subscription.topic_filter)
         self._check_enabled(target)
         return await self._membership.resolve_times(target.log_name, parse_options(properties, target, start))
@@ -80,7 +82,9 @@ class QueueProvider(FilterProvider):
         if not properties:
             return
         option = dict(properties.get("user_property", ())).get("queue-persistent")
-        is_capped = session.expiry_interval < NEVER_EXPIRES_INTERVAL == properties.get("session_expiry_interval")
+        is_capped = (
+            session.expiry_interval < NEVER_EXPIRES_INTERVAL == properties.get("session_expiry_interval")
+        )
         if option is None and not is_capped:
             return
         feed = self._feed(session)

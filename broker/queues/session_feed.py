@@ -92,7 +92,9 @@ class SessionFeed(Feed):
         """Return the member for a filter, creating it without a consumer if necessary."""
         member = self.members.get(subscription.topic_filter)
         if member is None:
-            member = SessionMember(target, self.client_id, self.wake, subscription.qos, subscription=subscription)
+            member = SessionMember(
+                target, self.client_id, self.wake, subscription.qos, subscription=subscription
+            )
             self.members[subscription.topic_filter] = member
             self.session.reserve_fixed_bytes(MEMBER_OVERHEAD_BYTES)
         return member
@@ -186,7 +188,9 @@ class SessionFeed(Feed):
             return 0
         limits = session.context
         # Leave half of the session's memory to ordinary messages, which cannot wait in a log.
-        if self.in_flight and (2 * session.message_bytes > limits.maximum_queued_bytes or limits.budget.is_low):
+        if self.in_flight and (
+            2 * session.message_bytes > limits.maximum_queued_bytes or limits.budget.is_low
+        ):
             return 0
         assignment = self.take()
         if assignment is None:
@@ -266,7 +270,9 @@ class SessionFeed(Feed):
         releasing = []
         for delivery, sent in self.in_flight.items():
             if sent is not None and _is_resumable(sent):
-                deliveries.append((numbers[sent.member], sent.record.offset, delivery.packet_id, delivery.qos))
+                deliveries.append(
+                    (numbers[sent.member], sent.record.offset, delivery.packet_id, delivery.qos)
+                )
             elif delivery.qos == 2:
                 releasing.append(delivery.packet_id)
         state = {"subscriptions": subscriptions, "deliveries": deliveries, "releasing": releasing}
