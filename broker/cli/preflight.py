@@ -10,8 +10,8 @@ from broker import Config, system
 from broker.config.paths import IN_MEMORY
 from broker.errors import BrokerError, ConfigError, MqttError, StoreError
 from broker.listeners import transport_options
-from broker.store.repair.maintenance import open_read_only
-from broker.store.sqlite import check_format, is_empty
+from broker.store.database import check_format, is_empty
+from broker.store.repair.snapshot import open_read_only
 from broker.topic.name import check_topic_filter
 from broker.transport.listen import Address, parse_address, uses_epoll
 

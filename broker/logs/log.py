@@ -61,6 +61,9 @@ class Log:
         self._staged_chunks: list[Chunk] = []
         self._watchers: dict[Callable[[], None], None] = {}
         self._wake_scheduled = False
+        # Where the records begin that woken readers have not had a turn to take. Retention spares them,
+        # or a burst above the limit would be dropped before a reader that keeps up could see it.
+        self._unseen: list[LogPoint] = []
         self._is_trimming = False
 
     @property
@@ -166,9 +169,10 @@ class Log:
     def unwatch(self, callback: Callable[[], None]) -> None:
         self._watchers.pop(callback, None)
 
-    def _schedule_wake(self) -> None:
+    def _schedule_wake(self, first_new: LogPoint) -> None:
         if not self._wake_scheduled:
             self._wake_scheduled = True
+            self._unseen.append(first_new)
             asyncio.get_running_loop().call_soon(self._wake_watchers)
 
     def _wake_watchers(self) -> None:
@@ -179,8 +183,11 @@ class Log:
                 callback()
             except Exception:
                 logger.exception("unexpected error in a reader of %.100r", self.name)
-        # Readers that kept up go first, or a burst above the limit would be dropped before they saw it.
-        asyncio.get_running_loop().call_soon(self._trim_if_overfull)
+        asyncio.get_running_loop().call_soon(self._after_wake)  # runs after the tasks that were woken
+
+    def _after_wake(self) -> None:
+        del self._unseen[0]
+        self._trim_if_overfull()
 
     # ---- appending (called by `Appender`)
 
@@ -227,7 +234,7 @@ class Log:
             self._staged_chunks = [chunk for chunk in self._staged_chunks if chunk.last.offset > offset]
             storage.evict_tails(self)
         if self._watchers:
-            self._schedule_wake()
+            self._schedule_wake(_point_of(records[0]))
         else:
             self._trim_if_overfull()
 
@@ -249,7 +256,10 @@ class Log:
 
     async def enforce_retention(self) -> None:
         """Delete old records until the log is within its limits."""
-        self._drop_before(await self._find(self._retention_point()))
+        self._drop_seen_before(await self._find(self._retention_point()))
+
+    def _drop_seen_before(self, point: LogPoint) -> None:
+        self._drop_before(min([point, *self._unseen]))
 
     def _retention_point(self) -> LogPoint:
         retention = self.retention
@@ -277,7 +287,7 @@ class Log:
             return
         point = self._find_in_memory(self._retention_point())
         if point is not None:
-            self._drop_before(point)
+            self._drop_seen_before(point)
         elif self.storage.journal.ready:
             self._is_trimming = True
             self.storage.spawn(self._trim_in_background())
@@ -330,7 +340,7 @@ class Log:
         if self.storage.is_durable:
             self.storage.journal.delete(Table.LOG, self.row_id)
         if self._watchers:
-            self._schedule_wake()
+            self._schedule_wake(self._end())
 
     def save(self) -> None:
         if self.storage.is_durable and not self.deleted:

@@ -13,7 +13,7 @@ from broker.store.base import LogPoint, Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.chunks import Record, decode_chunk
 from broker.store.journal import Journal
-from broker.store.rows import fault
+from broker.store.validation import find_row_problem
 
 logger = logging.getLogger("broker.store")
 
@@ -95,8 +95,8 @@ class LogStorage:
         if store is None:
             return
         for count, (row_id, row) in enumerate(store.read(table), 1):
-            if problem := fault(table, row_id, row):
-                logger.error("%s: ignoring %s row %d: %s", store.path, table.name.lower(), row_id, problem)
+            if problem := find_row_problem(table, row_id, row):
+                logger.error("%s: ignoring %s row %d: %s", store.path, table.sql_name, row_id, problem)
             else:
                 self.journal.mark_id_used(row_id)
                 yield row_id, row

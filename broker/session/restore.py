@@ -27,7 +27,8 @@ from broker.store.base import DurableStore, Row, Table
 from broker.store.journal import Journal, MessageRecord
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
-from broker.store.rows import fault, message_of
+from broker.store.rows import message_of
+from broker.store.validation import find_row_problem
 from broker.topic.subscription import Subscription
 
 log = logging.getLogger("broker.store")
@@ -77,7 +78,7 @@ class Restore:
         }
         for count, (table, row_id, row) in enumerate(self._ordered_rows(readers)):
             try:
-                if problem := fault(table, row_id, row):
+                if problem := find_row_problem(table, row_id, row):
                     raise ValueError(problem)
                 self._journal.mark_id_used(row_id)
                 readers[table](row_id, row)

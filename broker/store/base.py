@@ -1,4 +1,4 @@
-"""The contracts of the stores."""
+"""Interfaces and value types shared by the stores and the journal."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ class RetainedStore(Protocol):
     """The last retained message of each Topic Name [MQTT5 3.3.1.3]."""
 
     def put(self, message: Message, *, owned: bool = False) -> None:
-        """Store or replace. Raises QuotaExceeded when a limit is reached; then nothing changed.
+        """Store or replace a message. At a limit, raise QuotaExceeded and change nothing.
 
-        A message that is *owned* (its PUBREC was sent) is stored even above the limits.
+        An *owned* message, whose PUBREC was sent, is stored even above the limits.
         """
 
     def check_quota(self, message: Message) -> int:
-        """The bytes by which `put` would grow the store. Raises QuotaExceeded if that is too much."""
+        """Return the bytes that `put` would add. Raise QuotaExceeded if they do not fit."""
 
     def delete(self, topic_name: str) -> None:
         """Forget the message of *topic_name*, if there is one."""
 
     def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
-        """All messages that match and have not expired by *now*, by stretches of the search; some have none.
+        """Yield the unexpired messages that match, in short steps. A step may yield an empty list.
 
-        A step costs little, whatever the filter. Between two steps a message may be replaced or deleted: see
-        `is_current`. One that was put after the call is not given: it reaches a subscriber as a live one.
+        A message may be replaced or deleted between steps; see `is_current`. Messages stored after the call
+        are left out, since the subscriber receives them live.
         """
 
     def is_current(self, message: Retained) -> bool:
         """Whether *message*, which was found, is still the retained one of its topic."""
 
     def clean_expired(self, now: float) -> int:
-        """Delete what has expired by *now*; how many."""
+        """Delete the messages that have expired by *now* and return their number."""
 
     def __len__(self) -> int: ...
 
@@ -50,7 +50,7 @@ class RetainedStore(Protocol):
 
 
 class Fsync(IntEnum):
-    """What is survived once a commit is reported: `always` also power loss, all of them `kill -9`."""
+    """How durable a commit is. All levels survive `kill -9`; ALWAYS also survives a power loss."""
 
     NEVER = 0
     NORMAL = 1
@@ -58,7 +58,7 @@ class Fsync(IntEnum):
 
 
 class Table(IntEnum):
-    """What a durable store keeps rows of. The number is part of the store format."""
+    """The tables of a durable store. Their order is part of the store format."""
 
     SESSION = 1
     SUBSCRIPTION = 2
@@ -75,6 +75,10 @@ class Table(IntEnum):
     CURSOR = 13
     SESSION_STATE = 14
 
+    @property
+    def sql_name(self) -> str:
+        return self.name.lower()
+
 
 class Row(NamedTuple):
     """One row: its plain values (int, float, str or None) in the order of the table, and its BLOBs."""
@@ -84,7 +88,7 @@ class Row(NamedTuple):
 
 
 class StoreClock(NamedTuple):
-    """A moment on the clock that deadlines in a store are on, and on the wall clock, both in seconds."""
+    """One moment in store time, which stored deadlines use, and in Unix time."""
 
     time: float
     wall: float
@@ -100,7 +104,7 @@ class LogPoint(NamedTuple):
 
 @dataclass(slots=True)
 class Batch:
-    """What one commit writes, all or nothing: rows to put by table and identifier, None to delete."""
+    """The changes of one atomic commit. `rows` maps table and row ID to a row, or None to delete it."""
 
     number: int
     fsync: Fsync = Fsync.NEVER
@@ -113,15 +117,15 @@ class Batch:
 
 
 class DurableStore(Protocol):
-    """One file, or whatever else keeps rows beyond the process. Calls block; one thread at a time."""
+    """Keeps rows across restarts. Calls block and must come from one thread at a time."""
 
     path: str
 
     def open(self) -> StoreClock | None:
-        """Take the lock, check and repair; gives the clock as it was noted last. Raises StoreError."""
+        """Lock, check and migrate the store. Return the last recorded clock. Raise StoreError."""
 
     def read(self, table: Table) -> Iterable[tuple[int, Row]]:
-        """All rows in the order of their identifiers."""
+        """Return all rows of *table* in ID order."""
 
     def last_id(self, table: Table) -> int:
         """Return the highest row ID of *table*, or 0, without reading the table."""
@@ -136,13 +140,13 @@ class DurableStore(Protocol):
         """Return the first chunk with a record at or after *point*. *newest* is the log's last offset."""
 
     def write(self, batch: Batch) -> None:
-        """Commit *batch* as durably as it says. Raises StoreError, and then nothing of it is stored."""
+        """Commit *batch* atomically at its fsync level. Raise StoreError if that is not confirmed."""
 
     def close(self) -> None:
-        """Note that the stop was a clean one, and give the lock back."""
+        """Record a clean stop and release the lock."""
 
 
-RowEncoder = Callable[[Any], Row]  # what is to be stored -> its row, called when the batch is closed
+RowEncoder = Callable[[Any], Row]  # called when the batch closes
 
 
 class FsyncPolicy:
@@ -154,7 +158,7 @@ class FsyncPolicy:
         self._by_filter = by_filter
         self._known: dict[str, Fsync] = {}
         asked = {default, *(level for _, level in by_filter)}
-        # Commits that nobody waits for: without any sync only if no message asks for more.
+        # The level of commits without a waiter. NEVER could corrupt the file, so all topics must allow it.
         self.lowest = Fsync.NEVER if asked == {Fsync.NEVER} else Fsync.NORMAL
 
     def level_for(self, topic_name: str) -> Fsync:
@@ -171,20 +175,20 @@ class FsyncPolicy:
 
 
 def parse_fsync_policy(fsync: str, fsync_for: tuple[str, ...]) -> FsyncPolicy:
-    """*fsync_for* are texts `filter=level`; the last `=` divides."""
+    """Build the policy from the settings. Each rule is `filter=level`, split at the last `=`."""
     pairs = (text.rpartition("=") for text in fsync_for)
     by_filter = tuple((split_share(name)[1], Fsync[level.upper()]) for name, _, level in pairs)
     return FsyncPolicy(Fsync[fsync.upper()], by_filter)
 
 
 class CommitWaiter(Protocol):
-    """Somebody who has promised nothing until a batch is committed."""
+    """Receives a callback when a journal batch commits or fails."""
 
     def on_commit(self, number: int) -> bool:
-        """Every batch up to *number* is as durable as asked for; whether it waits for a later one."""
+        """Handle the commit of all batches up to *number*. Return True to keep waiting."""
 
     def on_commit_failed(self, number: int, failure: Exception) -> bool:
-        """Batch *number* could not be written, and its changes will be tried again; as `on_commit`."""
+        """Handle the failure of the uncommitted batches up to *number*. Return True to keep waiting."""
 
 
 class Participant(Protocol):

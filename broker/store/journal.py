@@ -1,4 +1,4 @@
-"""Journal: changes of durable state on their way to the disk, and the one place where promises wait."""
+"""The journal groups changes to durable state into batches and reports when they are committed."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from broker.store.base import (
     StoreClock,
     Table,
 )
-from broker.store.rows import made, message_row
+from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread
 
 log = logging.getLogger("broker.store")
 
-RETRY_SECONDS = 1.0  # seconds between two tries while the store cannot be written
-CLOCK_RECORD_SECONDS = 1.0  # seconds between two notes of the clock
-STOP_TIMEOUT_SECONDS = 10.0  # seconds that a stop waits for the disk
-# seconds after which a busy event loop lets the writer have the interpreter
+RETRY_SECONDS = 1.0  # between attempts while the store cannot be written
+CLOCK_RECORD_SECONDS = 1.0  # the clock is stored at most this often
+STOP_TIMEOUT_SECONDS = 10.0  # how long `stop` waits for the disk
+# How often the event loop yields the GIL to a working writer.
 GIL_YIELD_INTERVAL_SECONDS = 0.001
-GIL_YIELD_SECONDS = 0.0001  # seconds for which it does
+GIL_YIELD_SECONDS = 0.0001  # and for how long
 
-# Rows by which a copy of a message is acknowledged after a restart, and nobody hears of it again.
+# Tables whose rows make the broker treat a resent message as a duplicate after a restart.
 DEDUPLICATING_TABLES = frozenset({Table.HELD, Table.NOTE})
-MESSAGE = Table.MESSAGE  # a member of an enumeration takes longer to be looked up
+MESSAGE = Table.MESSAGE  # avoids a slow enum lookup on the hot path
 TABLES = tuple(Table)
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ Changes = dict[Table, dict[int, "tuple[RowEncoder, Any] | None"]]
 
 
 class MessageRecord:
-    """The row of one Message, shared by all that hold it: queues, in-flight tables, retained store."""
+    """The reference-counted row of a Message, shared by deliveries, wills and retained messages."""
 
     __slots__ = ("id", "journal", "references")
 
@@ -55,14 +55,14 @@ class MessageRecord:
 
 
 class Journal:
-    """Collects changes in an open batch while the writer thread commits the one before.
+    """Collects changes in an open batch while the writer thread commits the previous one.
 
-    Belongs to the event loop's thread. There is no timer: a batch is closed when the writer is free, so
-    it is as large as what came meanwhile. What is put and deleted again in the same batch is never
-    written. Whoever may not say something before it is stored asks `require_commit` for the number of the
-    batch and waits with `add_waiter`; all of them are told in `_release`, and nowhere else.
+    A batch closes as soon as the writer is free, so batches grow with the load. A row that is created and
+    deleted within one batch is never written. To delay an acknowledgement, get the batch number from
+    `require_commit` and wait with `add_waiter` or `wait_committed`.
 
-    Without a store nothing is ever put, and nobody waits.
+    The changes of a failed batch are retried, except those that the `participant` rolls back. Use the
+    journal only in the event loop's thread. Without a store, callers make no changes.
     """
 
     def __init__(
@@ -72,57 +72,59 @@ class Journal:
         self.fsync_policy = fsync_policy
         self._clock = clock
         self._wall: Callable[[], float] = lambda: 0.0
-        self.clock_offset = 0.0  # what the store's clock is ahead of ours
-        self.open_batch = 1  # of the open batch
-        # puts and deletes, ever: whoever compares two looks knows whether there were any
+        self.clock_offset = 0.0  # store time minus broker time
+        self.open_batch = 1  # the batch that collects changes now
+        # Grows with every change; see `require_commit`.
         self.change_count = 0
-        self.committed_batch = 0  # the newest batch that is committed, and with it all before
-        self.pending_batch = 0  # the newest batch with changes that is not committed; 0: all are
-        self.ready = False  # the store is open, and all of it is in memory
-        self.delivery_gate_batch = 0  # while set: whatever is routed now leaves after this batch
+        self.committed_batch = 0  # all batches up to this one are committed
+        self.pending_batch = 0  # the newest uncommitted batch with changes, or 0
+        self.ready = False  # the store is open and restored
+        self.delivery_gate_batch = 0  # if set, messages routed now are sent after this batch commits
         self.failure: StoreError | None = None
-        # of a failure, and of its end
+        # Called with the error when writes start failing, and with None when they recover.
         self.on_status_change: Callable[[StoreError | None], None] = lambda failure: None
-        self.still_held: Callable[[], asyncio.Future[None] | None] = lambda: None  # what hooks keep elsewhere
+        self.still_held: Callable[[], asyncio.Future[None] | None] = lambda: None  # hooks' pending writes
         self.commits = self.rows = self.failures = 0
         self.participant: Participant | None = None
         self._trims: dict[int, int] = {}  # see `Batch.trims`
         self._queries = 0  # that the writer thread has not answered yet
         self._last_id = 0
-        self._message_row = partial(message_row, offset=0.0)
+        self._message_row = partial(message_row, clock_offset=0.0)
         self._open: Changes = {table: {} for table in TABLES}
-        self._fresh: dict[Table, set[int]] = {table: set() for table in TABLES}  # not on disk, not on its way
+        self._unwritten: dict[Table, set[int]] = {table: set() for table in TABLES}  # new in the open batch
         self._fsync = Fsync.NEVER
-        self._on_its_way: tuple[Changes, Fsync] = ({}, Fsync.NEVER)
-        self._failed: dict[MessageRecord, list[Any]] = {}  # while waiters are told: what holds a message
+        self._in_progress: tuple[Changes, Fsync] = ({}, Fsync.NEVER)
+        self._failed_holders: dict[MessageRecord, list[Any]] = {}  # used by `revoke`
         self._waiting: dict[CommitWaiter, None] = {}
-        self._noted_at, self._note_due = 0.0, True
-        self._ahead = 0.0  # what the wall clock is ahead of ours, as noted last
+        self._clock_recorded_at = 0.0
+        self._clock_record_due = True
+        self._wall_offset = 0.0  # wall time minus broker time, as last recorded
         self._writer: WriterThread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._busy = False  # the writer has a batch, or will have it when `_until` is done
-        self._until: asyncio.Future[None] | None = None
-        self._due = False  # a hand-over is scheduled
-        self._giving_way = False
+        self._busy = False  # a closed batch is with the writer or waits for `_hook_writes`
+        self._hook_writes: asyncio.Future[None] | None = None
+        self._hand_over_scheduled = False
+        self._is_yielding_gil = False
 
-    # ---- life
+    # ---- starting and stopping
 
-    def start(self, noted: StoreClock | None, wall: Callable[[], float]) -> None:
-        """The store is open: its clock goes on from where it was *noted*, with the time in between.
+    def start(self, recorded: StoreClock | None, wall: Callable[[], float]) -> None:
+        """Start the writer on the opened store, and resume store time from the *recorded* clock.
 
-        A wall clock that went back meanwhile counts as no time; one that jumps later changes nothing.
+        Downtime is measured on the wall clock, and counts as zero if that clock went back.
         """
         assert self.store is not None
-        self._wall, now = wall, wall()
-        time = now if noted is None else noted.time + max(0.0, now - noted.wall)
+        self._wall = wall
+        now = wall()
+        time = now if recorded is None else recorded.time + max(0.0, now - recorded.wall)
         self.clock_offset = time - self._clock()
-        self._message_row = partial(message_row, offset=self.clock_offset)
+        self._message_row = partial(message_row, clock_offset=self.clock_offset)
         self._loop = asyncio.get_running_loop()
-        self._writer = WriterThread(self.store, self._loop, self._written)
+        self._writer = WriterThread(self.store, self._loop, self._on_written)
         self._writer.start()
 
     async def stop(self) -> None:
-        """Commit what is open, note the time, close the store. What cannot be written is logged."""
+        """Commit the open batch and close the store. Failures are logged."""
         writer, self._writer = self._writer, None
         self.ready = False
         if writer is None:
@@ -131,7 +133,7 @@ class Journal:
             async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
                 await self._idle(writer)
                 self._busy = True
-                self._note_due = True
+                self._clock_record_due = True
                 self._submit(writer, self._close_batch())
                 await self._idle(writer)
                 if self.failure is not None:
@@ -144,14 +146,14 @@ class Journal:
             log.error("the disk has not answered for %g s: stopped without it", STOP_TIMEOUT_SECONDS)
 
     async def _idle(self, writer: WriterThread) -> None:
-        while self._until is not None:
-            await asyncio.wait([self._until])
-            await asyncio.sleep(0)  # `_held_no_more` is called
+        while self._hook_writes is not None:
+            await asyncio.wait([self._hook_writes])
+            await asyncio.sleep(0)  # let `_on_hooks_written` run
         await writer.idle()
 
     @property
     def started(self) -> bool:
-        """Whether the store was opened, ever."""
+        """True once `start` has been called, even after `stop`."""
         return self._loop is not None
 
     @property
@@ -160,7 +162,7 @@ class Journal:
         return self.store is not None
 
     def gauges(self) -> dict[str, int | str]:
-        """What `$SYS` says of the store."""
+        """Return the store's `$SYS` values."""
         if self.store is None:
             return {}
         return {
@@ -174,29 +176,29 @@ class Journal:
     # ---- changes
 
     def mark_id_used(self, number: int) -> None:
-        """The store has a row *number* already."""
+        """Make sure that new row IDs are higher than *number*."""
         self._last_id = max(self._last_id, number)
 
     def new_id(self, count: int = 1) -> int:
-        """A row identifier that was never used, or the first of *count* in a row; they grow."""
+        """Reserve *count* consecutive row IDs and return the first."""
         self._last_id += count
         return self._last_id - count + 1
 
     def put(self, table: Table, number: int, encode: RowEncoder, source: Any, *, new: bool = False) -> None:
-        """Write the row that *encode* makes of *source* when the batch is closed; *new*: none is there."""
+        """Write `encode(source)` when the batch closes. Pass *new* if the row was never stored."""
         if new:
-            self._fresh[table].add(number)
+            self._unwritten[table].add(number)
         self._open[table][number] = (encode, source)
         self.change_count += 1
         self.pending_batch = self.open_batch
-        if not (self._due or self._busy):
+        if not (self._hand_over_scheduled or self._busy):
             self._schedule()
 
     def delete(self, table: Table, number: int) -> None:
         """Delete a row; one that is new in this batch costs nothing."""
-        fresh = self._fresh[table]
-        if number in fresh:
-            fresh.remove(number)
+        unwritten = self._unwritten[table]
+        if number in unwritten:
+            unwritten.remove(number)
             del self._open[table][number]
             self.change_count += 1
             return
@@ -210,13 +212,13 @@ class Journal:
         self._trims[log_id] = oldest
 
     def add_reference(self, message: Message) -> int:
-        """One more holds *message*; gives its row."""
+        """Count a reference to *message*, storing it if necessary. Return its row ID."""
         record = message.record
         if record is None or record.journal is not self:
             number = self._last_id = self._last_id + 1
             record = message.record = MessageRecord(self, number)
             self.put(MESSAGE, number, self._message_row, message, new=True)
-        elif record.references == 0:  # let go and taken up again, as at PUBREL
+        elif record.references == 0:  # released and referenced again, as at PUBREL
             self._put_again(record, message)
         record.references += 1
         return record.id  # type: ignore[no-any-return]
@@ -224,24 +226,24 @@ class Journal:
     def _put_again(self, record: MessageRecord, message: Message) -> None:
         pending = self._open[Table.MESSAGE]
         if record.id in pending and self.failure is None:
-            del pending[record.id]  # it was about to be deleted: it stays as it is
+            del pending[record.id]  # cancel the pending deletion
         else:  # never written, deleted by an earlier batch, or part of one that failed
             new = record.id not in pending
             self.put(Table.MESSAGE, record.id, self._message_row, message, new=new)
 
     def remove_reference(self, message: Message) -> None:
-        """One less holds *message*; its row goes with the last."""
+        """Drop a reference to *message*. The last one deletes its row."""
         record = message.record
         record.references -= 1
         if record.references == 0:
             self.delete(MESSAGE, record.id)
 
-    # ---- promises
+    # ---- waiting for commits
 
     def require_commit(self, before: int, topic_name: str | None = None) -> int:
-        """The batch that must be committed before what changed since *before* is acknowledged; 0: none.
+        """Return the batch with the changes made since `change_count` was *before*, or 0 if none.
 
-        *before* is an earlier look at `change_count`. The batch becomes as durable as *topic_name* asks for.
+        The batch gets at least the fsync level of *topic_name*.
         """
         if self.change_count == before:
             return 0
@@ -258,24 +260,21 @@ class Journal:
             self._fsync = level
 
     def add_waiter(self, waiter: CommitWaiter) -> None:
-        """Tell *waiter* of every commit until it says that it waits no more."""
+        """Notify *waiter* of each commit and failure until it returns False."""
         self._waiting[waiter] = None
         self._schedule()
 
     def record_clock_jump(self) -> None:
-        """Note it when the wall clock has jumped: or the jump would count as time that we were not there."""
+        """Record a jump of the wall clock, which the next start would otherwise count as downtime."""
         if (
             self._writer is not None
-            and abs(self._wall() - self._clock() - self._ahead) > CLOCK_RECORD_SECONDS
+            and abs(self._wall() - self._clock() - self._wall_offset) > CLOCK_RECORD_SECONDS
         ):
-            self._note_due = True
+            self._clock_record_due = True
             self._schedule()
 
     async def wait_committed(self, number: int, message: Message | None = None) -> None:
-        """Wait for the commit of batch *number*. Raises StoreUnavailable when it fails.
-
-        Then *message*, which is what was to be stored, is taken back.
-        """
+        """Wait for batch *number*. If it fails, revoke *message* and raise StoreUnavailable."""
         if number > self.committed_batch:
             self.check_open()
             future = asyncio.get_running_loop().create_future()
@@ -284,7 +283,7 @@ class Journal:
             await future
 
     async def drain(self, seconds: float) -> None:
-        """Let what is on its way get to the disk, for *seconds* at most."""
+        """Wait up to *seconds* for the pending changes to commit or fail."""
         with contextlib.suppress(StoreUnavailable, TimeoutError):
             async with asyncio.timeout(seconds):
                 await self.wait_committed(self.pending_batch)
@@ -298,8 +297,8 @@ class Journal:
         self._queries += 1
         try:
             answer = self._writer.query(read)
-            if not self._giving_way:
-                self._give_way()
+            if not self._is_yielding_gil:
+                self._yield_gil()
             return await answer
         except StoreError as error:
             raise StoreUnavailable(error) from None
@@ -307,17 +306,17 @@ class Journal:
             self._queries -= 1
 
     def _schedule(self) -> None:
-        """Hand over at the end of this turn of the loop, unless that is seen to already."""
-        if not (self._due or self._busy or self.failure or self._loop is None):
-            self._due = True
+        """Arrange for `_hand_over` to run in the next loop iteration, if the writer is free."""
+        if not (self._hand_over_scheduled or self._busy or self.failure or self._loop is None):
+            self._hand_over_scheduled = True
             self._loop.call_soon(self._hand_over)
 
     def _hand_over(self) -> None:
-        """The writer is free: it gets what is open, if anything is."""
-        self._due = False
+        """Close the open batch and pass it to the writer."""
+        self._hand_over_scheduled = False
         if self._busy or self._writer is None:
             return
-        if not (any(self._open.values()) or self._note_due or self.failure):  # all of it was deleted again
+        if not (any(self._open.values()) or self._clock_record_due or self.failure):  # nothing to write
             self.open_batch += 1
             self._fsync = Fsync.NEVER
             self._release(self.open_batch - 1)
@@ -326,62 +325,66 @@ class Journal:
         self._submit(self._writer, self._close_batch())
 
     def _submit(self, writer: WriterThread, batch: Batch) -> None:
-        """Have it committed; with DEDUPLICATING_TABLES when what hooks were told of is where they keep it.
+        """Submit *batch*. If it changes DEDUPLICATING_TABLES, first wait for the hooks to write.
 
-        Else a kill in between would leave a message that is acknowledged, since its copy is, and that
-        they never had.
+        Otherwise a crash in between would let the broker acknowledge a resent message as a duplicate
+        although the hooks never stored it.
         """
-        until = None if DEDUPLICATING_TABLES.isdisjoint(batch.rows) else self.still_held()
-        if until is not None:
-            self._until = until
-            until.add_done_callback(partial(self._held_no_more, writer, batch))
+        hook_writes = None if DEDUPLICATING_TABLES.isdisjoint(batch.rows) else self.still_held()
+        if hook_writes is not None:
+            self._hook_writes = hook_writes
+            hook_writes.add_done_callback(partial(self._on_hooks_written, writer, batch))
             return
         writer.submit(batch)
-        if not self._giving_way:
-            self._give_way()
+        if not self._is_yielding_gil:
+            self._yield_gil()
 
-    def _held_no_more(self, writer: WriterThread, batch: Batch, until: asyncio.Future[None]) -> None:
-        self._until = None
-        error = None if until.cancelled() else until.exception()
+    def _on_hooks_written(
+        self, writer: WriterThread, batch: Batch, hook_writes: asyncio.Future[None]
+    ) -> None:
+        self._hook_writes = None
+        error = None if hook_writes.cancelled() else hook_writes.exception()
         if error is None:
             writer.submit(batch)
             return
         full = isinstance(error, MqttError) and error.reason == ReasonCode.QUOTA_EXCEEDED
-        self._written(batch, StoreError(f"the store waits for what a hook keeps: {error}", full=full))
+        self._on_written(
+            batch, StoreError(f"cannot commit because a hook failed to write its data: {error}", full=full)
+        )
 
     def _close_batch(self) -> Batch:
         now = self._clock()
         batch = Batch(self.open_batch, self._fsync, trims=self._trims)
         self._trims = {}
-        batch.rows = {table: made(changes) for table, changes in self._open.items() if changes}
-        if self._note_due or now - self._noted_at >= CLOCK_RECORD_SECONDS:
+        batch.rows = {table: encode_changes(changes) for table, changes in self._open.items() if changes}
+        if self._clock_record_due or now - self._clock_recorded_at >= CLOCK_RECORD_SECONDS:
             batch.clock = StoreClock(now + self.clock_offset, self._wall())
-            self._noted_at, self._note_due = now, False
-            self._ahead = batch.clock.wall - now
-        self._on_its_way = (self._open, self._fsync)
+            self._clock_recorded_at = now
+            self._clock_record_due = False
+            self._wall_offset = batch.clock.wall - now
+        self._in_progress = (self._open, self._fsync)
         self._open = {table: {} for table in TABLES}
-        self._fresh = {table: set() for table in TABLES}
+        self._unwritten = {table: set() for table in TABLES}
         self._fsync = Fsync.NEVER
         self.open_batch += 1
         return batch
 
-    def _give_way(self) -> None:
-        """Let a waiting writer have the interpreter for a moment.
+    def _yield_gil(self) -> None:
+        """Release the GIL briefly and repeatedly while the writer has work.
 
-        A loop that is busy with sockets takes the interpreter lock back before the woken writer gets it:
-        one commit took 110 ms then, and takes 0.4 ms with this (CPython 3.11, 2 cores).
+        A loop that is busy with sockets retakes the GIL before the writer wakes, which starves it.
         """
         writer, loop = self._writer, self._loop
-        self._giving_way = False
+        self._is_yielding_gil = False
         if (self._busy or self._queries) and writer is not None and loop is not None:
-            self._giving_way = True
+            self._is_yielding_gil = True
             writer.let_work(GIL_YIELD_SECONDS)
-            loop.call_later(GIL_YIELD_INTERVAL_SECONDS, self._give_way)
+            loop.call_later(GIL_YIELD_INTERVAL_SECONDS, self._yield_gil)
 
-    def _written(self, batch: Batch, failure: StoreError | None) -> None:
-        """The writer is done with *batch*, in the event loop's thread."""
+    def _on_written(self, batch: Batch, failure: StoreError | None) -> None:
+        """Handle the writer's result for *batch*."""
         self._busy = False
-        (changes, fsync), self._on_its_way = self._on_its_way, ({}, Fsync.NEVER)
+        (changes, fsync), self._in_progress = self._in_progress, ({}, Fsync.NEVER)
         if failure is not None:
             self._merge(changes, fsync)
             self._trims = batch.trims | self._trims
@@ -389,7 +392,8 @@ class Journal:
             return
         self.commits += 1
         self.rows += len(batch)
-        recovered, self.failure = self.failure is not None, None
+        recovered = self.failure is not None
+        self.failure = None
         if recovered:
             log.warning("the store can be written again")
             self.on_status_change(None)
@@ -398,33 +402,33 @@ class Journal:
             self._hand_over()
 
     def _release(self, number: int) -> None:
-        """THE place where promises are kept: all that waited for batch *number* may go out now."""
+        """Mark batch *number* committed. Every delayed acknowledgement is released from here."""
         self.committed_batch = number
         if self.pending_batch <= number:
             self.pending_batch = 0
         if self.participant is not None:
             self.participant.commit(number)
-        self._tell(lambda waiter: waiter.on_commit(number))
+        self._notify_waiters(lambda waiter: waiter.on_commit(number))
 
-    def _tell(self, tell: Callable[[CommitWaiter], bool]) -> None:
-        """Tell each waiter, in order; one that breaks waits no more, and keeps no other from hearing it."""
+    def _notify_waiters(self, notify: Callable[[CommitWaiter], bool]) -> None:
+        """Notify the waiters in order. One that raises is logged and removed."""
         for waiter in tuple(self._waiting):
             try:
-                if tell(waiter):
+                if notify(waiter):
                     continue
             except Exception:
-                log.exception("unexpected error in what waited for the store")
+                log.exception("unexpected error in a commit callback")
             self._waiting.pop(waiter, None)
 
     # ---- failure
 
     def _merge(self, changes: Changes, fsync: Fsync) -> None:
-        """What could not be written goes into the open batch, below what has changed since.
+        """Add the changes of a failed batch to the open one, where later changes take precedence.
 
-        Nothing of it is new any more: a write that failed may have reached the file all the same.
+        Their rows no longer count as unwritten, since a failed commit may still have reached the file.
         """
         for table, before in changes.items():
-            self._fresh[table] -= before.keys()
+            self._unwritten[table] -= before.keys()
             self._open[table] = {**before, **self._open[table]}
         self._fsync = max(self._fsync, fsync)
         if any(self._open.values()):
@@ -434,7 +438,7 @@ class Journal:
         self.failures += 1
         first = self.failure is None
         if first:
-            log.error("%s; until it can be written again, what needs the store is refused", failure)
+            log.error("%s; until it can be written again, requests that need the store are refused", failure)
             self.on_status_change(failure)
         self.failure = failure
         error = StoreUnavailable(failure)
@@ -448,31 +452,31 @@ class Journal:
             self.participant.roll_back(error)
         for table in (Table.DELIVERY, Table.RETAINED):
             for _, source in filter(None, changes[table].values()):
-                self._failed.setdefault(source.message.record, []).append(source)
-        self._tell(lambda waiter: waiter.on_commit_failed(number, error))
-        self._failed.clear()
-        # At once for the first time: a commit that failed in its sync stands in the file until the next one
-        # takes its place, and a crash would bring back what was refused.
+                self._failed_holders.setdefault(source.message.record, []).append(source)
+        self._notify_waiters(lambda waiter: waiter.on_commit_failed(number, error))
+        self._failed_holders.clear()
+        # Retry immediately the first time. A commit whose sync failed stays in the file until the next
+        # one replaces it, and a crash would bring the refused changes back.
         asyncio.get_running_loop().call_later(0 if first else RETRY_SECONDS, self._hand_over)
 
     def revoke(self, message: Message) -> None:
-        """While waiters are told of a failure: *message*, which is refused now, leaves what held it."""
-        for source in self._failed.pop(message.record, ()):
+        """Withdraw the deliveries and retained copy of a refused message, from `on_commit_failed`."""
+        for source in self._failed_holders.pop(message.record, ()):
             source.revoke()
 
     def check_open(self) -> None:
-        """Raises BrokerError while there is a store that is not open."""
+        """Raise BrokerError if there is a store and it is not open."""
         if self.store is not None and not self.ready:
             raise BrokerError(f"the store {self.store.path} is not open: start the broker first")
 
     def check_writable(self) -> None:
-        """Raises StoreUnavailable while the store cannot be written."""
+        """Raise StoreUnavailable while the store cannot be written."""
         if self.failure is not None:
             raise StoreUnavailable(self.failure)
 
 
 class FutureWaiter:
-    """A coroutine that waits for one batch."""
+    """Completes a future when one batch commits or fails."""
 
     def __init__(self, number: int, future: asyncio.Future[None], revoke: Callable[[], None] | None) -> None:
         self._number = number

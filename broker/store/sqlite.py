@@ -1,4 +1,4 @@
-"""SqliteStore: all durable state in one SQLite file (WAL)."""
+"""The durable store: one SQLite file in WAL mode."""
 
 from __future__ import annotations
 
@@ -8,69 +8,46 @@ import math
 import os
 import sqlite3
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 
 from broker import system
 from broker.errors import StoreError
 from broker.store import chunk_queries
 from broker.store.base import Batch, Fsync, LogPoint, Row, StoreClock, Table
-from broker.store.rows import LAST_ID
-from broker.store.schema import (
-    APPLICATION_ID,
-    COLUMNS,
-    FORMAT,
-    MIGRATIONS,
-    PREPARED,
-    RENEW_EPOCHS,
-    TRIM_LOGS,
-    create_statements,
-    names,
-    statements,
-    tables_of,
+from broker.store.database import (
+    check_format,
+    connect,
+    damaged_error,
+    format_of,
+    is_empty,
+    read_meta,
+    read_rows,
+    run_check,
+    tables_in,
+    translate_errors,
 )
+from broker.store.files import file_identity, sync_folder, take_lock
+from broker.store.schema import FORMAT, MIGRATIONS, RENEW_EPOCHS, create_statements
+from broker.store.statements import TRIM_LOGS, batch_statements
+from broker.store.validation import LAST_ID
 
 log = logging.getLogger("broker.store")
 
-LOCK_TIME = 1.0  # seconds that a process which is just ending may take to let go of the lock
-BUSY_TIME = 5.0  # seconds that another program may hold the database's own write lock
-PAGE = 4096  # bytes, about
-NEAR = 32  # rows with identifiers this near to each other are on one page, about
-OLDEST = (3, 32)  # of SQLite: the first that takes as many values in one statement as a batch has
-TABLE_CHECK_VERSION = (3, 33)  # the first SQLite that can check a single table
-CHECKED = 64 << 20  # bytes; a larger file is checked only after an unclean stop
-MERGE = 1000  # pages that the WAL grows by, about, until they are written to the database too
-FULL = ("SQLITE_FULL",)
-
-
-def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
-    """A connection in autocommit mode; *mode* is that of SQLite's URIs: ro, rw or rwc."""
-    uri = "file:" + path.replace("%", "%25").replace("?", "%3f").replace("#", "%23") + f"?mode={mode}"
-    db = sqlite3.connect(
-        uri,
-        uri=True,
-        isolation_level=None,
-        check_same_thread=False,
-        timeout=BUSY_TIME,
-        cached_statements=PREPARED,
-    )
-    db.execute("PRAGMA fullfsync = ON")  # macOS flushes the drive's cache only with this; others ignore it
-    return db
+MIN_SQLITE_VERSION = (3, 32)  # the first that allows enough parameters in one statement
+TABLE_CHECK_VERSION = (3, 33)  # the first that can check a single table
+MAX_FULL_CHECK_BYTES = 64 << 20  # files up to this size are checked completely at every start
+CHECKPOINT_PAGES = 1000  # estimated WAL growth between checkpoints
+PAGE_BYTES = 4096
+ROWS_PER_PAGE = 32  # an estimate, for rows with neighbouring IDs
 
 
 class SqliteStore:
-    """One file and its lock. A DurableStore: `open`, then `read`, then `write` from one thread, `close`.
-
-    A batch is few statements, whatever is in it. Each, and each row of an `executemany`, gives the
-    interpreter lock away and must get it back, which under load costs more than all the rows of a batch.
-    """
+    """A DurableStore that holds the lock on its file from `open` to `close`."""
 
     def __init__(self, path: str, lowest: Fsync = Fsync.NORMAL, program: str = "") -> None:
-        """*lowest* is what commits get that nobody waits for: NEVER only if no message asks for more.
-
-        *program* is noted in the file.
-        """
-        self.path = os.path.realpath(path)  # SQLite follows links too, with what it has beside the file
+        """*lowest* is the minimum fsync level of any commit. *program* is recorded in the file."""
+        self.path = os.path.realpath(path)  # SQLite also puts its WAL beside the target of a link
         self._program = program
         self._lowest = lowest
         self._fsync: Fsync | None = None
@@ -79,33 +56,33 @@ class SqliteStore:
         self._lock = -1
         self._identity = (0, 0)
         self._folder_changed = 0
-        self._grown = 0  # pages in the WAL since the last merge, about
+        self._wal_pages = 0  # estimated growth since the last checkpoint
         self._failing = False  # the last batch could not be written
-        self._doubtful = False  # a sync has failed
+        self._needs_wal_rewrite = False  # a sync may have failed
 
     # ---- opening
 
     def open(self) -> StoreClock | None:
-        """See DurableStore. A small file, or any after an unclean stop, is checked whole: see `_check`."""
-        if sqlite3.sqlite_version_info < OLDEST:
-            wanted = ".".join(map(str, OLDEST))
+        """See DurableStore."""
+        if sqlite3.sqlite_version_info < MIN_SQLITE_VERSION:
+            wanted = ".".join(map(str, MIN_SQLITE_VERSION))
             raise StoreError(f"{self.path}: SQLite {sqlite3.sqlite_version} is too old, {wanted} is needed")
         self._lock = take_lock(self.path)
         try:
-            with explained(self.path):
+            with translate_errors(self.path):
                 return self._open()
         except BaseException:
             self._close_all()
             raise
 
     def _open(self) -> StoreClock | None:
-        os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))  # for its owner alone
+        os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))  # readable by its owner only
         self._connect()
         db = self._connection
         if is_empty(db):
             self._create(db)
         else:
-            self._check(db, clean=meta(db).get("clean") == 1)
+            self._check(db, clean=read_meta(db).get("clean") == 1)
         self._migrate(db)
         self._set_fsync(Fsync.ALWAYS)
         boot_id = system.boot_id()
@@ -113,26 +90,27 @@ class SqliteStore:
         db.execute(
             "REPLACE INTO meta VALUES ('clean', 0), ('program', ?), ('boot', ?)", (self._program, boot_id)
         )
-        # A sync may have failed when it was opened before, and its pages count as written since: all that is
-        # in the WAL is written once more, the first page of a new file with it.
-        self._write_wal_again()
+        # A sync may have failed in the previous process.
+        self._rewrite_wal()
         db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         sync_folder(self.path)
-        noted = meta(db)
-        clock = StoreClock(noted.get("time", math.nan), noted.get("wall", math.nan))
+        meta = read_meta(db)
+        clock = StoreClock(meta.get("time", math.nan), meta.get("wall", math.nan))
         return clock if all(type(value) in (int, float) and math.isfinite(value) for value in clock) else None
 
     def _connect(self) -> None:
         self._db = db = connect(self.path, "rw")
         self._fsync = None
-        self._grown = 0
+        self._wal_pages = 0
         if not is_empty(db):
-            check_format(db, self.path)  # nothing is changed before: it may belong to somebody else
+            check_format(db, self.path)  # before any change, since it may be another program's file
         if db.execute("PRAGMA journal_mode = WAL").fetchone() != ("wal",):
-            raise StoreError(f"{self.path}: this file system cannot do WAL; choose another with store.path")
-        db.execute("PRAGMA wal_autocheckpoint = 0")  # it says nothing of failures: see _merge
+            raise StoreError(
+                f"{self.path}: this file system does not support WAL mode; choose another with store.path"
+            )
+        db.execute("PRAGMA wal_autocheckpoint = 0")  # automatic checkpoints hide their errors
         self._overwrites_deleted = db.execute("PRAGMA secure_delete").fetchone() == (1,)
-        self._identity = identity(self.path)
+        self._identity = file_identity(self.path)
         self._folder_changed = self._folder_time()
 
     @property
@@ -150,27 +128,30 @@ class SqliteStore:
         log.info("new store %s", self.path)
 
     def _check(self, db: sqlite3.Connection, clean: bool) -> None:
-        """Is the file whole? Cost: reads all of it, 0.6 ms a MB; not when it is large and was closed well."""
-        is_large = os.path.getsize(self.path) > CHECKED
+        """Raise StoreError if the file is damaged.
+
+        A large file is checked only after an unclean stop, and without its log records, so that start-up
+        time does not grow with them. Their checksums are verified when they are read.
+        """
+        is_large = os.path.getsize(self.path) > MAX_FULL_CHECK_BYTES
         if clean and is_large:
             return
         began = time.monotonic()
         checks = ["quick_check(10)"]
         if is_large and sqlite3.sqlite_version_info >= TABLE_CHECK_VERSION:
-            tables = tables_of(db.execute("PRAGMA user_version").fetchone()[0])
+            tables = tables_in(db)
             checked = ["sqlite_master", "meta", *(table.name for table in tables if table is not Table.CHUNK)]
             checks = [f"quick_check('{name}')" for name in checked]
         for check in checks:
-            if found := wrong(db, check):
-                raise damaged(self.path, "; ".join(found[:10]))
+            if found := run_check(db, check):
+                raise damaged_error(self.path, "; ".join(found[:10]))
         if not clean:
             took = time.monotonic() - began
-            log.info("%s was not closed properly; checked in %.2f s: sound", self.path, took)
+            log.info("%s was not closed properly; checked in %.2f s: no damage found", self.path, took)
 
     def _migrate(self, db: sqlite3.Connection) -> None:
-        at = db.execute("PRAGMA user_version").fetchone()[0]
-        for version in range(at + 1, FORMAT + 1):
-            log.info("%s: from format %d to %d", self.path, version - 1, version)
+        for version in range(format_of(db) + 1, FORMAT + 1):
+            log.info("%s: upgrading from store format %d to %d", self.path, version - 1, version)
             db.execute("BEGIN IMMEDIATE")
             for statement in MIGRATIONS[version]:
                 db.execute(statement)
@@ -179,7 +160,7 @@ class SqliteStore:
 
     def _renew_epochs_after_power_loss(self, db: sqlite3.Connection, boot_id: str) -> None:
         """Give a new epoch to each log that may have lost committed records, whose offsets will be reused."""
-        previous = meta(db)
+        previous = read_meta(db)
         if previous.get("clean") == 1 or previous.get("boot") == boot_id:
             return
         if count := db.execute(f"{RENEW_EPOCHS} WHERE NOT synced").rowcount:
@@ -193,56 +174,56 @@ class SqliteStore:
     # ---- reading
 
     def read(self, table: Table) -> Iterable[tuple[int, Row]]:
-        """All rows by identifier, over a connection of its own: the writer is not in the way."""
-        with explained(self.path), contextlib.closing(connect(self.path, "ro")) as db:
-            yield from rows_of(db, table)
+        """Yield all rows in ID order. Uses its own connection, so the writer thread may be running."""
+        with translate_errors(self.path), contextlib.closing(connect(self.path, "ro")) as db:
+            yield from read_rows(db, table)
 
     def last_id(self, table: Table) -> int:
         """See DurableStore. Like `read`, it may be called while the writer thread runs."""
-        with explained(self.path), contextlib.closing(connect(self.path, "ro")) as db:
-            query = f"SELECT max(id) FROM {table.name.lower()} WHERE id <= {LAST_ID}"
+        with translate_errors(self.path), contextlib.closing(connect(self.path, "ro")) as db:
+            query = f"SELECT max(id) FROM {table.sql_name} WHERE id <= {LAST_ID}"
             return db.execute(query).fetchone()[0] or 0
 
     def read_chunks(self, log_id: int, start: int, count: int, size: int) -> list[bytes]:
         """See DurableStore."""
-        with explained(self.path):
+        with translate_errors(self.path):
             return chunk_queries.read_chunks(self._connection, log_id, start, count, size)
 
     def find_chunk(self, log_id: int, point: LogPoint, newest: int) -> bytes | None:
         """See DurableStore."""
-        with explained(self.path):
+        with translate_errors(self.path):
             return chunk_queries.find_chunk(self._connection, log_id, point, newest)
 
     # ---- writing
 
     def write(self, batch: Batch) -> None:
-        """See DurableStore. What is reported is in a file that bears the name, whoever removed that one."""
+        """See DurableStore. If the files were removed, recreate them before reporting success."""
         try:
-            with explained(self.path):
-                if self._failing or self._doubtful:
-                    self._see_to_files()
-                    self._write_wal_again()
+            with translate_errors(self.path):
+                if self._failing or self._needs_wal_rewrite:
+                    self._restore_removed_files()
+                    self._rewrite_wal()
                 self._write(batch)
                 if batch.clock is not None or self._folder_changed != self._folder_time():
-                    self._see_to_files()
+                    self._restore_removed_files()
         except StoreError:
-            self._failing = self._doubtful = True
+            self._failing = self._needs_wal_rewrite = True
             raise
         self._failing = False
-        self._merge()
+        self._checkpoint_if_due()
 
     def _write(self, batch: Batch) -> None:
         db = self._connection
         self._set_fsync(batch.fsync)
-        todo = list(statements(batch, self._failing))
-        near = sum(len({number // NEAR for number in rows}) for rows in batch.rows.values())
-        self._grown += 4 + near + sum(each.size for each in todo) // PAGE
-        if len(todo) == 1:
-            db.execute(todo[0].sql, todo[0].cells)
+        statements = list(batch_statements(batch, self._failing))
+        row_pages = sum(len({number // ROWS_PER_PAGE for number in rows}) for rows in batch.rows.values())
+        self._wal_pages += 4 + row_pages + sum(each.size for each in statements) // PAGE_BYTES
+        if len(statements) == 1:
+            db.execute(statements[0].sql, statements[0].cells)
             return
         db.execute("BEGIN IMMEDIATE")
         try:
-            for sql, cells, _ in todo:
+            for sql, cells, _ in statements:
                 if sql is TRIM_LOGS:
                     self._trim_logs(cells)
                 else:
@@ -259,7 +240,7 @@ class SqliteStore:
         if self._overwrites_deleted:
             db.execute("PRAGMA secure_delete = OFF")
         try:
-            self._grown += db.execute(TRIM_LOGS, parameters).rowcount
+            self._wal_pages += db.execute(TRIM_LOGS, parameters).rowcount
         finally:
             if self._overwrites_deleted:
                 db.execute("PRAGMA secure_delete = ON")
@@ -271,68 +252,68 @@ class SqliteStore:
             self._connection.execute(f"PRAGMA synchronous = {word}")
             self._fsync = fsync
 
-    def _merge(self) -> None:
-        """Write what is in the WAL to the database, now and then, so that the WAL begins anew."""
-        if self._grown < MERGE:
+    def _checkpoint_if_due(self) -> None:
+        """Copy a grown WAL into the database, so that SQLite can reuse it."""
+        if self._wal_pages < CHECKPOINT_PAGES:
             return
-        self._grown = 0
+        self._wal_pages = 0
         try:
             self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        except sqlite3.Error as error:  # nothing is lost: it is all in the WAL. But was that synced?
-            log.error("%s: its WAL cannot be merged: %s", self.path, error)
-            self._doubtful = True
+        except sqlite3.Error as error:  # the commits are still in the WAL, but may not be synced
+            log.error("%s: WAL checkpoint failed: %s", self.path, error)
+            self._needs_wal_rewrite = True
 
-    def _write_wal_again(self) -> None:
-        """After a failed sync: the system holds the pages of it for clean, and would never write them.
+    def _rewrite_wal(self) -> None:
+        """Write the WAL over itself, to make its pages dirty again after a failed sync.
 
-        SQLite repeats the frames of the commit that failed, not those of earlier ones that nobody
-        synced; a power loss would cut the log there. The same bytes written again make the pages dirty.
+        The kernel marks such pages clean and would never write them. SQLite repeats only the failed commit,
+        not earlier unsynced ones, so a power loss would truncate the WAL there.
         """
         with open(self.path + "-wal", "r+b", buffering=0) as file:
             at = 0
-            while data := system.read_at(file.fileno(), 1 << 16, at):
+            while data := system.read_at(file.fileno(), 1 << 20, at):
                 system.write_at(file.fileno(), data, at)
                 at += len(data)
-        self._doubtful = False
+        self._needs_wal_rewrite = False
 
-    # ---- the files themselves
+    # ---- files removed while in use
 
     def _folder_time(self) -> int:
-        """Another one after a file of the folder was removed, renamed or made."""
+        """Return a value that changes when a file in the folder is created, renamed or removed."""
         try:
             return os.stat(os.path.dirname(self.path)).st_mtime_ns
         except FileNotFoundError:
             return 0
 
-    def _see_to_files(self) -> None:
-        """Somebody may have removed them under us: what is committed goes to files that bear the names."""
+    def _restore_removed_files(self) -> None:
+        """Recreate files removed while in use. Raise StoreError if the database was replaced."""
         self._folder_changed = self._folder_time()
-        self._see_to_lock()
+        self._restore_removed_lock()
         try:
-            here = identity(self.path)
+            identity = file_identity(self.path)
         except FileNotFoundError:
             self._rescue()
             return
-        if here != self._identity:
+        if identity != self._identity:
             raise StoreError(
-                f"{self.path}: replaced by another file while in use; move that away, and the store goes on"
+                f"{self.path}: replaced by another file while in use; move that file away to resume"
             )
         for name in ("-wal", "-shm"):
             if not os.path.exists(self.path + name):
                 self._reopen(name)
 
-    def _see_to_lock(self) -> None:
+    def _restore_removed_lock(self) -> None:
         found = os.fstat(self._lock)
         with contextlib.suppress(FileNotFoundError):
-            if identity(self.path + "-lock") == (found.st_dev, found.st_ino):
+            if file_identity(self.path + "-lock") == (found.st_dev, found.st_ino):
                 return
         lock = take_lock(self.path)
         os.close(self._lock)
         self._lock = lock
 
     def _reopen(self, removed: str) -> None:
-        """Bring all that is committed into the database, and begin a new WAL."""
-        log.error("%s%s was removed while in use; it is made anew", self.path, removed)
+        """Checkpoint all commits and start a new WAL."""
+        log.error("%s%s was removed while in use; recreating it", self.path, removed)
         self._set_fsync(Fsync.ALWAYS)
         busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         if busy:
@@ -341,25 +322,25 @@ class SqliteStore:
         self._connect()
 
     def _rescue(self) -> None:
-        """Write the whole store, which this connection still has, to a new file."""
-        log.error("%s was removed while in use; it is written anew", self.path)
+        """Copy the removed database, which the connection still has open, to a new file."""
+        log.error("%s was removed while in use; recreating it", self.path)
         copy = self.path + "-rescue"
         with contextlib.suppress(FileNotFoundError):
             os.unlink(copy)
         os.close(os.open(copy, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
         with contextlib.closing(connect(copy, "rw")) as target:
             self._connection.backup(target)
-        os.rename(copy, self.path)  # one of them is there at any moment
+        os.rename(copy, self.path)  # atomic, so a crash leaves one of the two files
         sync_folder(self.path)
-        self._connection.close()  # before there is a new WAL: SQLite removes what is called like the old one
+        self._connection.close()  # first, because closing deletes any file with the name of the WAL
         self._connect()
 
-    # ---- the end
+    # ---- closing
 
     def close(self) -> None:
         """See DurableStore."""
         try:
-            with explained(self.path):
+            with translate_errors(self.path):
                 if self._db is not None and not self._failing:
                     self._set_fsync(Fsync.ALWAYS)
                     self._db.execute("REPLACE INTO meta VALUES ('clean', 1)")
@@ -376,122 +357,3 @@ class SqliteStore:
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
-
-
-def rows_of(db: sqlite3.Connection, table: Table) -> Iterator[tuple[int, Row]]:
-    """The rows of *table* in the order of their identifiers."""
-    width = len(COLUMNS[table][0])
-    for number, *cells in db.execute(
-        f"SELECT id, {', '.join(names(table))} FROM {table.name.lower()} ORDER BY id"
-    ):
-        yield number, Row(tuple(cells[width:]), tuple(cells[:width]))
-
-
-# ---- what a file is, and what went wrong with it
-
-
-def take_lock(path: str) -> int:
-    """The lock of the store *path*, as an open file: it goes with the process, however that ends.
-
-    Raises StoreError when another process has it.
-    """
-    path = os.path.realpath(path)
-    name = path + "-lock"
-    try:
-        lock = system.open_file(name, os.O_RDWR | os.O_CREAT, 0o600)
-    except OSError as error:
-        raise StoreError(
-            f"{path}: cannot be opened: {error.strerror} ({name}); choose a file in a folder that "
-            "exists and may be written, with store.path"
-        ) from None
-    try:
-        with explained(path):
-            _wait_for_lock(lock, path)
-            os.ftruncate(lock, 0)
-            system.write_at(lock, str(os.getpid()).encode(), 0)
-    except BaseException:
-        os.close(lock)
-        raise
-    return lock
-
-
-def _wait_for_lock(lock: int, path: str) -> None:
-    until = time.monotonic() + LOCK_TIME
-    while not system.try_lock(lock):
-        if time.monotonic() > until:
-            holder = system.read_at(lock, 20, 0).decode(errors="replace").strip() or "unknown"
-            raise StoreError(
-                f"{path}: in use by process {holder}; stop it, or choose another file with store.path"
-            )
-        time.sleep(0.02)
-
-
-def meta(db: sqlite3.Connection) -> dict[str, Any]:
-    """What the store says of itself."""
-    return dict(db.execute("SELECT key, value FROM meta WHERE key != 'probe'"))
-
-
-def is_empty(db: sqlite3.Connection) -> bool:
-    """Whether nothing was ever made in it: a new file, or one whose making was cut off."""
-    marks = [db.execute(f"PRAGMA {name}").fetchone()[0] for name in ("application_id", "user_version")]
-    return marks == [0, 0] and db.execute("SELECT count(*) FROM sqlite_schema").fetchone() == (0,)
-
-
-def wrong(db: sqlite3.Connection, check: str) -> list[str]:
-    """What PRAGMA *check* finds, a line each."""
-    lines = [line for (text,) in db.execute(f"PRAGMA {check}") for line in text.splitlines()]
-    return [line for line in lines if line != "ok" and not line.startswith("***")]
-
-
-def check_format(db: sqlite3.Connection, path: str) -> None:
-    """Raises StoreError for a file that is not ours, or of a format that we do not know."""
-    if db.execute("PRAGMA application_id").fetchone()[0] != APPLICATION_ID:
-        raise StoreError(f"{path}: an SQLite file, but no store of pybroker; choose another with store.path")
-    version = db.execute("PRAGMA user_version").fetchone()[0]
-    if version < 1:
-        raise damaged(path, f"there is no store format {version}")
-    if version > FORMAT:
-        raise newer(path, version)
-
-
-def newer(path: str, version: int) -> StoreError:
-    return StoreError(
-        f"{path}: written by a newer pybroker (store format {version}, this one knows {FORMAT}); "
-        "use that version, or another file with store.path"
-    )
-
-
-def damaged(path: str, what: str) -> StoreError:
-    return StoreError(
-        f"{path}: damaged ({what}); `pybroker store salvage {path} NEWFILE` copies what is readable, and "
-        "tells how to go on with NEWFILE"
-    )
-
-
-@contextlib.contextmanager
-def explained(path: str) -> Iterator[None]:
-    """What SQLite and the system say, as a StoreError that names the file and the way out."""
-    try:
-        yield
-    except sqlite3.Error as error:
-        name = getattr(error, "sqlite_errorname", "") or ""
-        if name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")) or "decode to UTF-8" in str(error):
-            raise damaged(path, str(error)) from None
-        if name.startswith(("SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_PERM")):
-            raise StoreError(f"{path}: {error}; it and its folder must exist and be writable") from None
-        if name.startswith("SQLITE_BUSY"):
-            raise StoreError(f"{path}: locked by another program; close that") from None
-        raise StoreError(f"{path}: {error}", full=name in FULL) from None
-    except OSError as error:
-        raise StoreError(f"{path}: {error.strerror or error}") from None
-
-
-def identity(path: str) -> tuple[int, int]:
-    """What tells the file from another one of the same name."""
-    found = os.stat(path)
-    return found.st_dev, found.st_ino
-
-
-def sync_folder(path: str) -> None:
-    """Make the names in the folder of *path* survive a power loss."""
-    system.sync_folder(os.path.dirname(path) or ".")

@@ -17,7 +17,15 @@ import pytest
 from broker.__main__ import main
 from broker.cli.store import ACTIONS
 from broker.store.sqlite import SqliteStore
-from tests.store.contents import FIXED, as_found, found_in, random_rows, write_fixed, write_store
+from tests.store.contents import (
+    FIXED,
+    as_found,
+    found_in,
+    found_in_salvaged,
+    random_rows,
+    write_fixed,
+    write_store,
+)
 
 ROOT = Path(__file__).parents[2]
 
@@ -37,7 +45,7 @@ def damage(store: Path, page: int) -> None:
 def test_store_verify(capsys: pytest.CaptureFixture[str], store: Path) -> None:
     assert main(["store", "verify", str(store)]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "format 2"
+    assert lines[0] == "format 3"
     assert "message: 6 rows" in lines
     assert lines[-1] == "no damage was found"
 
@@ -48,7 +56,10 @@ def test_store_verify_with_damage(capsys: pytest.CaptureFixture[str], store: Pat
         db.commit()
     assert main(["store", "verify", str(store)]) == 1
     captured = capsys.readouterr()
-    assert captured.out.splitlines()[-2:] == ["damaged: delivery 31 has no message", "damage was found"]
+    assert captured.out.splitlines()[-2:] == [
+        "damaged: delivery 31 refers to a missing message",
+        "damage was found",
+    ]
     assert captured.err == ""
     damage(store, 1)
     assert main(["store", "verify", str(store)]) == 1
@@ -93,9 +104,10 @@ def test_store_salvage(capsys: pytest.CaptureFixture[str], store: Path, tmp_path
     new = tmp_path / "new.db"
     assert main(["store", "salvage", str(store), str(new)]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[:-1] == [f"{table.name.lower()}: {len(rows)} rows copied" for table, rows in FIXED.items()]
+    assert "new epoch" in lines[-2]
+    assert lines[:-2] == [f"{table.name.lower()}: {len(rows)} rows copied" for table, rows in FIXED.items()]
     assert lines[-1].startswith(f"to use {new}: move {store}, {store}-wal and")
-    assert found_in(new) == as_found(FIXED)
+    assert found_in_salvaged(new) == as_found(FIXED)
 
 
 def test_store_salvage_with_damage(capsys: pytest.CaptureFixture[str], store: Path, tmp_path: Path) -> None:
@@ -103,8 +115,8 @@ def test_store_salvage_with_damage(capsys: pytest.CaptureFixture[str], store: Pa
     assert main(["store", "salvage", str(store), str(tmp_path / "new.db")]) == 1
     out = capsys.readouterr().out
     assert "delivery: 0 rows copied\n" in out
-    assert "lost: delivery: page 6 cannot be read (it begins with 0xff): rows from the first to" in out
-    assert "lost: message: 2 left out, since each is held by nothing" in out
+    assert "lost: delivery: page 6 cannot be read (unexpected page type 0xff): rows from the first to" in out
+    assert "lost: message: 2 rows dropped because each is unreferenced" in out
     assert main(["store", "verify", str(tmp_path / "new.db")]) == 0
 
 
@@ -112,7 +124,7 @@ def test_store_salvage_with_damage(capsys: pytest.CaptureFixture[str], store: Pa
 def test_store_that_is_in_use(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, store: Path, command: str
 ) -> None:
-    monkeypatch.setattr("broker.store.sqlite.LOCK_TIME", 0.0)
+    monkeypatch.setattr("broker.store.files.LOCK_TIMEOUT_SECONDS", 0.0)
     running = SqliteStore(str(store))
     running.open()
     new = [f"{store}.new"] if command == "salvage" else []

@@ -182,7 +182,7 @@ def test_a_database_of_somebody_else_stays_as_it_is(tmp_path: Path) -> None:
     with closing(sqlite3.connect(store)) as db:
         db.execute("create table precious (data)")
     before = store.read_bytes()
-    assert "no store of pybroker" in refused(store)
+    assert "not a pybroker store" in refused(store)
     assert store.read_bytes() == before
 
 

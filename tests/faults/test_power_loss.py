@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.store.repair.maintenance import verify
+from broker.store.repair import verify
 from tests.faults.history import Acknowledged, Arrived, Event, History, Published, Tag
 from tests.faults.powerloss import CLIENTS, STORE, WILLS, aftermath, cut_off, drain, events, resumed, serving
 from tests.faults.recording import Folder, Recording, lay

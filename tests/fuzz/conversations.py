@@ -457,7 +457,7 @@ TARGET = Target(
         ),
         *("handle.publish", "handle.acks", "handle.subscribe", "handle.disconnect", "handle.dispatch"),
         *("session.session", "session.manager", "session.inflight", "session.alias", "session.delivery"),
-        *("hook.hooks", "store.memory", "transport.memory"),
+        *("hook.hooks", "store.retained", "transport.memory"),
     ),
     settings=SETTINGS,
     longest=1000,

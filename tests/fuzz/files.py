@@ -18,7 +18,7 @@ from broker.packet import packets as mqtt
 from broker.packet.message import Message
 from broker.store.base import Table
 from broker.store.rows import message_row
-from broker.store.schema import COLUMNS, create_statements, names
+from broker.store.schema import COLUMNS, column_names, create_statements
 from broker.store.sqlite import SqliteStore
 from tests.fuzz.conversations import Listening
 from tests.fuzz.pieces import Draw, record, split_records
@@ -91,7 +91,7 @@ def base() -> bytes:
         for statement in create_statements():
             db.execute(statement)
         for table, number, cells in _rows():
-            columns = ", ".join(("id", *names(table)))
+            columns = ", ".join(("id", *column_names(table)))
             marks = ", ".join("?" * (1 + len(cells)))
             db.execute(f"INSERT INTO {table.name.lower()} ({columns}) VALUES ({marks})", (number, *cells))
         db.execute("INSERT INTO meta VALUES ('clean', 1), ('time', 1000.0), ('wall', 1000.0)")
@@ -137,14 +137,14 @@ class Damage:
 
     def set_cell(self, draw: Draw) -> None:
         table, row = Table(1 + draw.byte() % len(Table)), draw.byte() % 5
-        column = draw.one_of(("id", *names(table)))
+        column = draw.one_of(("id", *column_names(table)))
         name = table.name.lower()
         self.sql(f"UPDATE {name} SET {column} = ? WHERE id IN (SELECT id FROM {name} LIMIT 1 OFFSET ?)",
                  value(draw), row)  # fmt: skip
 
     def add_row(self, draw: Draw) -> None:
         table, number = Table(1 + draw.byte() % len(Table)), draw.byte()
-        cells = [value(draw) for _ in names(table)]
+        cells = [value(draw) for _ in column_names(table)]
         marks = ", ".join("?" * (1 + len(cells)))
         self.sql(f"REPLACE INTO {table.name.lower()} VALUES ({marks})", number, *cells)
 
@@ -264,7 +264,8 @@ async def live(path: Path) -> None:
             await broker.stop()
     await turns()
     with contextlib.closing(sqlite3.connect(path)) as db:
-        left = {name: db.execute(f"SELECT * FROM {name}").fetchall() for name in TABLES[: len(Table)]}
+        cleared = [table.sql_name for table in Table if table < Table.LOG]  # logs outlive sessions
+        left = {name: db.execute(f"SELECT * FROM {name}").fetchall() for name in cleared}
     assert not any(left.values()), f"rows that nobody deletes: {left}"
 
 
@@ -351,7 +352,7 @@ TARGET = Target(
     name="files",
     run=run,
     seeds=seeds,
-    covers=("store.sqlite", "store.schema", "session.restore", "store.memory"),
+    covers=("store.sqlite", "store.schema", "session.restore", "store.retained"),
     longest=600,
     frugal=True,
     words=[b"CREATE TABLE ", b"INTEGER PRIMARY KEY", b"SQLite format 3\0"],

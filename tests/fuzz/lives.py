@@ -327,7 +327,7 @@ TARGET = Target(
     run=run,
     seeds=seeds,
     covers=(
-        *("store.journal", "store.schema", "store.memory", "session.record", "session.restore"),
+        *("store.journal", "store.schema", "store.retained", "session.record", "session.restore"),
         *("session.session", "session.manager", "session.inflight", "outbound", "core"),
         *("handle.connect", "handle.publish", "handle.acks", "handle.subscribe", "handle.disconnect"),
     ),

@@ -1,13 +1,18 @@
 """Commits, failed commits, epochs and damaged files."""
 
 import asyncio
+import random
+import shutil
+import sqlite3
+from contextlib import closing
 
 import pytest
 
 from broker.errors import ReasonCode, StoreError, StoreUnavailable
-from broker.logs import Reader
+from broker.logs import Reader, Retention
 from broker.store import repair
 from tests.logs.host import Host
+from tests.store.contents import FORMATS, as_found, change, fixed_of, found_in, spoil
 from tests.support.durable import until
 from tests.support.peer import run_async
 
@@ -91,3 +96,72 @@ async def test_epoch_changes_only_if_records_may_be_lost(file, monkeypatch, kill
         assert {log.name for log in host.logs if log.epoch != epochs[log.name]} == renewed
         cursors = host.logs.clients.get("c").cursors
         assert {name for name in epochs if cursors[name].next_offset == 1} == renewed
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@run_async
+async def test_released_format_is_upgraded_and_takes_logs(file, version):
+    shutil.copy(FORMATS / f"{version}.db", file)
+    async with Host(file) as host:
+        await host.append().wait()
+        await host.restart()
+        assert await host.payloads() == {1: b"x"}
+    assert as_found(fixed_of(version)).items() <= found_in(file).items()
+
+
+@run_async
+async def test_damaged_records_stop_a_reader_until_salvaged(file, tmp_path):
+    async with Host(file) as host:
+        for _ in range(4):
+            epoch = (await host.fill(10)).epoch
+    change(file, "UPDATE chunk SET records = substr(records, 1, 100) WHERE first_offset IN (11, 31)")
+    async with Host(file) as host:
+        reader = Reader(host.logs.get("q"), 1)
+        assert len(await reader.read()) == 10
+        await until(lambda: reader.error)
+        assert "store salvage" in str(reader.error) and reader.position == 11
+    assert "checksum mismatch" in repair.verify(str(file)).problems[0]
+
+    new = tmp_path / "new.db"
+    assert repair.salvage(str(file), str(new)).lost == ["chunk: 2 invalid rows", "log 'q': 20 records"]
+    async with Host(new) as host:
+        log = await host.fill(1)
+        assert log.epoch != epoch
+        reader = Reader(log, 1)
+        pages = [((await reader.read())[0].offset, reader.pop_dropped()) for _ in range(3)]
+        assert pages == [(1, None), (21, (11, 20)), (41, (31, 40))]
+
+
+@pytest.mark.parametrize("damaged", ["chunk", "chunk_order"])
+@run_async
+async def test_salvage_recovers_all_records_below_a_lost_root(file, tmp_path, damaged):
+    async with Host(file) as host:
+        await host.fill(3000)
+        expected = await host.payloads()
+    repair.compact(str(file))
+    with closing(sqlite3.connect(file)) as db:
+        (root,) = db.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", (damaged,)).fetchone()
+    spoil(file, root, random.Random(1))
+    assert repair.salvage(str(file), str(tmp_path / "new.db")).lost == []
+    async with Host(tmp_path / "new.db") as host:
+        assert await host.payloads() == expected
+
+
+@run_async
+async def test_large_store_starts_after_a_kill_without_reading_its_records(file, monkeypatch):
+    monkeypatch.setattr("broker.store.sqlite.MAX_FULL_CHECK_BYTES", 0)
+    async with Host(file) as host:
+        await host.fill(3000)
+    change(file, "UPDATE meta SET value = 0 WHERE key = 'clean'")
+    spoil(file, file.stat().st_size // 4096 - 5, random.Random(1))
+    assert repair.verify(str(file)).problems
+    async with Host(file) as host:
+        assert host.logs.get("q").newest == 3000
+
+
+@run_async
+async def test_retention_bounds_the_file(file):
+    async with Host(file, retention_for=lambda name: Retention(maximum_messages=10)) as host:
+        for _ in range(200):
+            await host.append(bytes(20_000)).wait()
+    assert file.stat().st_size < 500_000

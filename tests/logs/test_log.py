@@ -188,3 +188,19 @@ async def test_random_operations_match_a_model(path, seed, monkeypatch):
         assert host.budget.used == 0
         assert set(host.logs.gauges().values()) == {0}
     assert not path or "chunk: 0 rows" in repair.verify(str(host.path)).facts
+
+
+@pytest.mark.parametrize("turns", [1, 2, 3])
+@run_async
+async def test_retention_spares_consecutive_bursts_for_a_reader_that_keeps_up(turns):
+    async with Host(None, **keeping(maximum_messages=10)) as host:
+        seen = []
+        reader = Reader(host.logs.open("q"), 1, lambda: seen.extend(reader.take(1000)))
+        reader.take(1)
+        for _ in range(5):
+            await host.fill(50)
+            await host.logs.enforce_retention()
+            for _ in range(turns):
+                await asyncio.sleep(0)
+        await until(lambda: reader.log.oldest == 241)
+        assert [record.offset for record in seen] == list(range(1, 251))

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from broker import system
-from broker.store.sqlite import connect
+from broker.store.database import connect
 
 
 @pytest.mark.parametrize("sync", [system.sync_file, system.sync_data])

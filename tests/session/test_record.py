@@ -18,7 +18,7 @@ from broker.session.record import session_row
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.session.will import PendingWill
 from broker.store.base import Fsync, Row, Table
-from broker.store.schema import names as columns
+from broker.store.schema import column_names as columns
 from broker.topic.subscription import Subscription
 from tests.session.make import FakeLink, Sent
 from tests.session.world import World

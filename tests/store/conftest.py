@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from broker.store import sqlite
+from broker.store import database, files
 from tests.store.contents import write_fixed
 
 
 @pytest.fixture
 def no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lock or a database that somebody else has is not waited for."""
-    monkeypatch.setattr(sqlite, "LOCK_TIME", 0.0)
-    monkeypatch.setattr(sqlite, "BUSY_TIME", 0.0)
+    monkeypatch.setattr(files, "LOCK_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(database, "BUSY_TIMEOUT_SECONDS", 0.0)
 
 
 @pytest.fixture

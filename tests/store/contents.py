@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 import shutil
 import sqlite3
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -29,6 +30,13 @@ CENTURY = 3_155_760_000.0  # seconds: deadlines that no test will live to see
 
 # content_type "text/plain" and a user property "k": "v", as they stand in PUBLISH.
 PROPERTIES = bytes.fromhex("03 000a 746578742f706c61696e 26 0001 6b 0001 76")
+
+# Offsets 1 and 2: the payloads "a" and "b", published to "t".
+CHUNK = bytes.fromhex(
+    "0100000000000000 0000000000000000"
+    "0700000000000000 000000000000f07f 01 0100 0000 00000000 01000000 74 61"
+    "0800000000000000 000000000000f07f 01 0100 0000 00000000 01000000 74 62"
+)
 
 FIXED: Rows = {
     Table.SESSION: {
@@ -73,6 +81,11 @@ FIXED: Rows = {
         81: Row((2, 70, 2, 1, 0)),
         82: Row((2, 71, 0, 2, 0)),
     },
+    Table.LOG: {90: Row(("$queue/q", "0123456789abcdef", NOTED.wall, NOTED.wall, 1, 2, 0, 62, 7, 8, 1))},
+    Table.CHUNK: {91: Row((90, 1, 2, 31, 8), (zlib.crc32(CHUNK).to_bytes(4, "little") + CHUNK,))},
+    Table.QUEUE_CLIENT: {92: Row(("billing", "ada", 1, NOTED.wall))},
+    Table.CURSOR: {93: Row(("billing", "$queue/q", "0123456789abcdef", 2, "[[1,3]]"))},
+    Table.SESSION_STATE: {94: Row(("billing", 1), (b"{}",))},
 }
 
 
@@ -150,6 +163,16 @@ def found_in(path: Path) -> Found:
     with closing(sqlite3.connect(path)) as db:
         tables = [table.name.lower() for table in Table]
         return {(name, row[0]): row for name in tables for row in db.execute(f"SELECT * FROM {name}")}
+
+
+def found_in_salvaged(path: Path) -> Found:
+    """Like `found_in`, for a salvage of the fixed store: check that the epoch is new, and undo that."""
+    found = found_in(path)
+    if row := found.get(("log", 90)):
+        epoch = FIXED[Table.LOG][90].values[1]
+        assert row[2] != epoch
+        found["log", 90] = (*row[:2], epoch, *row[3:])
+    return found
 
 
 def as_found(rows: Any) -> Found:

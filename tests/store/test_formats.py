@@ -25,6 +25,7 @@ from tests.store.contents import (
     as_found,
     fixed_of,
     found_in,
+    found_in_salvaged,
     write_fixed,
 )
 from tests.support.peer import Peer, memory_broker, run_async
@@ -71,8 +72,9 @@ def test_commands_that_only_look_leave_it_as_old_as_it_is(old: Path, tmp_path: P
     dumped = [line for line in repair.dump(str(old)) if '"table": "meta"' not in line]
     assert len(dumped) == sum(map(len, rows.values()))
     done = repair.salvage(str(old), str(new))
-    assert done.lost == done.notes == []
-    assert found_in(new) == as_found(rows)
+    assert done.lost == []
+    assert len(done.notes) == len(rows[Table.LOG]), "only the new epoch"
+    assert found_in_salvaged(new) == as_found(rows)
     assert old.read_bytes() == before
 
 
@@ -152,6 +154,7 @@ def next_format(monkeypatch: pytest.MonkeyPatch, steps: tuple[str, ...] = STEPS)
     blobs, values = schema.COLUMNS[Table.RETAINED]
     monkeypatch.setitem(schema.COLUMNS, Table.RETAINED, (blobs, (*values, "taken REAL")))
     monkeypatch.setattr(sqlite, "FORMAT", NEXT)
+    monkeypatch.setattr("broker.store.database.FORMAT", NEXT)
     monkeypatch.setitem(MIGRATIONS, NEXT, steps)
 
 

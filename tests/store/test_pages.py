@@ -16,7 +16,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.store.repair.pages import BadPage, Pages, Tree, entries, free_pages, record, varint
+from broker.store.repair.btree import TableTree
+from broker.store.repair.cells import decode_record, read_leaf, read_varint
+from broker.store.repair.pages import BadPage, PageFile
 from tests.support.effort import examples
 
 PLAIN = st.none() | st.integers(-(1 << 63), (1 << 63) - 1) | st.floats(allow_nan=False) | st.text(max_size=30)
@@ -24,19 +26,19 @@ CELLS = PLAIN | st.binary(max_size=50) | st.integers(0, 30_000).map(bytes)
 
 
 @contextmanager
-def pages_of(path: Path) -> Iterator[Pages]:
-    with closing(Pages(str(path))) as pages:
+def pages_of(path: Path) -> Iterator[PageFile]:
+    with closing(PageFile(str(path))) as pages:
         yield pages
 
 
-def rows_of(pages: Pages, width: int, table: str = "t") -> list[tuple[Any, ...]]:
+def rows_of(pages: PageFile, width: int, table: str = "t") -> list[tuple[Any, ...]]:
     used: set[int] = set()
-    schema = Tree(pages, used, 1, 5)
+    schema = TableTree(pages, used, 1, 5)
     (root,) = [cells[3] for _, cells, _ in schema.rows() if cells[1] == table]
-    tree = Tree(pages, used, root, width)
+    tree = TableTree(pages, used, root, width)
     found = [(number, *cells[1:]) for number, cells, _ in tree.rows()]
     assert schema.gaps == tree.gaps == []
-    everything = used | free_pages(pages)
+    everything = used | pages.free_pages()
     assert everything == set(range(1, pages.count + 1)), "each page is explained"
     return found
 
@@ -60,7 +62,7 @@ def test_what_sqlite_writes(rows: dict[int, tuple[Any, Any]], size: int, wal: bo
             with pages_of(path) as pages:
                 assert pages.size == size
                 assert rows_of(pages, 3) == db.execute("SELECT * FROM t ORDER BY id").fetchall()
-                assert (pages.left_out, pages.missing) == (0, 0)
+                assert (pages.uncommitted_frames, pages.missing) == (0, 0)
 
 
 def test_a_tree_of_three_levels(tmp_path: Path) -> None:
@@ -73,7 +75,7 @@ def test_a_tree_of_three_levels(tmp_path: Path) -> None:
         db.execute("COMMIT")
     with pages_of(tmp_path / "a") as pages:
         assert rows_of(pages, 2) == rows
-        tree = Tree(pages, set(), 2, 2)
+        tree = TableTree(pages, set(), 2, 2)
         list(tree.rows())
         assert tree.depth >= 2
 
@@ -90,7 +92,7 @@ def test_a_record(values: list[Any]) -> None:
             db.execute(f"INSERT INTO t VALUES ({', '.join('?' * len(columns))})", ("key", *values))
         with pages_of(path) as pages:
             bad: list[str] = []
-            assert [entry.cells for entry in entries(pages, 2, set(), bad)] == [["key", *values]]
+            assert [entry.cells for entry in read_leaf(pages, 2, set(), bad)] == [["key", *values]]
             assert bad == []
 
 
@@ -109,9 +111,9 @@ def test_a_record(values: list[Any]) -> None:
     ],
 )
 def test_numbers(data: str, value: int) -> None:
-    assert varint(bytes.fromhex(data), 0) == (value, len(data) // 2)
+    assert read_varint(bytes.fromhex(data), 0) == (value, len(data) // 2)
     with pytest.raises(IndexError):
-        varint(bytes.fromhex(data)[:-1], 0)
+        read_varint(bytes.fromhex(data)[:-1], 0)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +122,7 @@ def test_numbers(data: str, value: int) -> None:
 )
 def test_records_that_are_none(data: str) -> None:
     with pytest.raises((ValueError, IndexError, struct.error)):
-        if record(bytes.fromhex(data)) == []:
+        if decode_record(bytes.fromhex(data)) == []:
             raise BadPage("an empty one is not written")
 
 
@@ -188,7 +190,7 @@ def test_a_torn_or_damaged_wal_says_what_sqlite_says(crashed: tuple[Path, list[i
     assert numbers(path) == list(range(1, whole + 1))
     foreign = seed % 2 == 0 and (at - 32) % (4096 + 24) in range(8, 16)  # it has another salt now
     with pages_of(path) as pages:
-        assert pages.left_out > 0 or foreign or len(wal) - [32, *sizes][whole] < 4096 + 24
+        assert pages.uncommitted_frames > 0 or foreign or len(wal) - [32, *sizes][whole] < 4096 + 24
     assert sqlite_says(path) == list(range(1, whole + 1))
 
 
@@ -211,11 +213,11 @@ def test_anything_can_be_read(data: bytes, wal: bytes, head: bool) -> None:
         path.write_bytes(b"SQLite format 3\0\2\0\1\1\0\x40\x20\x20" * head + data)
         Path(f"{path}-wal").write_bytes(wal)
         with pages_of(path) as pages:
-            tree = Tree(pages, set(), 1, 5)
+            tree = TableTree(pages, set(), 1, 5)
             assert list(tree.rows()) == [] or head
-            free_pages(pages)
+            pages.free_pages()
             for number in range(1, pages.count + 1):
-                list(entries(pages, number, set(), []))
+                list(read_leaf(pages, number, set(), []))
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -236,7 +238,7 @@ def test_a_spoilt_file_can_be_read(tmp_path: Path, seed: int) -> None:
     with pages_of(path) as pages:
         used: set[int] = set()
         for root in (1, 2):
-            assert len(list(Tree(pages, used, root, 5 if root == 1 else 2).rows())) <= 300
-        free_pages(pages)
+            assert len(list(TableTree(pages, used, root, 5 if root == 1 else 2).rows())) <= 300
+        pages.free_pages()
         for number in range(1, pages.count + 1):
-            list(entries(pages, number, set(), []))
+            list(read_leaf(pages, number, set(), []))

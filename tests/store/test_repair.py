@@ -15,10 +15,10 @@ import pytest
 
 from broker.errors import StoreError
 from broker.store.base import Batch, Row, Table
-from broker.store.repair import maintenance
-from broker.store.repair.maintenance import RULES, compact, dump, verify
+from broker.store.repair import compact, dump, export, verification, verify
 from broker.store.repair.recovery import salvage
-from broker.store.schema import names
+from broker.store.repair.rules import RULES
+from broker.store.schema import column_names
 from broker.store.sqlite import SqliteStore
 from tests.store.contents import (
     FIXED,
@@ -27,6 +27,7 @@ from tests.store.contents import (
     as_found,
     change,
     found_in,
+    found_in_salvaged,
     random_rows,
     snapshot,
     spoil,
@@ -59,7 +60,7 @@ def test_a_database_of_somebody_else(tmp_path: Path, command: Callable[[Path], o
     path = tmp_path / "broker.db"
     change(path, "CREATE TABLE precious (data)", "INSERT INTO precious VALUES (1)")
     before = snapshot(path)
-    with pytest.raises(StoreError, match=r"broker\.db: an SQLite file, but no store of pybroker"):
+    with pytest.raises(StoreError, match=r"broker\.db: this SQLite file is not a pybroker store"):
         command(path)
     assert snapshot(path) == before
 
@@ -89,7 +90,7 @@ def test_beside_a_store_that_is_open(fixed: Path, name: str) -> None:
     before = snapshot(fixed)
     lock = Path(f"{fixed}-lock").read_bytes()
     said = COMMANDS[name](fixed)
-    text = str(said.facts) if isinstance(said, maintenance.VerifyResult) else str(said)
+    text = str(said.facts) if isinstance(said, verification.VerifyResult) else str(said)
     assert ("message: 7 rows" if name == "verify" else '"later"') in text
     after = snapshot(fixed)
     assert {name: data for name, data in after.items() if "-shm" not in name} == {
@@ -137,8 +138,9 @@ def test_in_a_folder_that_may_not_be_written(fixed: Path, name: str, monkeypatch
 def test_a_store_that_changes_while_it_is_read_as_a_closed_one(
     fixed: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(maintenance, "meta", lambda db: (os.utime(fixed, (1, 1)), {})[1])
-    with pytest.raises(StoreError, match="changed it meanwhile; try again"):
+    for module in (verification, export):
+        monkeypatch.setattr(module, "read_meta", lambda db: (os.utime(fixed, (1, 1)), {})[1])
+    with pytest.raises(StoreError, match="changed while it was being read; try again"):
         COMMANDS[name](fixed)
 
 
@@ -149,9 +151,9 @@ def test_a_good_store(fixed: Path) -> None:
     verdict = verify(str(fixed))
     assert verdict.problems == []
     made = verdict.facts.pop(1)
-    assert made.startswith("made 20") and made.endswith(" UTC")
+    assert made.startswith("created 20") and made.endswith(" UTC")
     assert verdict.facts == [
-        "format 2",
+        "format 3",
         "last written 2023-11-14 22:15:00 UTC",
         "closed properly",
         "session: 3 rows",
@@ -163,6 +165,7 @@ def test_a_good_store(fixed: Path) -> None:
         "note: 2 rows",
         "run: 2 rows",
         "part: 3 rows",
+        *(f"{name}: 1 rows" for name in ("log", "chunk", "queue_client", "cursor", "session_state")),
     ]
 
 
@@ -174,62 +177,75 @@ def test_one_that_was_not_closed(fixed: Path) -> None:
 
 
 BROKEN = {
+    "DELETE FROM log": ["chunk 91 refers to a missing log"],
+    "UPDATE log SET newest = 1": [
+        "chunk 91 is outside the offsets of its log",
+        "cursor 93 is past the end of its log",
+    ],
+    "INSERT INTO chunk SELECT 95, records, 90, 1, 2, 31, 8 FROM chunk": ["chunk 91 overlaps a later chunk"],
+    "DELETE FROM queue_client": ["cursor 93 refers to a missing queue client"],
+    "INSERT INTO queue_client VALUES (95, 'billing', NULL, 0, 1.0)": [
+        "queue_client 92 duplicates a later row (name)"
+    ],
+    "INSERT INTO cursor SELECT 95, client, log_name, epoch, 0, '[]' FROM cursor": [
+        "cursor 93 duplicates a later row (client, log_name)"
+    ],
     "DELETE FROM session WHERE id = 1": [
-        "subscription 4 belongs to no session",
-        "subscription 5 belongs to no session",
-        "subscription 7 belongs to no session",
-        "delivery 30 belongs to no session",
-        "delivery 31 belongs to no session",
-        "delivery 32 belongs to no session",
-        "delivery 33 belongs to no session",
+        "subscription 4 refers to a missing session",
+        "subscription 5 refers to a missing session",
+        "subscription 7 refers to a missing session",
+        "delivery 30 refers to a missing session",
+        "delivery 31 refers to a missing session",
+        "delivery 32 refers to a missing session",
+        "delivery 33 refers to a missing session",
     ],
     "DELETE FROM session WHERE id = 2": [
-        "subscription 6 belongs to no session",
-        "held 40 belongs to no session",
-        *(f"part {number} belongs to no session" for number in (80, 81, 82)),
-        "message 20 is held by nothing",
+        "subscription 6 refers to a missing session",
+        "held 40 refers to a missing session",
+        *(f"part {number} refers to a missing session" for number in (80, 81, 82)),
+        "message 20 is unreferenced",
     ],
     "DELETE FROM message WHERE id = 24": [
-        "delivery 32 has no message",
-        "held 40 has no message",
-        "retained 50 has no message",
+        "delivery 32 refers to a missing message",
+        "held 40 refers to a missing message",
+        "retained 50 refers to a missing message",
     ],
-    "DELETE FROM message WHERE id = 20": ["session 2 has a will without a message"],
+    "DELETE FROM message WHERE id = 20": ["session 2 refers to a missing will message"],
     "UPDATE session SET will = NULL, will_due = NULL WHERE id = 3": [
-        "session 3 is no session and has no will",
-        "message 21 is held by nothing",
+        "session 3 has neither persistent state nor a will",
+        "message 21 is unreferenced",
     ],
     "UPDATE session SET client_id = 'reader'": [
-        "session 1 has the client_id of a later one",
-        "session 2 has the client_id of a later one",
+        "session 1 duplicates a later row (client_id)",
+        "session 2 duplicates a later row (client_id)",
     ],
     "UPDATE subscription SET topic_filter = '#', share_name = '', session = 1 WHERE id IN (4, 6)": [
-        "subscription 4 is there twice"
+        "subscription 4 duplicates a later row (session, topic_filter)"
     ],
     "UPDATE delivery SET packet_id = 2, state = 2, qos = 2 WHERE id >= 32": [
-        "delivery 31 has the packet identifier of a later one",
-        "delivery 32 has the packet identifier of a later one",
+        "delivery 31 duplicates a later row (session, packet_id)",
+        "delivery 32 duplicates a later row (session, packet_id)",
     ],
     "INSERT INTO held SELECT 41, session, packet_id, message FROM held": [
-        "held 40 has the packet identifier of a later one"
+        "held 40 duplicates a later row (session, packet_id)"
     ],
     "UPDATE message SET topic_name = 'house/attic/temperature' WHERE id = 24": [
-        "retained 50 has the topic of a later one"
+        "retained 50 duplicates a later row (topic_name)"
     ],
-    "UPDATE note SET key = 'grüße/'": ["note 60 has the key of a later one"],
+    "UPDATE note SET key = 'grüße/'": ["note 60 duplicates a later row (key)"],
     "DELETE FROM run WHERE id = 70": [
-        "part 80 has no run with so many messages",
-        "part 81 has no run with so many messages",
+        "part 80 refers to a missing or shorter run",
+        "part 81 refers to a missing or shorter run",
     ],
-    "UPDATE part SET count = 3 WHERE id = 82": ["part 82 has no run with so many messages"],
+    "UPDATE part SET count = 3 WHERE id = 82": ["part 82 refers to a missing or shorter run"],
     "UPDATE part SET packet_id = 8, count = 2 WHERE id = 82": [
         "part 80 has the packet identifier of another delivery"
     ],
     "UPDATE delivery SET session = 2, packet_id = 9, state = 1 WHERE id = 33": [
         "part 80 has the packet identifier of another delivery"
     ],
-    "DELETE FROM part WHERE id = 82": ["run 71 is held by nothing"],
-    "DELETE FROM delivery WHERE id = 31": ["message 23 is held by nothing"],
+    "DELETE FROM part WHERE id = 82": ["run 71 is unreferenced"],
+    "DELETE FROM delivery WHERE id = 31": ["message 23 is unreferenced"],
 }
 
 
@@ -240,14 +256,14 @@ def test_rows_that_do_not_belong_together(fixed: Path, new: Path, statement: str
     assert verify(str(fixed)).problems == BROKEN[statement]
     done = salvage(str(fixed), str(new))
     for rule in RULES:
-        if any(problem.endswith(rule.says) for problem in BROKEN[statement]):
-            assert any(rule.says in lost for lost in done.lost), rule
+        if any(problem.endswith(rule.problem) for problem in BROKEN[statement]):
+            assert any(rule.problem in lost for lost in done.lost), rule
     assert verify(str(new)).problems == []
     assert found_in(new).keys() <= found_in(fixed).keys()
 
 
 def test_every_rule_is_tried() -> None:
-    assert all(any(rule.says in str(problems) for problems in BROKEN.values()) for rule in RULES)
+    assert all(any(rule.problem in str(problems) for problems in BROKEN.values()) for rule in RULES)
 
 
 def test_wills_in_a_store_without_messages(tmp_path: Path) -> None:
@@ -262,23 +278,26 @@ def test_a_will_that_is_lost_does_not_take_the_session_along(fixed: Path, new: P
     expected = as_found(FIXED)
     del expected["message", 20], expected["message", 21], expected["session", 3]
     expected["session", 2] = (*expected["session", 2][:8], None, 0, None)
-    assert found_in(new) == expected
+    assert found_in_salvaged(new) == expected
 
 
 @pytest.mark.parametrize(
     ("statement", "words"),
     [
-        ("UPDATE session SET client_id = NULL WHERE id = 1", "session 1: client_id is no TEXT"),
-        ("UPDATE session SET version = 6 WHERE id = 1", "session 1: version is 6"),
-        ("UPDATE message SET payload = 'text' WHERE id = 22", "message 22: payload is no BLOB"),
+        ("UPDATE session SET client_id = NULL WHERE id = 1", "session 1: client_id is not of type TEXT"),
+        ("UPDATE session SET version = 6 WHERE id = 1", "session 1: version is out of range: 6"),
+        ("UPDATE message SET payload = 'text' WHERE id = 22", "message 22: payload is not of type BLOB"),
         ("UPDATE message SET properties = x'ff' WHERE id = 22", "message 22: "),
         ("UPDATE message SET topic_name = 'a/#' WHERE id = 22", "message 22: a wildcard in a Topic Name"),
-        ("UPDATE message SET expires_at = 9e999 WHERE id = 22", "message 22: expires_at is inf"),
+        (
+            "UPDATE message SET expires_at = 9e999 WHERE id = 22",
+            "message 22: expires_at is out of range: inf",
+        ),
         ("UPDATE subscription SET topic_filter = 'a#' WHERE id = 4", "subscription 4: a # that is not"),
-        ("UPDATE delivery SET identifiers = '1,,2' WHERE id = 30", "delivery 30: identifiers is no list"),
-        ("UPDATE delivery SET state = 9 WHERE id = 30", "delivery 30: state is 9"),
-        ("UPDATE held SET packet_id = 65536", "held 40: packet_id is 65536"),
-        ("UPDATE meta SET value = 'noon' WHERE key = 'time'", "meta time is no time"),
+        ("UPDATE delivery SET identifiers = '1,,2' WHERE id = 30", "delivery 30: identifiers is not a list"),
+        ("UPDATE delivery SET state = 9 WHERE id = 30", "delivery 30: state is out of range: 9"),
+        ("UPDATE held SET packet_id = 65536", "held 40: packet_id is out of range: 65536"),
+        ("UPDATE meta SET value = 'noon' WHERE key = 'time'", "meta time is not a valid time"),
     ],
 )
 def test_rows_that_make_no_sense(fixed: Path, new: Path, statement: str, words: str) -> None:
@@ -286,7 +305,7 @@ def test_rows_that_make_no_sense(fixed: Path, new: Path, statement: str, words: 
     problems = verify(str(fixed)).problems
     assert len(problems) == 1 and problems[0].startswith(words)
     done = salvage(str(fixed), str(new))
-    assert words.startswith("meta") or f"{words.split()[0]}: 1 rows that make no sense" in done.lost
+    assert words.startswith("meta") or f"{words.split()[0]}: 1 invalid rows" in done.lost
     assert verify(str(new)).problems == []
 
 
@@ -294,7 +313,7 @@ def test_many_problems_are_not_all_told(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     rows = {number: Row(("a", 1, 0, "", None), (b"", b"")) for number in range(1, 200)}
     write_store(path, {Table.MESSAGE: rows})
-    assert len(verify(str(path)).problems) == maintenance.MAX_REPORTED_PROBLEMS + 1
+    assert len(verify(str(path)).problems) == verification.MAX_REPORTED_PROBLEMS + 1
 
 
 # ---- dump
@@ -308,8 +327,11 @@ def test_a_dump_has_everything(fixed: Path) -> None:
     found = {}
     for line in lines[len(noted) :]:
         table, number = Table[line.pop("table").upper()], line.pop("id")
-        assert tuple(line) == names(table)
+        assert tuple(line) == column_names(table)
         found[table.name.lower(), number] = (number, *map(binary, line, line.values()))
+    _, records, *columns = found["chunk", 91]
+    assert [(each["offset"], each["payload"]) for each in records] == [(1, "a"), (2, "b")]
+    found["chunk", 91] = (91, *FIXED[Table.CHUNK][91].blobs, *columns)
     assert found == as_found(FIXED)
     assert [key[0] for key in found] == [key[0] for key in as_found(FIXED)], "in the order of the document"
 
@@ -381,7 +403,7 @@ def test_the_tables_stay_where_they_are_looked_for(tmp_path: Path, new: Path) ->
     expected = found_in(path)
     spoil(path, 1, random.Random(3))
     salvage(str(path), str(new))
-    assert found_in(new) == expected
+    assert found_in_salvaged(new) == expected
 
 
 def test_a_store_that_was_not_closed_is_compacted_with_its_wal(fixed: Path, tmp_path: Path) -> None:

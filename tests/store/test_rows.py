@@ -8,8 +8,10 @@ import pytest
 
 from broker.packet.message import Message
 from broker.store.base import Row, Table
-from broker.store.rows import LAST_ID, fault, message_of, message_row
-from broker.store.schema import names
+from broker.store.rows import message_of, message_row
+from broker.store.schema import column_names
+from broker.store.validation import LAST_ID, find_row_problem
+from tests.store.contents import FIXED
 
 SOUND: dict[Table, Row] = {
     Table.SESSION: Row(("c", "user", 5, 1000, 1, 0, 2000.0, 3, 10, None)),
@@ -21,12 +23,13 @@ SOUND: dict[Table, Row] = {
     Table.NOTE: Row(("dedup/x",), (b"1 2 3",)),
     Table.RUN: Row((2, "c", 0, 8, 5), (bytes.fromhex("3206000172000161 3206000172000262"),)),
     Table.PART: Row((1, 2, 7, 3, 9)),
+    **{table: next(iter(FIXED[table].values())) for table in Table if table >= Table.LOG},
 }
 
 
 def changed(table: Table, column: str, value: Any) -> Row:
     """The sound row of *table* with another value in one cell."""
-    row, at = SOUND[table], names(table).index(column)
+    row, at = SOUND[table], column_names(table).index(column)
     cells = [*row.blobs, *row.values]
     cells[at] = value
     return Row(tuple(cells[len(row.blobs) :]), tuple(cells[: len(row.blobs)]))
@@ -34,25 +37,25 @@ def changed(table: Table, column: str, value: Any) -> Row:
 
 @pytest.mark.parametrize("table", Table)
 def test_a_row_that_a_broker_wrote(table: Table) -> None:
-    assert fault(table, 1, SOUND[table]) == ""
-    assert fault(table, LAST_ID, SOUND[table]) == ""
+    assert find_row_problem(table, 1, SOUND[table]) == ""
+    assert find_row_problem(table, LAST_ID, SOUND[table]) == ""
 
 
 @pytest.mark.parametrize("table", Table)
 @pytest.mark.parametrize("number", [0, -1, LAST_ID + 1, (1 << 63) - 1])
 def test_an_identifier_that_leaves_no_room_for_others(table: Table, number: int) -> None:
-    assert "identifier" in fault(table, number, SOUND[table])
+    assert "identifier" in find_row_problem(table, number, SOUND[table])
 
 
 @pytest.mark.parametrize(
-    ("table", "column"), [(table, column) for table in Table for column in names(table)], ids=str
+    ("table", "column"), [(table, column) for table in Table for column in column_names(table)], ids=str
 )
 def test_every_cell_has_one_type(table: Table, column: str) -> None:
-    right = dict(zip(names(table), (*SOUND[table].blobs, *SOUND[table].values), strict=True))[column]
+    right = dict(zip(column_names(table), (*SOUND[table].blobs, *SOUND[table].values), strict=True))[column]
     for wrong in ("x\0y", b"\xff", 1 << 63, -1, 0.5, float("inf"), float("nan")):
         if type(wrong) is not type(right) or isinstance(wrong, int | float):
-            sound = column in ("ends_at", "will_due", "expires_at") and wrong == 0.5
-            assert bool(fault(table, 1, changed(table, column, wrong))) is not sound, wrong
+            sound = column in ("ends_at", "will_due", "expires_at", "defined_at", "used_at") and wrong == 0.5
+            assert bool(find_row_problem(table, 1, changed(table, column, wrong))) is not sound, wrong
 
 
 @pytest.mark.parametrize(
@@ -81,7 +84,7 @@ def test_every_cell_has_one_type(table: Table, column: str) -> None:
     ],
 )
 def test_what_no_broker_has_written(table: Table, column: str, value: Any) -> None:
-    assert fault(table, 1, changed(table, column, value))
+    assert find_row_problem(table, 1, changed(table, column, value))
 
 
 def test_a_message_comes_back_as_it_was() -> None:

@@ -14,10 +14,9 @@ import pytest
 
 from broker.errors import StoreError
 from broker.store.base import Batch, Row, Table
-from broker.store.repair import recovery
-from broker.store.repair.maintenance import verify
-from broker.store.repair.pages import Pages
-from broker.store.repair.recovery import Salvaged, salvage
+from broker.store.repair import recovery, verify
+from broker.store.repair.pages import PageFile
+from broker.store.repair.recovery import SalvageResult, salvage
 from broker.store.sqlite import SqliteStore
 from tests.store.contents import (
     FIXED,
@@ -27,6 +26,7 @@ from tests.store.contents import (
     as_found,
     change,
     found_in,
+    found_in_salvaged,
     random_rows,
     snapshot,
     spoil,
@@ -40,8 +40,9 @@ pytestmark = pytest.mark.usefixtures("no_wait")
 def test_a_good_store_is_copied(fixed: Path, new: Path) -> None:
     done = salvage(str(fixed), str(new))
     assert done.copied == {table.name.lower(): len(rows) for table, rows in FIXED.items()}
-    assert done.lost == done.notes == []
-    assert found_in(new) == as_found(FIXED)
+    assert done.lost == []
+    assert done.notes == ["1 logs have a new epoch: consumers restart at the oldest record"]
+    assert found_in_salvaged(new) == as_found(FIXED)
     assert stat.S_IMODE(new.stat().st_mode) == 0o600
     assert {file.name for file in new.parent.glob("new*")} == {"new.db"}
     store = SqliteStore(str(new))
@@ -51,9 +52,9 @@ def test_a_good_store_is_copied(fixed: Path, new: Path) -> None:
 
 def test_a_file_that_is_there_already_stays(fixed: Path, new: Path) -> None:
     new.write_bytes(b"precious")
-    with pytest.raises(StoreError, match=r"new\.db: is there already"):
+    with pytest.raises(StoreError, match=r"new\.db: already exists"):
         salvage(str(fixed), str(new))
-    with pytest.raises(StoreError, match="is there already"):
+    with pytest.raises(StoreError, match="already exists"):
         salvage(str(fixed), str(fixed))
     assert new.read_bytes() == b"precious"
     assert found_in(fixed) == as_found(FIXED)
@@ -90,7 +91,7 @@ def large(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Found]:
     return path, found_in(path)
 
 
-def check(path: Path, new: Path, whole: Found) -> Salvaged:
+def check(path: Path, new: Path, whole: Found) -> SalvageResult:
     """Salvage *path*, which had the rows *whole*: nothing is invented, and nothing is lost in silence."""
     before = path.read_bytes()
     done = salvage(str(path), str(new))
@@ -111,14 +112,14 @@ Places = dict[tuple[str, int], set[int]]  # a row -> the pages on which somethin
 @pytest.fixture(scope="module")
 def places(large: tuple[Path, Found]) -> Places:
     found: Places = {}
-    with closing(Pages(str(large[0]))) as pages:
-        free = recovery.free_pages(pages)
+    with closing(PageFile(str(large[0]))) as pages:
+        free = pages.free_pages()
         for page in (page for page in range(1, pages.count + 1) if page not in free):
-            if pages.page(page)[0] != recovery.LEAF:
+            if pages.page(page)[0] != recovery.TABLE_LEAF:
                 continue
-            for entry in recovery.entries(pages, page, set(), []):
-                if table := recovery.WIDTHS.get(len(entry.cells)):
-                    found[table.name.lower(), entry.id] = {page, *entry.more}
+            for entry in recovery.read_leaf(pages, page, set(), []):
+                if table := recovery.identify_table(entry):
+                    found[table.name.lower(), entry.id] = {page, *entry.overflow_pages}
     assert found.keys() == large[1].keys()
     return found
 
@@ -179,8 +180,8 @@ def test_below_a_root_that_is_lost_everything_is_found(large: tuple[Path, Found]
         assert found_in(new) == whole
         assert done.lost == []
         assert f"{name}: page {root} cannot be read" in done.notes[0]
-        assert "all below it were found" in done.notes[0]
-        assert "rows were found on pages that no tree leads to" in done.notes[1]
+        assert "all its child pages were found" in done.notes[0]
+        assert "rows were recovered from unreachable pages" in done.notes[1]
 
 
 def root_of(path: Path, name: str) -> int:
@@ -249,8 +250,8 @@ def emptied(tmp_path: Path) -> tuple[Path, Found, list[int]]:
         "DELETE FROM delivery",
         "INSERT INTO delivery SELECT * FROM kept",
     )
-    with closing(Pages(str(path))) as pages:
-        stale = [page for page in recovery.free_pages(pages) if pages.page(page)[0] == recovery.LEAF]
+    with closing(PageFile(str(path))) as pages:
+        stale = [page for page in pages.free_pages() if pages.page(page)[0] == recovery.TABLE_LEAF]
         assert len(stale) > 2
     return path, found_in(path), stale
 
@@ -296,7 +297,7 @@ def test_several_roots_and_the_first_page(large: tuple[Path, Found], tmp_path: P
     found = found_in(new)
     for name in ("session", "subscription", "message"):
         assert {key for key in whole if key[0] == name} <= found.keys()
-    assert "page 1 is damaged: the tables were looked for where they are made" in done.notes
+    assert "page 1 is damaged: assuming the default table locations" in done.notes
     assert done.lost, "nobody can be sure"
 
 
@@ -318,7 +319,7 @@ def test_without_the_clock_it_begins_anew(fixed: Path, new: Path) -> None:
     store = SqliteStore(str(new))
     assert store.open() is None
     store.close()
-    assert found_in(new) == as_found(FIXED)
+    assert found_in_salvaged(new) == as_found(FIXED)
 
 
 @pytest.mark.parametrize("seed", range(25))
@@ -351,7 +352,7 @@ def test_the_end_of_the_file_is_lost(
     pages = int(path.stat().st_size * share) // PAGE
     os.truncate(path, pages * PAGE + 100)
     done = check(path, new, whole)
-    assert any("pages shorter than it says" in line for line in done.lost)
+    assert any("the file is truncated" in line for line in done.lost)
     assert unsound(path)
 
 
@@ -407,7 +408,7 @@ def test_a_wal_that_is_cut_off(killed: tuple[Path, Found], new: Path) -> None:
     wal = Path(f"{path}-wal")
     os.truncate(wal, wal.stat().st_size - 1)
     done = salvage(str(path), str(new))
-    assert any("pages at the end of the WAL belong to no complete commit" in note for note in done.notes)
+    assert any("uncommitted pages at the end of the WAL" in note for note in done.notes)
     with closing(sqlite3.connect(path)) as db:
         expected = db.execute("SELECT count(*) FROM message").fetchone()[0]
     assert done.copied["message"] == expected == 100, "as before the last commit"

@@ -18,7 +18,7 @@ from broker.session.delivery import DeliveryState
 from broker.store import schema
 from broker.store.base import Row, Table
 from broker.store.rows import message_of, message_row
-from broker.store.schema import COLUMNS, create_statements, names
+from broker.store.schema import COLUMNS, column_names, create_statements
 
 DOCUMENT = (Path(__file__).parents[2] / "docs" / "store-format.md").read_text()
 
@@ -31,10 +31,8 @@ def declared(table: Table) -> list[tuple[str, str]]:
 # ---- tables
 
 
-def test_every_table_has_another_number_of_columns() -> None:
-    """One more than SQLite's own table, too, which begins on page 1 and has 5."""
-    widths = [len(declared(table)) for table in Table] + [5]
-    assert len(set(widths)) == len(widths)
+def test_salvage_can_tell_tables_apart_by_column_types() -> None:
+    assert len({tuple(kind for _, kind in declared(table)) for table in Table}) == len(Table)
 
 
 @pytest.mark.parametrize("table", Table)
@@ -49,11 +47,11 @@ def test_the_statements_make_them() -> None:
         for statement in create_statements():
             db.execute(statement)
         made = {name for (name,) in db.execute("SELECT name FROM sqlite_schema")}
-        assert made == {"meta", *(table.name.lower() for table in Table)}, "no index either"
+        assert made == {"meta", "chunk_order", *(table.name.lower() for table in Table)}
         for table in Table:
             info = db.execute(f"PRAGMA table_info({table.name.lower()})").fetchall()
             assert [(name, kind) for _, name, kind, *_ in info] == declared(table)
-            assert names(table) == tuple(name for name, _ in declared(table)[1:])
+            assert column_names(table) == tuple(name for name, _ in declared(table)[1:])
 
 
 # ---- messages
@@ -129,8 +127,8 @@ def test_the_document_has_the_marks_of_a_file() -> None:
 def test_the_document_has_the_keys_of_meta() -> None:
     keys = {key for row in tables_in(DOCUMENT)["meta"] for key in re.findall(r"`(\w+)`", row[0])}
     folder = Path(schema.__file__).parent
-    program = (folder / "sqlite.py").read_text() + (folder / "schema.py").read_text()
-    assert keys == {"created", "program", "clean", "time", "wall", "probe"}
+    program = (folder / "sqlite.py").read_text() + (folder / "statements.py").read_text()
+    assert keys == {"created", "program", "clean", "time", "wall", "probe", "boot"}
     assert all(f"'{key}'" in program or f'"{key}"' in program for key in keys)
 
 

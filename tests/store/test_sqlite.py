@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.errors import StoreError
-from broker.store import repair, schema, sqlite
+from broker.store import repair, sqlite, statements
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table
 from broker.store.schema import COLUMNS
 from broker.store.sqlite import SqliteStore
@@ -64,7 +64,7 @@ def test_no_clock_was_noted_yet(path: Path) -> None:
 
 def test_the_program_is_noted(path: Path) -> None:
     with opened(path, Fsync.NORMAL, "pybroker 7"), closing(sqlite3.connect(path)) as db:
-        assert sqlite.meta(db)["program"] == "pybroker 7"
+        assert sqlite.read_meta(db)["program"] == "pybroker 7"
 
 
 def test_names_that_a_uri_would_read_otherwise(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_a_database_of_somebody_else_is_left_alone(path: Path, mode: str) -> Non
         db.execute("CREATE TABLE precious (data)")
         db.commit()
     before = path.read_bytes()
-    with pytest.raises(StoreError, match=r"no store of pybroker; choose another with store\.path"):
+    with pytest.raises(StoreError, match=r"not a pybroker store; choose another with store\.path"):
         SqliteStore(str(path)).open()
     assert path.read_bytes() == before
 
@@ -156,8 +156,8 @@ def test_after_a_clean_stop_a_small_file_is_checked(
 ) -> None:
     write_fixed(path)
     checks: list[str] = []
-    monkeypatch.setattr(sqlite, "wrong", lambda db, check: checks.append(check) or [])
-    monkeypatch.setattr(sqlite, "CHECKED", most)
+    monkeypatch.setattr(sqlite, "run_check", lambda db, check: checks.append(check) or [])
+    monkeypatch.setattr(sqlite, "MAX_FULL_CHECK_BYTES", most)
     with opened(path):
         assert len(checks) == looked
 
@@ -203,7 +203,7 @@ def test_damage_after_a_clean_stop_is_found(path: Path, monkeypatch: pytest.Monk
         file.write(b"\xff" * 4096)
     with pytest.raises(StoreError, match=r"damaged .*salvage"):
         SqliteStore(str(path)).open()
-    monkeypatch.setattr(sqlite, "CHECKED", 0)
+    monkeypatch.setattr(sqlite, "MAX_FULL_CHECK_BYTES", 0)
     with opened(path) as store, pytest.raises(StoreError, match=r"damaged .*salvage"):
         list(store.read(Table.MESSAGE))
 
@@ -296,7 +296,7 @@ def test_times(path: Path, seconds: float) -> None:
 
 
 def test_a_batch_may_be_larger_than_one_statement(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schema, "AT_ONCE", 1000)
+    monkeypatch.setattr(statements, "MAX_STATEMENT_BYTES", 1000)
     batch = {number: message("x" * (number % 700)) for number in range(1, 100)}
     executed: list[str] = []
     with opened(path) as store:
@@ -319,15 +319,17 @@ def test_any_number_of_rows(path: Path, count: int) -> None:
         store.write(Batch(1, rows={Table.MESSAGE: rows, Table.HELD: held}))
         assert dict(store.read(Table.MESSAGE)) == rows
         assert dict(store.read(Table.HELD)) == held
-        assert len(list(schema.statements(Batch(1, rows={Table.HELD: held})))) <= 4
+        assert len(list(statements.batch_statements(Batch(1, rows={Table.HELD: held})))) <= 4
         store.write(Batch(2, rows={Table.MESSAGE: dict.fromkeys(rows), Table.HELD: {count: None}}))
         assert list(store.read(Table.MESSAGE)) == []
         assert [number for number, _ in store.read(Table.HELD)] == list(range(1, count))
 
 
-@pytest.mark.parametrize("at_once", [1000, schema.AT_ONCE], ids=["several statements", "one statement"])
+@pytest.mark.parametrize(
+    "at_once", [1000, statements.MAX_STATEMENT_BYTES], ids=["several statements", "one statement"]
+)
 def test_a_batch_that_fails_leaves_nothing(path: Path, monkeypatch: pytest.MonkeyPatch, at_once: int) -> None:
-    monkeypatch.setattr(schema, "AT_ONCE", at_once)
+    monkeypatch.setattr(statements, "MAX_STATEMENT_BYTES", at_once)
     batch = {number: message("x" * 700) for number in range(1, 10)}
     with opened(path) as store:
         put(store, 1, message("before"))
@@ -414,7 +416,7 @@ def test_after_a_sync_that_failed_the_wal_is_written_again(
 ) -> None:
     """It says the same before and after, but the next sync has something to write."""
     written: list[tuple[str, int]] = []
-    monkeypatch.setattr(sqlite, "MERGE", 1)
+    monkeypatch.setattr(sqlite, "CHECKPOINT_PAGES", 1)
     with opened(path) as store:
         put(store)
         db, store._db = store._connection, Unable(store._connection, words)  # type: ignore[assignment]
@@ -424,7 +426,7 @@ def test_after_a_sync_that_failed_the_wal_is_written_again(
             assert words.startswith("REPLACE")
             assert "disk I/O error" in str(error)
         else:
-            assert "WAL cannot be merged: disk I/O error" in caplog.text
+            assert "WAL checkpoint failed: disk I/O error" in caplog.text
         store._db = db
         write, commit = os.pwrite, store._write
 
@@ -452,14 +454,14 @@ def test_the_wal_does_not_grow_for_ever(path: Path) -> None:
 @pytest.mark.parametrize("step", [1, 2, 64, 1000], ids=lambda step: f"every {step}")
 def test_what_the_wal_grows_by_is_about_right(path: Path, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
     """Rows that are near to each other share pages; those that are far apart do not."""
-    monkeypatch.setattr(sqlite, "MERGE", 1 << 30)
+    monkeypatch.setattr(sqlite, "CHECKPOINT_PAGES", 1 << 30)
     with opened(path) as store:
         rows = {number: message("x" * 40) for number in range(1, 20_000)}
         store.write(Batch(1, rows={Table.MESSAGE: rows}))
-        pages, counted = os.path.getsize(f"{path}-wal") // 4096, store._grown
+        pages, counted = os.path.getsize(f"{path}-wal") // 4096, store._wal_pages
         rows = {number: message("y" * 40) for number in range(1, 20_000, step)}
         store.write(Batch(2, rows={Table.MESSAGE: rows}))
-        pages, counted = os.path.getsize(f"{path}-wal") // 4096 - pages, store._grown - counted
+        pages, counted = os.path.getsize(f"{path}-wal") // 4096 - pages, store._wal_pages - counted
     assert pages / 2 < counted < pages * 4
 
 
@@ -478,7 +480,7 @@ def test_full_is_told_from_other_errors(path: Path) -> None:
         store._connection.execute("PRAGMA max_page_count = 1000")
         put(store, 3)
         assert [number for number, _ in store.read(Table.MESSAGE)] == [3]
-        assert "probe" not in sqlite.meta(store._connection)
+        assert "probe" not in sqlite.read_meta(store._connection)
     with closing(sqlite3.connect(path)) as db:
         assert db.execute("SELECT count(*) FROM meta WHERE key = 'probe'").fetchone() == (0,)
 
@@ -489,7 +491,7 @@ def test_a_stop_while_it_cannot_be_written_is_no_clean_one(path: Path) -> None:
         with pytest.raises(StoreError):
             put(store, 1, message("x" * 100_000))
     with closing(sqlite3.connect(path)) as db:
-        assert sqlite.meta(db)["clean"] == 0
+        assert sqlite.read_meta(db)["clean"] == 0
 
 
 def test_another_program_that_writes(path: Path) -> None:

@@ -83,11 +83,11 @@ def test_a_second_process(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_process_that_is_just_ending_is_waited_for(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite, "LOCK_TIME", WAIT)
+    monkeypatch.setattr("broker.store.files.LOCK_TIMEOUT_SECONDS", WAIT)
     lock = os.open(f"{path}-lock", os.O_CREAT | os.O_RDWR)
     fcntl.flock(lock, fcntl.LOCK_EX)
     began = threading.Event()
-    monkeypatch.setattr(sqlite.time, "sleep", lambda seconds: began.set())
+    monkeypatch.setattr("time.sleep", lambda seconds: began.set())
     opening = threading.Thread(target=lambda: SqliteStore(str(path)).open())
     opening.start()
     assert began.wait(WAIT)
@@ -172,7 +172,9 @@ def test_a_file_that_takes_its_place_is_not_written_to(path: Path, tmp_path: Pat
         path.rename(tmp_path / "mine")
         path.write_bytes(b"precious")
         for number in (2, 3):
-            with pytest.raises(StoreError, match="replaced by another file while in use; move that away"):
+            with pytest.raises(
+                StoreError, match="replaced by another file while in use; move that file away"
+            ):
                 put(store, number, clock=CLOCK)
         assert path.read_bytes() == b"precious"
         path.rename(tmp_path / "precious")

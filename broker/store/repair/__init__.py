@@ -1,6 +1,8 @@
-"""Offline tools for store files, used by `pybroker store`."""
+"""The operations behind `pybroker store`."""
 
-from broker.store.repair.maintenance import compact, dump, verify
+from broker.store.repair.compaction import compact
+from broker.store.repair.export import dump
 from broker.store.repair.recovery import salvage
+from broker.store.repair.verification import verify
 
 __all__ = ["compact", "dump", "salvage", "verify"]

@@ -1,4 +1,4 @@
-"""Salvage the readable rows of a damaged store into a new file."""
+"""`pybroker store salvage`: copy the readable rows of a damaged store into a new one."""
 
 from __future__ import annotations
 
@@ -12,224 +12,266 @@ from typing import Any
 from broker import system
 from broker.errors import StoreError
 from broker.store.base import Row, Table
-from broker.store.repair.maintenance import RULES, WILL_LOST, is_time
-from broker.store.repair.pages import (
-    HIGHEST,
-    INTERIOR,
-    LEAF,
-    LOWEST,
-    BadPage,
-    Pages,
-    Tree,
-    entries,
-    free_pages,
-    start,
+from broker.store.database import connect, newer_format_error, translate_errors
+from broker.store.files import sync_folder, take_lock
+from broker.store.repair.btree import BELOW_MIN_ROW_ID, MAX_ROW_ID, TableTree
+from broker.store.repair.cells import (
+    INDEX_INTERIOR,
+    INDEX_LEAF,
+    TABLE_INTERIOR,
+    TABLE_LEAF,
+    LeafRow,
+    header_offset,
+    read_leaf,
 )
-from broker.store.rows import fault
-from broker.store.schema import APPLICATION_ID, COLUMNS, FORMAT, create_statements, names, tables_of
-from broker.store.sqlite import (
-    connect,
-    explained,
-    newer,
-    sync_folder,
-    take_lock,
+from broker.store.repair.pages import BadPage, PageFile
+from broker.store.repair.rules import MISSING_RECORDS, RULES
+from broker.store.repair.snapshot import require_file
+from broker.store.schema import (
+    APPLICATION_ID,
+    COLUMNS,
+    FORMAT,
+    RENEW_EPOCHS,
+    column_names,
+    create_statements,
+    tables_of,
 )
+from broker.store.validation import find_row_problem, has_column_types, is_valid_time
 
-WIDTHS = {len(names(table)) + 1: table for table in Table}  # cells of a row, with its identifier -> table
+SCHEMA_COLUMNS = 5  # of SQLite's schema table: type, name, table name, root page and SQL
+LOCK_BYTE_OFFSET = 1 << 30  # SQLite never uses the page at this offset
 
 
 @dataclass
-class Salvaged:
-    """Rows that were copied, by table; what is lost for good, and what else is to be said, in lines."""
+class SalvageResult:
+    """The number of rows copied from each table, and lines of text for the operator."""
 
     copied: dict[str, int] = field(default_factory=dict)
     lost: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
 
-def salvage(path: str, new: str) -> Salvaged:
-    """Copy what can be read of the store *path*, which stays as it is, into a store *new*.
+def salvage(path: str, new_path: str) -> SalvageResult:
+    """Copy everything readable from *path*, which is not changed, to a new store.
 
-    Raises StoreError when *new* is there already or cannot be written, and when *path* is no store.
+    Raise StoreError if *path* is in use or not a store, or if *new_path* exists or cannot be written.
     """
-    path, new = os.path.realpath(path), os.path.realpath(new)
-    if not os.path.isfile(path):
-        raise StoreError(f"{path}: there is no such file")
-    if os.path.exists(new):
-        raise StoreError(f"{new}: is there already; name a file that is not")
-    part = new + "-part"
+    path = require_file(path)
+    new_path = os.path.realpath(new_path)
+    if os.path.exists(new_path):
+        raise StoreError(f"{new_path}: already exists; choose another name")
+    temporary = new_path + "-part"
     lock = take_lock(path)
     try:
-        with explained(new):
-            os.close(os.open(part, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
-            with contextlib.closing(connect(part, "rw")) as db:
-                with explained(path):
-                    pages = Pages(path)
+        with translate_errors(new_path):
+            os.close(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
+            with contextlib.closing(connect(temporary, "rw")) as db:
+                with translate_errors(path):
+                    pages = PageFile(path)
                 with contextlib.closing(pages):
-                    done = Salvage(path, pages, db).run()
-            with open(part, "r+b") as file:
+                    result = Salvager(path, pages, db).run()
+            with open(temporary, "r+b") as file:
                 system.sync_file(file.fileno())
-            os.rename(part, new)
-            sync_folder(new)
+            os.rename(temporary, new_path)
+            sync_folder(new_path)
     finally:
         os.close(lock)
         with contextlib.suppress(OSError):
-            os.unlink(part)
-    return done
+            os.unlink(temporary)
+    return result
 
 
-class Salvage:
-    """From the trees of the tables as far as they can be walked; then from the leaves that no tree leads to.
+def identify_table(leaf_row: LeafRow) -> Table | None:
+    """Return the table whose columns match the row in number and type."""
+    for table, (blobs, plain) in COLUMNS.items():
+        has_same_width = len(leaf_row.cells) == 1 + len(blobs) + len(plain)
+        if has_same_width and has_column_types(table, _to_row(table, leaf_row)):
+            return table
+    return None
 
-    What such a leaf has is taken only for the gaps in its table: elsewhere it is something old.
+
+def _to_row(table: Table, leaf_row: LeafRow) -> Row:
+    blobs, plain = COLUMNS[table]
+    cells: list[Any] = [
+        float(cell) if column.endswith(" REAL") and isinstance(cell, int) else cell  # SQLite stores 1.0 as 1
+        for column, cell in zip((*blobs, *plain), leaf_row.cells[1:], strict=True)
+    ]
+    return Row(tuple(cells[len(blobs) :]), tuple(cells[: len(blobs)]))
+
+
+class Salvager:
+    """Walks each table's tree as far as possible, then searches the unreachable pages.
+
+    A row on an unreachable page is copied only if its ID falls in a gap of its table. Any other such row
+    was deleted or replaced.
     """
 
-    def __init__(self, path: str, pages: Pages, db: sqlite3.Connection) -> None:
-        self._path, self._pages, self._db = path, pages, db
-        self._used: set[int] = set()  # pages
-        self._trees: dict[Table, Tree] = {}
-        self._refused: Counter[Table] = Counter()  # rows
-        self._found: Counter[Table] = Counter()  # rows that no tree leads to
-        self._done = Salvaged()
+    def __init__(self, path: str, pages: PageFile, target: sqlite3.Connection) -> None:
+        self._path = path
+        self._pages = pages
+        self._target = target
+        self._used_pages: set[int] = set()
+        self._trees: dict[Table, TableTree] = {}
+        self._invalid_rows: Counter[Table] = Counter()
+        self._unreachable_rows: Counter[Table] = Counter()
+        self._result = SalvageResult()
 
-    def run(self) -> Salvaged:
-        db, done = self._db, self._done
-        db.execute("PRAGMA journal_mode = OFF")  # a file that is not finished is thrown away
+    def run(self) -> SalvageResult:
+        db = self._target
+        db.execute("PRAGMA journal_mode = OFF")  # an unfinished file is deleted anyway
         db.execute("PRAGMA synchronous = OFF")
         db.execute("BEGIN")
         for statement in create_statements():
             db.execute(statement)
-        roots = self._roots()
+        roots = self._find_roots()
         self._copy_meta(roots["meta"])
-        for table in filter(lambda table: table.name.lower() in roots, Table):
-            root, width = roots[table.name.lower()], len(names(table)) + 1
-            tree = self._trees[table] = Tree(self._pages, self._used, root, width)
-            for row in tree.rows():
-                self._copy(table, row.id, row.cells)
-        gaps = any(tree.gaps for tree in self._trees.values())
-        self._tell_lost(self._search() if gaps else 0)
-        self._drop_strays()
+        for table in Table:
+            if table.sql_name in roots:
+                self._copy_table(table, roots[table.sql_name])
+        has_gaps = any(tree.gaps for tree in self._trees.values())
+        self._report_gaps(self._search_unreachable_pages() if has_gaps else 0)
+        self._apply_rules()
+        self._finish_logs()
         db.execute("COMMIT")
         for table in Table:
-            name = table.name.lower()
-            done.copied[name] = db.execute(f"SELECT count(*) FROM {name}").fetchone()[0]
-        return done
+            (count,) = db.execute(f"SELECT count(*) FROM {table.sql_name}").fetchone()
+            self._result.copied[table.sql_name] = count
+        return self._result
 
-    def _roots(self) -> dict[str, int]:
-        """Where each table begins; if that is lost: where it is made."""
+    def _read_format(self) -> int:
+        """Return the file's store format, or the current one if the header is damaged."""
         header = self._pages.header
-        version = FORMAT
-        if header:
-            version, application = (int.from_bytes(header[at : at + 4], "big") for at in (60, 68))
-            if application == APPLICATION_ID and version > FORMAT:
-                raise newer(self._path, version)
-            version = version if 1 <= version <= FORMAT else FORMAT
-        tree = Tree(self._pages, self._used, 1, 5)
-        told = {row.cells[1]: row.cells[3] for row in tree.rows() if row.cells[0] == "table"}
-        made = {name: 2 + i for i, name in enumerate(("meta", *(table.name.lower() for table in Table)))}
-        if told and not told.keys() & made.keys():
-            raise StoreError(f"{self._path}: an SQLite file, but no store of pybroker")
-        if tree.gaps or not header:
-            self._done.notes.append("page 1 is damaged: the tables were looked for where they are made")
-        there = {"meta", *(table.name.lower() for table in tables_of(version)), *told}
-        roots = {name: told.get(name) for name in made if name in there}
-        return {name: root if isinstance(root, int) else made[name] for name, root in roots.items()}
+        version = int.from_bytes(header[60:64], "big")
+        if int.from_bytes(header[68:72], "big") == APPLICATION_ID and version > FORMAT:
+            raise newer_format_error(self._path, version)
+        return version if 1 <= version <= FORMAT else FORMAT
+
+    def _find_roots(self) -> dict[str, int]:
+        """Return each table's root page. If the schema is lost, assume the layout of a new store."""
+        expected = {"meta", *(table.sql_name for table in tables_of(self._read_format()))}
+        schema = TableTree(self._pages, self._used_pages, 1, SCHEMA_COLUMNS)
+        listed = {row.cells[1]: row.cells[3] for row in schema.rows() if row.cells[0] == "table"}
+        names = ["meta", *(table.sql_name for table in Table)]
+        if listed and listed.keys().isdisjoint(names):
+            raise StoreError(f"{self._path}: this SQLite file is not a pybroker store")
+        if schema.gaps or not self._pages.header:
+            self._result.notes.append("page 1 is damaged: assuming the default table locations")
+        return {
+            name: listed[name] if isinstance(listed.get(name), int) else default
+            for default, name in enumerate(names, 2)
+            if name in expected or name in listed
+        }
 
     def _copy_meta(self, root: int) -> None:
-        bad: list[str] = []
-        found: dict[Any, Any] = {}
+        problems: list[str] = []
+        meta: dict[Any, Any] = {}
         try:
-            rows = list(entries(self._pages, root, self._used, bad))
-            found = dict(row.cells for row in rows if len(row.cells) == 2)
-            self._used.update(*(row.more for row in rows))
-            self._used.add(root)
+            rows = list(read_leaf(self._pages, root, self._used_pages, problems))
+            meta = dict(row.cells for row in rows if len(row.cells) == 2)
+            self._used_pages.update({root}, *(row.overflow_pages for row in rows))
         except BadPage as error:
-            bad.append(str(error))
+            problems.append(str(error))
         for key in ("created", "time", "wall"):
-            if is_time(found.get(key)):
-                self._db.execute("REPLACE INTO meta VALUES (?, ?)", (key, float(found[key])))
-            elif bad and key == "time":
-                self._done.lost.append(f"meta: the clock of the store ({bad[0]})")
-        self._db.execute("REPLACE INTO meta VALUES ('clean', 1)")
+            if is_valid_time(meta.get(key)):
+                self._target.execute("REPLACE INTO meta VALUES (?, ?)", (key, float(meta[key])))
+            elif problems and key == "time":
+                self._result.lost.append(f"meta: the store clock ({problems[0]})")
+        self._target.execute("REPLACE INTO meta VALUES ('clean', 1)")
 
-    def _copy(self, table: Table, number: int, cells: list[Any]) -> bool:
-        """Whether the row was copied, or one with its number before."""
-        blobs, plain = COLUMNS[table]
-        cells = [
-            float(cell) if kind.endswith(" REAL") and isinstance(cell, int) else cell  # as SQLite stores 1.0
-            for kind, cell in zip((*blobs, *plain), cells[1:], strict=True)
-        ]
-        row = Row(tuple(cells[len(blobs) :]), tuple(cells[: len(blobs)]))
-        if fault(table, number, row):
-            self._refused[table] += 1
+    def _copy_table(self, table: Table, root: int) -> None:
+        tree = TableTree(self._pages, self._used_pages, root, 1 + len(column_names(table)))
+        self._trees[table] = tree
+        for row in tree.rows():
+            self._copy_row(table, row)
+
+    def _copy_row(self, table: Table, leaf_row: LeafRow) -> bool:
+        """Copy a row unless its ID was copied before. Return False if it is invalid."""
+        row = _to_row(table, leaf_row)
+        if find_row_problem(table, leaf_row.id, row):
+            self._invalid_rows[table] += 1
             return False
-        marks = ", ".join("?" * (1 + len(cells)))
-        self._db.execute(f"INSERT OR IGNORE INTO {table.name.lower()} VALUES ({marks})", (number, *cells))
+        cells = (leaf_row.id, *row.blobs, *row.values)
+        placeholders = ", ".join("?" * len(cells))
+        self._target.execute(f"INSERT OR IGNORE INTO {table.sql_name} VALUES ({placeholders})", cells)
         return True
 
-    def _search(self) -> int:
-        """Look at every page that no tree leads to; how many there are that nothing explains."""
-        free, doubtful = free_pages(self._pages), set()
+    def _search_unreachable_pages(self) -> int:
+        """Recover rows from pages that no tree reached. Return the number of pages left unexplained."""
+        free = self._pages.free_pages()
+        unexplained = set()
         for number in range(1, self._pages.count + 1):
-            if number in self._used or number in free:
+            if number in self._used_pages or number in free:
                 continue
             try:
-                kind = self._pages.page(number)[start(number)]
+                kind = self._pages.page(number)[header_offset(number)]
             except BadPage:
                 continue
-            # Where a long row goes on, a page begins with the number of the next: never with one of these.
-            if kind != INTERIOR and not (kind == LEAF and self._take(number)):
-                doubtful.add(number)
-        doubtful -= self._used | {gap.page for tree in self._trees.values() for gap in tree.gaps}
-        doubtful.discard((1 << 30) // self._pages.size + 1)  # SQLite leaves this one out
-        return len(doubtful)
+            # An overflow page starts with the high byte of a page number, which is 0 below 64 GiB.
+            if kind in (TABLE_INTERIOR, INDEX_INTERIOR, INDEX_LEAF):
+                continue
+            if kind != TABLE_LEAF or not self._recover_leaf(number):
+                unexplained.add(number)
+        unexplained -= self._used_pages | {gap.page for tree in self._trees.values() for gap in tree.gaps}
+        unexplained.discard(LOCK_BYTE_OFFSET // self._pages.size + 1)
+        return len(unexplained)
 
-    def _take(self, number: int) -> bool:
-        """Copy the rows of a leaf that no tree leads to, where they fill a gap; whether there were any."""
-        bad: list[str] = []
-        taken = False
-        for row in entries(self._pages, number, self._used, bad):
-            table = WIDTHS.get(len(row.cells))
+    def _recover_leaf(self, number: int) -> bool:
+        """Copy the rows of an unreachable leaf that fill a gap. Return True if there were any."""
+        problems: list[str] = []
+        recovered = False
+        for row in read_leaf(self._pages, number, self._used_pages, problems):
+            table = identify_table(row)
             if table is None or table not in self._trees:
+                problems.append(f"row {row.id} matches no table")
                 continue
-            if not any(gap.low < row.id <= gap.high for gap in self._trees[table].gaps):
-                continue
-            if self._copy(table, row.id, row.cells):
-                self._found[table] += 1
-                self._used |= row.more
-                taken = True
-        if taken:
-            self._used.add(number)
-            self._done.lost += [f"page {number}: {each}" for each in bad]
-        return taken
+            fills_gap = any(gap.low < row.id <= gap.high for gap in self._trees[table].gaps)
+            if fills_gap and self._copy_row(table, row):
+                self._unreachable_rows[table] += 1
+                self._used_pages |= row.overflow_pages
+                recovered = True
+        if recovered:
+            self._used_pages.add(number)
+            self._result.lost += [f"page {number}: {problem}" for problem in problems]
+        return recovered
 
-    def _tell_lost(self, strange: int) -> None:
-        """*strange* pages may be what is missing."""
-        notes, lost = self._done.notes, self._done.lost
+    def _report_gaps(self, unexplained_pages: int) -> None:
+        notes = self._result.notes
+        lost = self._result.lost
         for table, tree in self._trees.items():
-            name, found = table.name.lower(), self._found[table]
-            for page, low, high, depth, why in tree.gaps:
-                text = f"{name}: page {page} cannot be read ({why})"
-                if strange == 0 and (depth < tree.depth or (depth == 0 and found)):
-                    notes.append(f"{text}; it had no rows itself, and all below it were found")
+            name = table.sql_name
+            recovered = self._unreachable_rows[table]
+            for gap in tree.gaps:
+                text = f"{name}: page {gap.page} cannot be read ({gap.reason})"
+                was_interior = gap.depth < tree.depth or (gap.depth == 0 and recovered)
+                if was_interior and not unexplained_pages:
+                    notes.append(f"{text}; it held no rows, and all its child pages were found")
                     continue
-                first = "the first" if low == LOWEST else str(low + 1)
-                last = "the last" if high == HIGHEST else str(high)
-                lost.append(f"{text}: rows from {first} to {last}, but for those that were found elsewhere")
-            if found:
-                notes.append(f"{name}: {found} rows were found on pages that no tree leads to")
-            if self._refused[table]:
-                lost.append(f"{name}: {self._refused[table]} rows that make no sense")
+                first = "the first" if gap.low == BELOW_MIN_ROW_ID else gap.low + 1
+                last = "the last" if gap.high == MAX_ROW_ID else gap.high
+                lost.append(f"{text}: rows from {first} to {last} may be missing")
+            if recovered:
+                notes.append(f"{name}: {recovered} rows were recovered from unreachable pages")
+            if self._invalid_rows[table]:
+                lost.append(f"{name}: {self._invalid_rows[table]} invalid rows")
         if self._pages.missing:
-            lost.append(f"the file is {self._pages.missing} pages shorter than it says")
-        if self._pages.left_out:
-            notes.append(f"{self._pages.left_out} pages at the end of the WAL belong to no complete commit")
+            lost.append(f"the file is truncated by {self._pages.missing} pages")
+        if frames := self._pages.uncommitted_frames:
+            notes.append(f"ignored {frames} uncommitted pages at the end of the WAL")
 
-    def _drop_strays(self) -> None:
-        """What a lost row leaves behind."""
+    def _apply_rules(self) -> None:
+        """Remove duplicates and the rows that depend on lost ones."""
         for rule in RULES:
-            name = rule.table.name.lower()
-            what = "UPDATE session SET will = NULL, will_delay = 0, will_due = NULL"
-            what = what if rule is WILL_LOST else f"DELETE FROM {name}"
-            if dropped := self._db.execute(f"{what} WHERE {rule.where}").rowcount:
-                self._done.lost.append(f"{name}: {dropped} left out, since each {rule.says}")
+            name = rule.table.sql_name
+            statement = f"UPDATE {name} SET {rule.update}" if rule.update else f"DELETE FROM {name}"
+            if count := self._target.execute(f"{statement} WHERE {rule.where}").rowcount:
+                action = "changed" if rule.update else "dropped"
+                self._result.lost.append(f"{name}: {count} rows {action} because each {rule.problem}")
+
+    def _finish_logs(self) -> None:
+        for name, missing in self._target.execute(MISSING_RECORDS):
+            self._result.lost.append(f"log {name!r}: {missing:.0f} records")
+        # The last commits can vanish without a trace, for example with the WAL, so no epoch is kept.
+        if count := self._target.execute(RENEW_EPOCHS).rowcount:
+            self._result.notes.append(
+                f"{count} logs have a new epoch: consumers restart at the oldest record"
+            )

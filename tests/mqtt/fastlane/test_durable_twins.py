@@ -25,7 +25,7 @@ from broker.packet.enums import Version
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.runs import QueuedRun
 from broker.store.base import Table
-from broker.store.repair.maintenance import verify
+from broker.store.repair import verify
 from tests.mqtt.fastlane.test_offline import VERSIONS
 from tests.mqtt.fastlane.twins import TURNS, Conversation, One, Side, of_queued
 from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, until

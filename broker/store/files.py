@@ -1,0 +1,59 @@
+"""The lock file and other file system operations of a store."""
+
+from __future__ import annotations
+
+import os
+import time
+
+from broker import system
+from broker.errors import StoreError
+from broker.store.database import translate_errors
+
+LOCK_TIMEOUT_SECONDS = 1.0  # gives a process that is exiting time to release the lock
+
+
+def take_lock(path: str) -> int:
+    """Lock the store until the returned descriptor is closed or the process ends.
+
+    Raise StoreError if another process holds the lock.
+    """
+    path = os.path.realpath(path)
+    name = path + "-lock"
+    try:
+        lock = system.open_file(name, os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        raise StoreError(
+            f"{path}: cannot be opened: {error.strerror} ({name}); choose a file in a folder that "
+            "exists and may be written, with store.path"
+        ) from None
+    try:
+        with translate_errors(path):
+            _wait_for_lock(lock, path)
+            os.ftruncate(lock, 0)
+            system.write_at(lock, str(os.getpid()).encode(), 0)
+    except BaseException:
+        os.close(lock)
+        raise
+    return lock
+
+
+def _wait_for_lock(lock: int, path: str) -> None:
+    until = time.monotonic() + LOCK_TIMEOUT_SECONDS
+    while not system.try_lock(lock):
+        if time.monotonic() > until:
+            holder = system.read_at(lock, 20, 0).decode(errors="replace").strip() or "unknown"
+            raise StoreError(
+                f"{path}: in use by process {holder}; stop it, or choose another file with store.path"
+            )
+        time.sleep(0.02)
+
+
+def file_identity(path: str) -> tuple[int, int]:
+    """Return the device and inode, which change when the file is replaced."""
+    found = os.stat(path)
+    return found.st_dev, found.st_ino
+
+
+def sync_folder(path: str) -> None:
+    """Make the names in the folder of *path* survive a power loss."""
+    system.sync_folder(os.path.dirname(path) or ".")
