@@ -36,10 +36,12 @@ RUN_HERE = {
     "embed": "test_embed",
     "message_log": "test_message_log",
     "minimal": "test_minimal",
+    "replay": "test_replay",
     "spark_alarms": "test_spark_alarms",
     "test_with_pytest": "test_in_your_pytest",
     "tls_and_websocket": "test_tls_and_websocket",
     "transform_payload": "test_transform_payload",
+    "work_queue": "test_work_queue",
 }
 
 
@@ -162,6 +164,19 @@ def test_message_log() -> None:
     assert lines[0].endswith(", 1)")
     assert lines[1:3] == ["0 home/kitchen/temperature 21.5", "1 home/kitchen/temperature 21.6"]
     assert lines[3] == "0 log opened"
+
+
+def test_replay(capsys) -> None:
+    asyncio.run(load("replay").main())
+    assert capsys.readouterr().out.splitlines() == ["2 190", "3 200", "4 210"]
+
+
+def test_work_queue(capsys) -> None:
+    asyncio.run(load("work_queue").main())
+    *jobs, failed = capsys.readouterr().out.splitlines()
+    assert {line.split()[0] for line in jobs} == {"worker-1", "worker-2"}
+    assert sorted(line.partition(" job ")[2] for line in jobs) == ["1: 4", "2: 9", "3: 16"]
+    assert failed == "failed: five"
 
 
 def test_embed() -> None:

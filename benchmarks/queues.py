@@ -1,0 +1,239 @@
+"""Compare queues with NATS JetStream, replay with live delivery, and other topics with and without queues.
+
+    python benchmarks/queues.py [--messages N] [--rounds N]
+
+Needs nats-server and the `benchmark` extra. The method is described in docs/queues.md.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, closing, contextmanager
+from statistics import median
+from typing import Any
+
+from broker import Broker, Capacity, Config, Limits, Queues, Version
+from broker.packet.codec import encode
+from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest
+from broker.packet.reader import PacketReader
+from broker.transport.base import Connection
+from broker.transport.memory import MemoryListener
+
+WINDOW = 100
+PAYLOAD = bytes(100)
+TIMEOUT_SECONDS = 120
+V5 = Version.MQTT_5
+
+
+@contextmanager
+def server(command: list[str]) -> Iterator[int]:
+    """Run a server, and yield the loopback port that it reports."""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            output = ""
+            for line in process.stdout or ():
+                output += line
+                if found := re.search(r"(?i)listening .*127\.0\.0\.1:(\d+)", line):
+                    yield int(found[1])
+                    return
+            raise SystemExit(f"{command[0]} did not start:\n{output}")
+        finally:
+            process.terminate()
+
+
+# ---- pybroker
+
+
+class MqttClient:
+    """A blocking MQTT 5 client that encodes and decodes every packet."""
+
+    def __init__(self, port: int) -> None:
+        self._socket = socket.create_connection(("127.0.0.1", port), TIMEOUT_SECONDS)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._reader = PacketReader(from_client=False)
+        self._reader.version = V5
+        self.send([Connect("", V5, properties={"receive_maximum": WINDOW})])
+        self.receive()
+
+    def send(self, packets: list[Packet]) -> None:
+        self._socket.sendall(b"".join(encode(packet, V5) for packet in packets))
+
+    def receive(self) -> list[Packet]:
+        data = self._socket.recv(4096)  # small reads keep the window moving
+        if not data:
+            raise ConnectionError("the broker closed the connection")
+        return list(self._reader.feed(data))
+
+    def subscribe(self, topic_filter: str) -> None:
+        self.send([Subscribe(1, [SubscribeRequest(topic_filter, 1)])])
+
+    def transfer(self, topic_name: str, publish: int, consume: int) -> None:
+        """Publish and consume that many messages at QoS 1."""
+        sent = confirmed = received = 0
+        while confirmed < publish or received < consume:
+            numbers = range(sent, min(publish, confirmed + WINDOW))
+            if numbers:
+                self.send([Publish(topic_name, PAYLOAD, 1, packet_id=n % 65535 + 1) for n in numbers])
+                sent += len(numbers)
+            answers: list[Packet] = []
+            for packet in self.receive():
+                if isinstance(packet, Publish):
+                    answers.append(Puback(packet.packet_id))
+                elif isinstance(packet, Puback):
+                    if packet.reason_code:
+                        raise RuntimeError(f"a message was refused: {packet}")
+                    confirmed += 1
+            if answers:
+                self.send(answers)
+                received += len(answers)
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+def mqtt_rate(port: int, count: int, *, publish_to: str = "", read: str = "") -> float:
+    with closing(MqttClient(port)) as client:
+        started = time.perf_counter()
+        if read:
+            client.subscribe(read)
+        client.transfer(publish_to, count if publish_to else 0, count if read else 0)
+        return count / (time.perf_counter() - started)
+
+
+def measure_pybroker(folder: str, count: int) -> dict[str, float]:
+    command = [
+        sys.executable,
+        "-m",
+        "broker",
+        "--listen",
+        "tcp://127.0.0.1:0",
+        "--set",
+        f"store.path={folder}/b.db",
+    ]
+    command += ["--set", "store.fsync=normal", "--set", 'store.fsync_for=["$queue/synced=always"]']
+    rates = {}
+    with server(command) as port:
+        rates["append"] = mqtt_rate(port, count, publish_to="$queue/q")
+        rates["consume"] = mqtt_rate(port, count, read="$queue/q")
+        rates["append, fsync always"] = mqtt_rate(port, count, publish_to="$queue/synced")
+    with server([*command, "--set", "capacity.fast_lane=false"]) as port:  # no record is in memory now
+        rates["replay"] = mqtt_rate(port, count, read="$stream/@earliest/$queue/q")
+        rates["live"] = mqtt_rate(port, count, publish_to="live", read="live")
+    return rates
+
+
+# ---- NATS
+
+
+async def measure_nats(port: int, count: int) -> dict[str, float]:
+    import nats
+    from nats.js.api import ConsumerConfig, StorageType
+
+    async with asyncio.timeout(TIMEOUT_SECONDS), await nats.connect(f"nats://127.0.0.1:{port}") as connection:
+        jetstream = connection.jetstream(publish_async_max_pending=WINDOW)
+        await jetstream.add_stream(name="q", subjects=["q"], storage=StorageType.FILE)
+        started = time.perf_counter()
+        for _ in range(count):
+            await jetstream.publish_async("q", PAYLOAD)
+        await jetstream.publish_async_completed()
+        appended = time.perf_counter()
+
+        done = asyncio.Event()
+        received = 0
+
+        async def acknowledge(message: Any) -> None:
+            nonlocal received
+            await message.ack()
+            received += 1
+            if received == count:
+                done.set()
+
+        config = ConsumerConfig(max_ack_pending=WINDOW)
+        await jetstream.subscribe("q", durable="c", cb=acknowledge, manual_ack=True, config=config)
+        await done.wait()
+        consumed = time.perf_counter()
+    return {"NATS append": count / (appended - started), "NATS consume": count / (consumed - appended)}
+
+
+# ---- topics without a log
+
+
+async def overhead(fast_lane: bool, samples: int) -> float:
+    """Return the CPU time of QoS 0 messages beside a queue and a stream, relative to disabled queues."""
+    burst = b"".join(encode(Publish(f"load/{n % 50}", PAYLOAD), V5) for n in range(250))
+
+    async def cost(connection: Connection) -> int:
+        started = time.process_time_ns()
+        connection.write(burst)
+        missing = len(burst)
+        while missing:
+            missing -= len(await connection.read())
+        return time.process_time_ns() - started
+
+    async with asyncio.timeout(TIMEOUT_SECONDS), AsyncExitStack() as brokers:
+        connections = []
+        for enabled in (True, False):
+            config = Config(
+                queues=Queues(enabled=enabled),
+                capacity=Capacity(fast_lane=fast_lane),
+                limits=Limits(maximum_outbound_packets=100_000),
+            )
+            broker = await brokers.enter_async_context(Broker(config, listen="memory:"))
+            if enabled:
+                await broker.queues.publish("p", "q", PAYLOAD)
+                await broker.streams.record("recorded")
+            listener = broker.listeners[0]
+            assert isinstance(listener, MemoryListener)
+            connection = listener.connect()
+            for packet in (Connect("c", V5), Subscribe(1, [SubscribeRequest("load/#")])):
+                connection.write(encode(packet, V5))
+                await connection.read()
+            connections.append(connection)
+        with_logs, without = connections
+        return median([await cost(with_logs) / await cost(without) for _ in range(samples)])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--messages", type=int, default=30_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    nats_server = shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin")
+    if nats_server is None:
+        raise SystemExit("nats-server is not installed (apt-get install nats-server)")
+
+    runs = defaultdict(list)
+    for _ in range(options.rounds):
+        with tempfile.TemporaryDirectory() as folder:
+            rates = measure_pybroker(folder, options.messages)
+            with server([nats_server, "-a", "127.0.0.1", "-p", "-1", "-js", "-sd", folder]) as port:
+                rates |= asyncio.run(measure_nats(port, options.messages))
+        for name, rate in rates.items():
+            runs[name].append(rate)
+    rates = {name: median(values) for name, values in runs.items()}
+    print('pybroker: store.fsync = "normal". NATS: file storage, which syncs in the background.')
+    for name, rate in rates.items():
+        print(f"{name}: {rate:,.0f} messages/s")
+    for name, base, goal in (
+        ("append", "NATS append", 1),
+        ("consume", "NATS consume", 1),
+        ("replay", "live", 0.5),
+    ):
+        print(f"{name} / {base}: {rates[name] / rates[base]:.2f} (goal: at least {goal})")
+    for lane in ("on", "off"):
+        ratio = asyncio.run(overhead(lane == "on", 200 * options.rounds))
+        print(f"CPU on topics without a log, fast lane {lane}: {ratio:.3f} (goal: at most 1.03)")
+
+
+if __name__ == "__main__":
+    main()
