@@ -1,7 +1,9 @@
 """pybroker: an MQTT 3.1.1 and 5.0 broker in plain Python."""
 
+from broker.broadcast import BroadcastQueue
 from broker.broker import Broker
 from broker.config import VERSION as __version__
+from broker.config import Broadcast as BroadcastConfig
 from broker.config import (
     Capacity,
     Config,
@@ -48,6 +50,8 @@ __all__ = [
     "AcknowledgeOnly",
     "AuthStep",
     "BadUserNameOrPassword",
+    "BroadcastConfig",
+    "BroadcastQueue",
     "Broker",
     "BrokerError",
     "Capacity",

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from broker.broadcast.service import BroadcastService
 from broker.channels.service import ChannelService
 from broker.config import VERSION, Config
 from broker.core.access import Access
@@ -31,6 +32,7 @@ from broker.mqtt.server import MqttServer
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.packet.wire import Seen
+from broker.queues.api import Queues
 from broker.queues.service import QueueService
 from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
@@ -58,9 +60,11 @@ def build_services(core: MqttState) -> list[Service]:
 
     Put a service that stores messages before the MQTT server, which publishes wills when it starts and stops.
     """
+    queues = QueueService(core)
     mqtt_server = MqttServer(core)
     return [
-        QueueService(core),
+        queues,
+        BroadcastService(core, Queues(queues)),
         mqtt_server,
         *([ChannelService(core)] if core.config.channels.enabled else []),
         SysTopics(core),

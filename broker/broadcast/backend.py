@@ -34,6 +34,10 @@ class LockLost(Exception):
     """The node's lock has expired or was taken over. The receiver handles this."""
 
 
+class BrokerStopped(Exception):
+    """The broker that holds the queue has stopped. The receiver then returns."""
+
+
 @dataclass(frozen=True, slots=True)
 class Backlog:
     """The state of the queue as one node sees it."""
@@ -58,7 +62,7 @@ class Inventory:
 
 
 class Feed(Protocol):
-    """One node's access to the queue. Its methods may raise LockLost or QueueUnavailable."""
+    """One node's access to the queue. Its methods may raise LockLost, QueueUnavailable or BrokerStopped."""
 
     async def lock(self, start: Start) -> None:
         """Take the node's lock or raise ReceiverActive. *start* applies if the node has no mark."""

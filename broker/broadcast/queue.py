@@ -79,7 +79,7 @@ class BroadcastQueue:
     async def publish_many(
         self, payloads: Iterable[object], *, message_type: str = envelope.DEFAULT_TYPE
     ) -> list[int]:
-        """Store messages in order and return their numbers. An invalid payload prevents all of them."""
+        """Store messages in order and return their numbers. After an error, the first ones may be stored."""
         if isinstance(payloads, str | bytes | bytearray | Mapping):
             raise TypeError(f"payloads must be a list, got {type(payloads).__name__}; use publish() for one")
         messages = [envelope.encode(payload, message_type) for payload in payloads]
@@ -107,8 +107,8 @@ class BroadcastQueue:
     ) -> None:
         """Call `handler(number, data)` for each message that *node* has not read, then move its mark.
 
-        Run until cancelled, or for *count* messages. *start* applies to a node without a mark. Raise
-        ReceiverActive if another receiver still holds the node's lock after *wait* seconds.
+        Run until cancelled, until the broker stops, or for *count* messages. *start* applies to a node
+        without a mark. Raise ReceiverActive if the node's lock is still taken after *wait* seconds.
 
         If the handler raises, *on_error* skips the message, retries it up to *maximum_attempts* calls and
         then skips it, or stops by re-raising. `on_gap(first, last)` reports unread numbers that are gone,

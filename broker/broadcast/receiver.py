@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Literal, TypeVar
 
-from broker.broadcast.backend import Backlog, Feed, LockLost, ReceiverActive, Start
+from broker.broadcast.backend import Backlog, BrokerStopped, Feed, LockLost, ReceiverActive, Start
 from broker.broadcast.retry import backoff_delays, retry
 from broker.threads import wait_despite_cancellation
 
@@ -45,6 +45,8 @@ class Receiver:
                 except LockLost:
                     log.warning("node %r lost its lock; locking again", self.node)
                     await self._lock("oldest")
+        except BrokerStopped:
+            pass
         finally:
             await _uninterrupted(self.feed.close())
 

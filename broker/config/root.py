@@ -12,6 +12,7 @@ from functools import cache
 from operator import attrgetter
 from typing import Annotated, Any, ClassVar
 
+from broker.config.broadcast import Broadcast as Broadcast
 from broker.config.channels import Channels as Channels
 from broker.config.dedup import Dedup as Dedup
 from broker.config.limits import Capacity as Capacity
@@ -66,6 +67,7 @@ class Config(Section):
     channels: Channels = field(default_factory=Channels)
     queues: Queues = field(default_factory=Queues)
     streams: Streams = field(default_factory=Streams)
+    broadcast: Broadcast = field(default_factory=Broadcast)
     dedup: Dedup = field(default_factory=Dedup)
     message_log: MessageLog = field(default_factory=MessageLog)
     log: Log = field(default_factory=Log)

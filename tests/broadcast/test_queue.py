@@ -14,7 +14,7 @@ from tests.broadcast.receivers import following, receive
 from tests.support.peer import memory_broker, run_async
 
 
-@pytest.fixture(params=["consul"])
+@pytest.fixture(params=["memory", "sqlite", "consul"])
 def opened(request, tmp_path):
     """A context manager that gives an empty queue."""
     if request.param == "consul":

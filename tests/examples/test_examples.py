@@ -32,6 +32,7 @@ FILES = sorted(EXAMPLES.glob("*.py"))
 RUN_HERE = {
     "auth_and_acl": "test_auth_and_acl",
     "channels_rpc": "test_channels_rpc",
+    "configuration_broadcast": "test_configuration_broadcast",
     "durable": "test_durable",
     "embed": "test_embed",
     "message_log": "test_message_log",
@@ -115,6 +116,15 @@ def test_channels_rpc() -> None:
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     assert result.stdout.splitlines() == ["{'result': 5}", "{'result': 3.5}", "{'error': 'division by zero'}"]
     assert "Traceback" not in result.stderr
+
+
+def test_configuration_broadcast(capsys) -> None:
+    asyncio.run(load("configuration_broadcast").main())
+    assert capsys.readouterr().out.splitlines() == [
+        f"{node} applied change {number}: {{'log_level': '{level}', 'threads': 4}}"
+        for node in ("web", "worker")
+        for number, level in ((1, "info"), (2, "debug"))
+    ]
 
 
 def test_durable(tmp_path: Path) -> None:
