@@ -10,6 +10,7 @@ import pytest
 from broker import Config, HookBase, Limits, Protocol
 from broker.errors import MqttError
 from broker.mqtt.client import no_fast_lane
+from broker.mqtt.client_state import ReadState
 from broker.packet.codec import encode
 from broker.packet.message import Message
 from broker.packet.packets import Disconnect, Pingresp, Puback, Publish
@@ -184,7 +185,7 @@ async def test_what_the_read_loop_is_busy_with_comes_first() -> None:
         await joined(broker, "s", "t")
         await joined(broker, "p")
         client = broker.clients["p"]
-        client.read_state = True
+        client.read_state = ReadState.READING
         data = publishes("t")
         assert client.take(data) == data
 
