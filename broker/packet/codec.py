@@ -52,7 +52,7 @@ from broker.packet.packets import (
     Unsuback,
     Unsubscribe,
 )
-from broker.packet.properties import Place, write_properties
+from broker.packet.properties import EncodedProperties, Place, write_properties
 from broker.packet.wire import (
     TopicNames,
     check_count,
@@ -195,6 +195,10 @@ def _ack(
         raw = packet_id.to_bytes(2, "big")
         if not (packet.reason_code or packet.properties) or version != MQTT_5:
             return short + raw
+        properties = packet.properties
+        if isinstance(properties, EncodedProperties) and not packet.reason_code:
+            size = len(properties.block)
+            return bytes((first, size + 4, raw[0], raw[1], 0, size)) + properties.block
         out = bytearray(raw)
         out.append(sendable(packet.reason_code, codes))
         if packet.properties:

@@ -178,6 +178,12 @@ def _read_block(block: bytes, where: Place, strict: bool) -> Properties:
     return found
 
 
+class EncodedProperties(dict[str, Any]):
+    """Properties of an acknowledgement that the sender has encoded already. Do not modify them."""
+
+    block: bytes  # what `property_block` would return; at most 123 bytes, so each length takes one byte
+
+
 def write_properties(out: bytearray, properties: Properties, where: Place) -> None:
     """Append Property Length and properties; ValueError for what must not stand there."""
     if not properties:

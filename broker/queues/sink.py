@@ -11,15 +11,18 @@ from broker.core.sink import TopicSink
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
-from broker.hook.base import Origin
+from broker.hook.base import ClientInfo, Origin
 from broker.logs import Append, Logs
 from broker.packet.message import Message
+from broker.packet.packets import Properties
+from broker.packet.properties import EncodedProperties
 from broker.queues.names import QUEUE, parse_expect, parse_queue_topic, refusal
 from broker.queues.policy import QueuePolicy
 from broker.topic.match import match
 
 MAX_CACHED_TOPICS = 10_000
 MAX_CACHED_TOPIC_LENGTH = 300
+POSITION_BLOCK = b"\x26\0\x06offset\0%c%b\x26\0\x05epoch\0%c%b"  # two encoded User Properties
 
 
 @dataclass(eq=False, slots=True)
@@ -31,6 +34,18 @@ class ProgramAppend:
     result: Append | None = None
     origin: Origin = "program"
     info: None = None
+    session: None = None
+
+
+@dataclass(eq=False, slots=True)
+class StreamPublisher:
+    """The Source of one message that its sender routes itself, with its offset, after the commit."""
+
+    origin: Origin
+    client_id: str
+    info: ClientInfo | None
+    transient: bool = False  # route the message at once and do not record it
+    result: Append | None = None  # stays None if the message was routed at once
     session: None = None
 
 
@@ -100,16 +115,19 @@ class LogSink(TopicSink):
 
     def check(self, source: Source, message: Message) -> None:
         names = self._log_names(message.topic_name)
-        if source.origin in ("client", "will"):
-            for name in names:
-                policy = self._policies.get(name)
-                if policy is not None and policy.publishers and source.client_id not in policy.publishers:
+        for name in names:
+            policy = self._policies.get(name)
+            if policy is not None and policy.publishers:
+                is_trusted = source.origin in ("program", "sys")
+                if not is_trusted and source.client_id not in policy.publishers:
                     raise refusal(NotAuthorized, f"this client may not publish to {name}")
         # In the other cases nothing happens before `write`, which makes the same checks.
         if (message.qos == 2 or self._core.hooks.has_hooks) and not _is_best_effort(message):
             self._logs.check_append(names, _stored_form(message, names), _expected_index(source, message))
 
     def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:
+        if type(source) is StreamPublisher and source.transient:
+            return message, UNMATCHED
         names = self._log_names(message.topic_name)
         # PUBREC has accepted a released message, so quotas no longer apply to it.
         is_release = message.qos == 2 and source.origin == "client" and source.session is not None
@@ -128,9 +146,12 @@ class LogSink(TopicSink):
             self._core.dropped(source.client_id, message, reason)
             return message, UNMATCHED
         append.owned = source.origin == "will"  # after a failed commit, any other sender can try again
-        if isinstance(source, ProgramAppend):
+        if type(source) is StreamPublisher:
             source.result = append
-        return message, Receipt(True, append.batch, None, {"user_property": _positions(append)})
+            return None, Receipt(True, append.batch)
+        if type(source) is ProgramAppend:
+            source.result = append
+        return message, Receipt(True, append.batch, None, _positions(append))
 
 
 def _is_best_effort(message: Message) -> bool:
@@ -153,12 +174,17 @@ def _expected_index(source: Source, message: Message) -> int | None:
     return None
 
 
-def _positions(append: Append) -> list[tuple[str, str]]:
+def _positions(append: Append) -> Properties:
     """Return the User Properties of the acknowledgement."""
     if len(append.logs) == 1:
-        return [("offset", str(append.offsets[0])), ("epoch", append.logs[0].epoch)]
+        index = str(append.offsets[0])
+        epoch = append.logs[0].epoch
+        properties = EncodedProperties()
+        properties["user_property"] = [("offset", index), ("epoch", epoch)]
+        properties.block = POSITION_BLOCK % (len(index), index.encode(), len(epoch), epoch.encode())
+        return properties
     pairs = []
     for log, offset in zip(append.logs, append.offsets, strict=True):
         label = f"{log.name.removeprefix(QUEUE)}=" if log.name.startswith(QUEUE) else ""
         pairs += [("offset", f"{label}{offset}"), ("epoch", label + log.epoch)]
-    return pairs
+    return {"user_property": pairs}
