@@ -23,7 +23,8 @@ import tempfile
 import time
 from collections.abc import AsyncIterator
 
-from broker import Broker
+from broker import Broker, Config
+from broker.config import Queues
 from broker.logs import Logs, Reader
 from broker.packet.message import Message
 from broker.store.base import Fsync, FsyncPolicy
@@ -78,7 +79,7 @@ async def fill(path: str, records: int) -> None:
 
 async def start(path: str, kill: bool) -> None:
     began = time.perf_counter()
-    async with Broker(listen="127.0.0.1:0", store=path):
+    async with Broker(Config(queues=Queues(maximum_bytes=0)), listen="127.0.0.1:0", store=path):
         report({"start-up, ms": (time.perf_counter() - began) * 1000})
         if kill:
             os.kill(os.getpid(), signal.SIGKILL)
