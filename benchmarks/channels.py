@@ -15,6 +15,7 @@ import resource
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -51,11 +52,11 @@ def start(command: Sequence[str]) -> Iterator[Server]:
             process.kill()
 
 
-def measure(server: Server, pairs: int, window: int, total: int) -> tuple[float, float]:
+def measure(server: Server, driver: str, pairs: int, window: int, total: int) -> tuple[float, float]:
     """Return round trips per second, and the server's CPU microseconds for each."""
     total = max(total // pairs, 1) * pairs
     before = server.cpu_seconds()
-    command = ["node", str(JS / "channels_load.mjs"), server.url, *map(str, (pairs, window, total))]
+    command = ["node", str(JS / "channels_load.mjs"), server.url, driver, *map(str, (pairs, window, total))]
     rate = float(subprocess.check_output(command, timeout=120))
     return rate, (server.cpu_seconds() - before) / total * 1e6
 
@@ -63,15 +64,15 @@ def measure(server: Server, pairs: int, window: int, total: int) -> tuple[float,
 def compare(rounds: int, total: int) -> None:
     with start(PYBROKER) as ours, start(NODE) as theirs:
         for server in (ours, theirs):
-            measure(server, 1, 10, total)  # warm up
-        for pairs, window in SCENARIOS:
+            measure(server, "raw", 1, 10, total)  # warm up
+        for driver, (pairs, window) in product(("raw", "npm"), SCENARIOS):
             runs = [
-                measure(ours, pairs, window, total) + measure(theirs, pairs, window, total)
+                measure(ours, driver, pairs, window, total) + measure(theirs, driver, pairs, window, total)
                 for _ in range(rounds)
             ]
             rate, cpu, node_rate, node_cpu = map(median, zip(*runs, strict=True))
             print(
-                f"{pairs} pairs, {window} in flight: pybroker {rate:,.0f}/s ({cpu:.0f} us CPU), "
+                f"{driver}, {pairs} pairs, {window} in flight: pybroker {rate:,.0f}/s ({cpu:.0f} us CPU), "
                 f"Node {node_rate:,.0f}/s ({node_cpu:.0f} us CPU), ratio {rate / node_rate:.2f} (goal >= 1)"
             )
 
@@ -86,12 +87,13 @@ async def measure_idle(count: int) -> None:
             await asyncio.gather(*(client.connect("idle") for client in clients[first : first + 100]))
         each = (server.resident_bytes() - before) / count
         print(f"{count:,} idle clients: {each:,.0f} bytes each (goal <= 10,000)")
+        await asyncio.gather(*(client.close() for client in clients))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3, help="runs of each scenario on each server")
-    parser.add_argument("--round-trips", type=int, default=10_000, help="in each run")
+    parser.add_argument("--round-trips", type=int, default=6000, help="in each run")
     parser.add_argument("--idle", type=int, default=10_000, help="idle clients; 0 skips this part")
     args = parser.parse_args()
     compare(args.rounds, args.round_trips)

@@ -21,6 +21,9 @@ CLOSE_TIMEOUT_SECONDS = 2.0
 T = TypeVar("T")
 Fields = dict[str, str]
 
+# asyncio refers only weakly to a task that reads a stream, so it could be collected while connected.
+_readers: set[asyncio.Task[None]] = set()
+
 
 class ChannelError(BrokerError):
     """A request failed or the connection ended. For a failure reply, the text is the broker's `error`."""
@@ -153,6 +156,8 @@ class ChannelClient:
         if self._incoming.closed:
             self._incoming = _Inbox()
         self._reader = asyncio.create_task(self._read(self._socket))
+        _readers.add(self._reader)
+        self._reader.add_done_callback(_readers.discard)
         try:
             self.id = json.loads((await self._request("register", role=role))["connectionId"])
         except BaseException:

@@ -70,6 +70,11 @@ class ChannelSocket(WebSocket):
             self.accept(request, request.subprotocol(SUBPROTOCOLS))
 
     def on_message(self, text: str) -> None:
+        member = self._member
+        assert member is not None
+        if reply := self._hub.relay(member, text):
+            self.send(text_frame(reply.encode()))
+            return
         try:
             fields = split_object(text)
         except JsonError:
@@ -80,7 +85,7 @@ class ChannelSocket(WebSocket):
         elif name not in REQUEST_TYPES:
             shown = name[:100].encode(errors="replace").decode()
             self.close(CloseCode.UNSUPPORTED_DATA, f"Unknown request type: {shown}")
-        elif (member := self._member) is not None:
+        else:
             self.send_text(self._hub.handle(member, REQUEST_TYPES[name], fields))
 
     def send_text(self, text: str) -> None:

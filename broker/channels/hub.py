@@ -6,6 +6,7 @@ Requests are handled without waiting, which keeps replies and messages in order.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
@@ -16,11 +17,16 @@ from broker.channels.presence import Presence, role_level
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import MqttError
-from broker.web.json_text import dump, string_value
+from broker.web.json_text import dump, string_value, value_end
 
 MAX_ROLE_CHARACTERS = 256
 CHANNEL_BYTES = 300  # estimated memory of a channel
 MEMBER_BYTES = 600  # and of a registration
+
+# A compact `message` request has its type and ID first (ChannelClient) or last (the npm client).
+_TYPE_AND_ID = r'"type":"message","id":(0|[1-9][0-9]*+)'
+_before_payload = re.compile(rf'\{{(?:{_TYPE_AND_ID},)?"channelId":"(.{{36}})","payload":', re.DOTALL).match
+_after_payload = re.compile(rf"(?:,{_TYPE_AND_ID})?\}}").fullmatch
 
 Fields = dict[str, str]  # a request, as `split_object` returns it
 
@@ -75,6 +81,34 @@ class Hub:
         if "id" in fields:
             return f'{{"type":"{reply_type}","id":{self._next_id()},"replyTo":{fields["id"]},{result}}}'
         return self._encode(reply_type, result)
+
+    def relay(self, member: Member, text: str) -> str | None:
+        """Deliver a compact `message` request without splitting it, and return the reply.
+
+        This only saves time. It returns None for any other text and for failures, which `handle` reports.
+        """
+        before = _before_payload(text)
+        if before is None:
+            return None
+        start = before.end()
+        end = value_end(text, start)
+        after = _after_payload(text, end)
+        if after is None:
+            return None
+        request_id = after[1] or before[1]
+        channel_id = before[2]
+        recipient = member.channels.get(channel_id)
+        if recipient is None or request_id is None:
+            return None
+        if not recipient.link.offer_text(
+            f'{{"type":"channel_message","id":{self._next_id()},'
+            f'"channelId":"{channel_id}","payload":{text[start:end]}}}'
+        ):
+            return None
+        return (
+            f'{{"type":"channel_message_sent","id":{self._next_id()},'
+            f'"replyTo":{request_id},"channelId":"{channel_id}"}}'
+        )
 
     def remove(self, member: Member) -> None:
         """Forget a connection that has ended, and close its channels."""

@@ -12,6 +12,8 @@ WHOLE_BINARY = 0x82  # first byte of a binary message in one frame
 WHOLE_TEXT = 0x81
 MAXIMUM_CONTROL = 125  # bytes, the most that a control frame carries [5.5]
 
+_from_bytes = int.from_bytes  # binding the class method on every call slows short frames
+
 
 class Opcode(IntEnum):
     CONTINUATION = 0x0
@@ -290,8 +292,7 @@ def unmask(data: bytes, mask: bytes) -> bytes:
 
 def xor(one: bytes, other: bytes) -> bytes:
     """Byte by byte, of equal lengths."""
-    number = int.from_bytes(one, "little") ^ int.from_bytes(other, "little")
-    return number.to_bytes(len(one), "little")
+    return (_from_bytes(one) ^ _from_bytes(other)).to_bytes(len(one))
 
 
 def parse_close(payload: bytes) -> Close | Invalid:

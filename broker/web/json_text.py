@@ -51,6 +51,7 @@ _decoder = json.JSONDecoder(
 )
 # This decoder only checks the syntax. It converts no numbers, so they may have any length.
 _validator = json.JSONDecoder(parse_int=len, parse_float=len, parse_constant=_refuse_constant)
+_scan: Callable[[str, int], tuple[object, int]] = _validator.scan_once  # type: ignore[attr-defined]
 
 dump: Callable[[Any], str] = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 
@@ -103,6 +104,17 @@ def split_object(text: str) -> dict[str, str]:
     except ValueError as error:
         raise JsonError(str(error)) from None
     raise JsonError(f"the object has more than {MAX_MEMBERS} members")
+
+
+def value_end(text: str, start: int) -> int:
+    """Return the end of the value at *start* in the document *text*, or 0 if it is invalid or too deep."""
+    try:
+        # A valid document needs two characters for each level.
+        if len(text) > 2 * MAX_DEPTH:
+            check_depth(text)
+        return _scan(text, start)[1]
+    except (ValueError, StopIteration):
+        return 0
 
 
 def string_value(member: str | None) -> str | None:

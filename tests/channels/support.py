@@ -19,7 +19,7 @@ class Raw(ClientSocket):
         return message
 
     async def ask(self, name, **fields):
-        self.send(json.dumps({"type": name, **fields}))
+        self.send(json.dumps({"type": name, **fields}, separators=(",", ":")))
         return await self.next()
 
     async def expect_nothing(self):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import subprocess
 import sys
 from pathlib import Path
@@ -92,6 +93,16 @@ async def test_errors_and_reconnecting():
         assert [payload async for payload in channel] == []
         await client.connect("a")
         assert await client.list_by_role("a") == [client.id] != [channel.peer_id]
+
+
+@run_async
+async def test_a_connected_client_survives_garbage_collection():
+    async with serving() as scene:
+        await ChannelClient(scene.url).connect("a")
+        other = await scene.connect()
+        gc.collect()
+        await other.expect_nothing()
+        assert len((await other.ask("list_by_role", role="a"))["ids"]) == 1
 
 
 @run_async

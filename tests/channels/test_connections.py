@@ -194,7 +194,7 @@ async def test_a_request_sent_with_the_upgrade_is_answered():
 async def fill(sender, channel):
     """Send until the recipient is full. Return the number of confirmed messages."""
     for number in range(500):
-        reply = await sender.ask("message", channelId=channel, payload=[number, "x" * 100_000])
+        reply = await sender.ask("message", id=number, channelId=channel, payload=[number, "x" * 100_000])
         if "error" in reply:
             assert reply["error"] == "Recipient is too slow"
             return number

@@ -6,6 +6,7 @@ import uuid
 import pytest
 
 from broker import HookBase
+from broker.web.client import ConnectionClosed
 from tests.channels.support import serving
 from tests.support.peer import run_async
 
@@ -47,6 +48,35 @@ async def test_payloads_keep_their_text():
         for payload in payloads:
             a.send(f' {{ "payload" : {payload} ,\n"type":"message","channelId":"{channel}"}}\r\n')
             assert (await b.receive()).endswith(f',"payload":{payload}}}')
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        '{"type":"message","id":1,"channelId":"HERE","payload":VALUE}',
+        '{"channelId":"HERE","payload":VALUE,"type":"message","id":0}',
+        '{"type":"message","id":1,"channelId":"HERE","payload":VALUE,"type":"message","id":2}',
+        '{"channelId":"HERE","payload":VALUE}',
+    ],
+)
+@run_async
+async def test_compact_messages_are_handled_like_others(layout):
+    async def outcome(text):
+        client = await scene.connect("a")
+        channel = (await client.ask("open", targetId=client.id))["channelId"]
+        await client.next()
+        client.send(text.replace("HERE", channel))
+        try:
+            return str([await client.next(), await client.next()]).replace(channel, "")
+        except ConnectionClosed as closed:
+            return closed.code
+
+    payloads = ['{"a":[1]}', " 1", "", "01", "NaN", "1}", '1,"replyTo":5', '1,"type":"close"', "[" * 150]
+    payloads += ["[" * depth + "]" * depth for depth in (127, 128, 5000)]
+    async with serving() as scene:
+        for payload in payloads:
+            text = layout.replace("VALUE", payload)
+            assert await outcome(text) == await outcome(" " + text)
 
 
 @run_async

@@ -1,9 +1,11 @@
-// Usage: node channels_load.mjs URL PAIRS WINDOW TOTAL. Prints round trips per second; see benchmarks/channels.py.
+// Usage: node channels_load.mjs URL npm|raw PAIRS WINDOW TOTAL
+// Prints round trips per second; see benchmarks/channels.py.
 import assert from "node:assert/strict";
 import { BrokerClient } from "@sitnikov/connection-broker/client";
+import { Sender } from "ws";
 
-const url = process.argv[2];
-const [pairs, window, total] = process.argv.slice(3).map(Number);
+const [url, driver] = process.argv.slice(2);
+const [pairs, window, total] = process.argv.slice(4).map(Number);
 const text = "x".repeat(64);
 const channels = [];
 for (let pair = 0; pair < pairs; pair++) {
@@ -11,10 +13,45 @@ for (let pair = 0; pair < pairs; pair++) {
   await caller.connect();
   await echo.connect();
   echo.onIncomingChannel = (channel) => (channel.onMessage = (payload) => channel.send(payload));
-  channels.push(await caller.openChannel(echo.getMyId()));
+  const channel = await caller.openChannel(echo.getMyId());
+  await echo.listByRole("none"); // by now it has seen the channel
+  channels.push({ caller, echo, channel });
 }
 
-function run(channel, count) {
+// Takes over a client's socket. Calls onMessages(count) for each read, and returns send(count).
+function takeOver(client, channel, onMessages) {
+  const socket = client.ws._socket;
+  const request = { channelId: channel.getChannelId(), payload: { number: 1000, text }, type: "message", id: 1000 };
+  const options = { fin: true, mask: true, opcode: 1 };
+  const frame = Buffer.concat(Sender.frame(Buffer.from(JSON.stringify(request)), options));
+  const frames = Buffer.concat(Array(window).fill(frame));
+  let rest = "";
+  socket.removeAllListeners("data");
+  socket.on("data", (data) => {
+    const parts = (rest + data.toString("latin1")).split(text);
+    rest = parts.pop();
+    if (parts.length) onMessages(parts.length);
+  });
+  return (count) => count && socket.write(frames.subarray(0, count * frame.length));
+}
+
+function runRaw({ caller, echo, channel }, count) {
+  return new Promise((resolve) => {
+    let sent = Math.min(window, count);
+    let received = 0;
+    const answer = takeOver(echo, channel, (messages) => answer(messages));
+    const send = takeOver(caller, channel, (messages) => {
+      const more = Math.min(messages, count - sent);
+      send(more);
+      sent += more;
+      received += messages;
+      if (received === count) resolve();
+    });
+    send(sent);
+  });
+}
+
+function runNpm({ channel }, count) {
   return new Promise((resolve) => {
     let sent = 0;
     let received = 0;
@@ -28,6 +65,7 @@ function run(channel, count) {
   });
 }
 
+const run = { raw: runRaw, npm: runNpm }[driver];
 const start = performance.now();
 await Promise.all(channels.map((channel) => run(channel, total / pairs)));
 process.stdout.write(`${(total * 1000) / (performance.now() - start)}\n`, () => process.exit(0));
