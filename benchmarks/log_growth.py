@@ -27,8 +27,9 @@ from broker import Broker, Config
 from broker.config import Queues
 from broker.logs import Logs, Reader
 from broker.packet.message import Message
-from broker.store.base import Fsync, FsyncPolicy
+from broker.store.base import Batch, Fsync, FsyncPolicy, Row, Table
 from broker.store.budget import ByteBudget
+from broker.store.chunks import MAX_CHUNK_RECORDS, Chunk, Record, encode_record
 from broker.store.journal import Journal
 from broker.store.sqlite import SqliteStore
 
@@ -36,7 +37,7 @@ GOAL = 1.5
 RUNS = 5
 NAME = "$queue/q"
 BATCH_RECORDS = 1000
-READ_RECORDS = 100_000
+TIMED_RECORDS = 100_000
 
 
 @contextlib.asynccontextmanager
@@ -58,22 +59,46 @@ def report(figures: dict[str, float]) -> None:
     print(json.dumps(figures), flush=True)
 
 
+def write_history(path: str, message: Message, records: int) -> None:
+    """Write a log as whole chunks, which is much quicker than appending each record."""
+    now = time.time()
+    now_ms = int(now * 1000)
+    encoded = encode_record(message, now_ms, 0.0)
+    size = len(encoded)
+
+    def record_at(offset: int) -> Record:
+        return Record(offset, (offset - 1) * size, now_ms, size, message)
+
+    store = SqliteStore(path, Fsync.NEVER)
+    store.open()
+    head = Row((NAME, "0" * 16, now, now, 1, records, 0, records * size, now_ms, now_ms, 0))
+    store.write(Batch(1, rows={Table.LOG: {1: head}}))
+    for row_id, first in enumerate(range(1, records + 1, MAX_CHUNK_RECORDS), 2):
+        chunk = Chunk(row_id, 1, row_id, record_at(first), encoded)
+        chunk.last = record_at(min(records, first + MAX_CHUNK_RECORDS - 1))
+        chunk.parts *= chunk.last.offset + 1 - first
+        store.write(Batch(row_id, rows={Table.CHUNK: {row_id: chunk.to_row()}}))
+    store.close()
+
+
 async def fill(path: str, records: int) -> None:
     message = Message(NAME, bytes(64), 1)
+    appended = min(TIMED_RECORDS, records)
+    write_history(path, message, records - appended)
     async with open_logs(path) as logs:
         began = time.process_time()
-        for count in range(1, records + 1):
+        for count in range(1, appended + 1):
             append = logs.append([NAME], message)
-            if count % BATCH_RECORDS == 0 or count == records:
+            if count % BATCH_RECORDS == 0 or count == appended:
                 await append.wait()
         filled = time.process_time()
         reader = Reader(logs.open(NAME), records // 2)
         count = 0
-        while count < min(READ_RECORDS, records // 4):
+        while count < min(TIMED_RECORDS, records // 4):
             count += len(await reader.read())
         read_seconds = time.process_time() - filled
         report(
-            {"append, CPU µs": (filled - began) / records * 1e6, "read, CPU µs": read_seconds / count * 1e6}
+            {"append, CPU µs": (filled - began) / appended * 1e6, "read, CPU µs": read_seconds / count * 1e6}
         )
 
 
@@ -97,7 +122,7 @@ async def count_records(path: str) -> int:
 
 
 def measure(path: str, records: int) -> dict[str, float]:
-    figures = {f"filling: {key}": value for key, value in run_step("fill", path, records).items()}
+    figures = {f"in use: {key}": value for key, value in run_step("fill", path, records).items()}
     # A run that ends in a kill prepares the next one, so the two cases alternate.
     runs = [run_step(step, path, records) for step in ("kill", "stop") * RUNS]
     for label, results in (("after a clean stop", runs[::2]), ("after kill -9", runs[1::2])):
