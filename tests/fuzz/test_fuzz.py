@@ -74,7 +74,7 @@ BROKEN: dict[str, tuple[str, Any]] = {
     "heads": ("broker.transport.http11._HEADER", re.compile(rb"([^:]+):[ \t]*(.*?)[ \t]*")),
     "topics": ("broker.topic.name.SHARE", "$shared/"),
     "conversations": ("broker.core.access.Access.count_user", lambda core, client, by: None),
-    "files": ("broker.session.restore.fault", lambda *anything: ""),
+    "files": ("broker.session.restore.find_row_problem", lambda *anything: ""),
     "lives": ("broker.store.journal.Journal.require_commit", lambda self, before, topic_name=None: 0),
 }
 
