@@ -54,6 +54,8 @@ Sinks = tuple[TopicSink, ...]
 NO_SINKS: Final[Sinks] = ()
 BRIDGE_STATE_FILTER: Final = "$SYS/broker/connection/+/state"  # a mosquitto bridge reports its state here
 MAX_UTF8_BYTES_PER_CHARACTER: Final = 4
+MAX_CACHED_TOPICS: Final = 10_000
+MAX_CACHED_TOPIC_LENGTH: Final = 300
 
 
 class PublishPipeline:
@@ -92,6 +94,7 @@ class PublishPipeline:
             self._limits.maximum_topic_bytes // MAX_UTF8_BYTES_PER_CHARACTER,
         )
         self._sinks: list[TopicSink] = []
+        self._sinks_by_topic: dict[str, Sinks] = {}  # a cache
         self.sinks_watch_ordinary_topics = False
         # One future for each slowed publisher, however many messages it sends meanwhile.
         self._throttles: dict[Source, asyncio.Future[Any]] = {}
@@ -240,7 +243,10 @@ class PublishPipeline:
             return True
         if topic_name.startswith("$SYS/"):  # stays reserved even if a sink records it
             return match(BRIDGE_STATE_FILTER, topic_name)
-        return any(sink.opens_to_clients(topic_name) for sink in self._sinks_for(topic_name))
+        for sink in self._sinks_for(topic_name):  # noqa: SIM110  a generator costs more than the checks
+            if sink.opens_to_clients(topic_name):
+                return True
+        return False
 
     def check_payload(self, payload: bytes, properties: Properties, name: str = "payload") -> None:
         """Raise PayloadFormatInvalid if the payload is declared as UTF-8 but is not."""
@@ -264,7 +270,8 @@ class PublishPipeline:
         """
         sinks = NO_SINKS
         if self.sinks_watch_ordinary_topics or message.topic_name[0] == "$":
-            sinks = self._sinks_for(message.topic_name)
+            cached = self._sinks_by_topic.get(message.topic_name)
+            sinks = self._sinks_for(message.topic_name) if cached is None else cached
         if message.qos:
             acknowledged = True
         if (
@@ -286,7 +293,7 @@ class PublishPipeline:
         self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks
     ) -> Receipt | Awaitable[Receipt]:
         changes = self._journal.change_count
-        if sinks:
+        if sinks and message.retain:
             message = _apply_retain_policy(sinks, message)
         origin = source.origin
         if origin != "client" and origin != "program":
@@ -623,6 +630,7 @@ class PublishPipeline:
     def invalidate_routes(self) -> None:
         """Expire the answers of `bypass_route`, because a sink's topics have changed."""
         self.sinks_watch_ordinary_topics = any(sink.watches_ordinary_topics for sink in self._sinks)
+        self._sinks_by_topic.clear()
         self._tree.advance_generation()
 
     def has_sink(self, topic_name: str) -> bool:
@@ -630,11 +638,18 @@ class PublishPipeline:
 
     def _sinks_for(self, topic_name: str) -> Sinks:
         is_reserved = topic_name[0] == "$"
-        sinks = NO_SINKS
-        if is_reserved or self.sinks_watch_ordinary_topics:
+        if not is_reserved and not self.sinks_watch_ordinary_topics:
+            return NO_SINKS
+        sinks = self._sinks_by_topic.get(topic_name)
+        if sinks is None:
+            sinks = NO_SINKS
             for sink in self._sinks:
                 if (is_reserved or sink.watches_ordinary_topics) and sink.handles(topic_name):
                     sinks += (sink,)
+            if len(topic_name) <= MAX_CACHED_TOPIC_LENGTH:
+                if len(self._sinks_by_topic) >= MAX_CACHED_TOPICS:
+                    self._sinks_by_topic.clear()
+                self._sinks_by_topic[topic_name] = sinks
         return sinks
 
 
