@@ -118,6 +118,16 @@ class Appender:
             append.pending = batch
             batch.appends.append(append)
 
+    def stage_run(self, log: Log, messages: list[Message], timestamp_ms: int, encoded: list[bytes]) -> int:
+        """Add several records to one log. Return the journal batch to wait for, or 0 without a store."""
+        log.stage_run(messages, timestamp_ms, encoded)
+        if not self._storage.is_durable:
+            log.commit(log.staged_newest)
+            return 0
+        batch = self._open_batch()
+        batch.heads[log] = log.staged_newest
+        return batch.number
+
     def _open_batch(self) -> PendingBatch:
         number = self._storage.journal.open_batch
         if not self.has_changes_in(number):

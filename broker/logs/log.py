@@ -206,6 +206,23 @@ class Log:
             self._write(record, encoded)
         return record.offset
 
+    def stage_run(self, messages: list[Message], timestamp_ms: int, encoded: list[bytes]) -> None:
+        """Like `stage` for each message, with the accounting done once."""
+        first = self.stage(messages[0], timestamp_ms, encoded[0])
+        position = self._staged_position
+        is_durable = self.storage.is_durable
+        for index in range(1, len(messages)):
+            data = encoded[index]
+            record = Record(first + index, position, timestamp_ms, len(data), messages[index])
+            self._staged.append(record)
+            position += len(data)
+            if is_durable and not self._staged_chunks[-1].try_add(record, data):
+                self._write(record, data)
+        size = position - self._staged_position
+        self._staged_position = position
+        self.policy.size += size
+        self.storage.reserve(size + (len(messages) - 1) * RECORD_OVERHEAD_BYTES)
+
     def _write(self, record: Record, encoded: bytes) -> None:
         journal = self.storage.journal
         chunks = self._staged_chunks

@@ -18,6 +18,7 @@ from broker.logs.storage import RECORD_OVERHEAD_BYTES, LogStorage
 from broker.packet.message import Message
 from broker.store.base import Table
 from broker.store.budget import ByteBudget
+from broker.store.chunks import encode_record
 from broker.store.journal import Journal
 
 logger = logging.getLogger("broker.store")
@@ -172,6 +173,26 @@ class Logs:
         append = Append(logs, stored, owned, on_commit)
         self._appender.stage(append, timestamp_ms, encoded)
         return append
+
+    def append_run(self, log: Log, messages: list[Message]) -> int:
+        """Append all *messages* or none, without copying them. They end at `log.staged_newest`.
+
+        Return the batch to wait for, as `Append.batch` does. Raise QuotaExceeded or StoreUnavailable.
+        """
+        self._journal.check_open()
+        self._journal.check_writable()
+        timestamp_ms, first = self._appender.encode([log], messages[0])
+        clock_offset = self._journal.clock_offset
+        encoded = [first] + [encode_record(message, timestamp_ms, clock_offset) for message in messages[1:]]
+        size = sum(map(len, encoded))
+        if log.retention.reject:
+            count = log.staged_newest + 1 - log.oldest + len(messages)
+            _check_fits(log.name, log.retention, count, log.staged_size + size)
+        else:
+            _check_fits(log.name, log.retention, len(messages), size)
+        log.policy.check_room(0, size)
+        self._storage.check_memory(size + len(messages) * RECORD_OVERHEAD_BYTES)
+        return self._appender.stage_run(log, messages, timestamp_ms, encoded)
 
     def check_append(self, names: Sequence[str], message: Message, expect: int | None = None) -> None:
         """Raise the error that `append` would raise now, if any."""
