@@ -270,8 +270,10 @@ class PublishPipeline:
         """
         sinks = NO_SINKS
         if self.sinks_watch_ordinary_topics or message.topic_name[0] == "$":
-            cached = self._sinks_by_topic.get(message.topic_name)
-            sinks = self._sinks_for(message.topic_name) if cached is None else cached
+            try:
+                sinks = self._sinks_by_topic[message.topic_name]
+            except KeyError:
+                sinks = self._sinks_for(message.topic_name)
         if message.qos:
             acknowledged = True
         if (
@@ -538,28 +540,24 @@ class PublishPipeline:
                 journal.delivery_gate_batch = 0
         batch = journal.require_commit(changes, message.topic_name) if self._has_store else 0
         if sinks:
-            receipt = self._hold_again_on_failure(
-                receipt, batch or receipt.batch, message, session, packet_id
-            )
+            hold = self._hold_until_committed(receipt.hold or Hold(), batch or receipt.batch)
+            if hold.acknowledgement is not None and not all(sink.retries_release for sink in sinks):
+                hold.acknowledgement.add_done_callback(partial(self._hold_again, message, session, packet_id))
+            receipt = Receipt(True, 0, hold, receipt.properties)
         elif batch:
             receipt = Receipt(True, batch)
         if self._overflowed and routed is not None:
             return self._slow_down(source, receipt)
         return receipt
 
-    def _hold_again_on_failure(
-        self, written: Receipt, batch: int, message: Message, session: Session, packet_id: int
-    ) -> Receipt:
-        """Return a receipt whose hold fails with *batch*, because a sink's write is not retried."""
-        hold = written.hold or Hold()
+    def _hold_until_committed(self, hold: Hold, batch: int) -> Hold:
+        """Return a hold that also fails with *batch*, because the sink's receipt is then no longer true."""
         outcome = hold.acknowledgement
         if batch > self._journal.committed_batch:
             committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._journal.add_waiter(FutureWaiter(batch, committed, None))
             outcome = combine_futures(outcome, committed)
-        if outcome is not None:
-            outcome.add_done_callback(partial(self._hold_again, message, session, packet_id))
-        return Receipt(True, 0, Hold(outcome, hold.reading), written.properties)
+        return Hold(outcome, hold.reading)
 
     def _hold_again(
         self, message: Message, session: Session, packet_id: int, outcome: asyncio.Future[None]
@@ -619,6 +617,19 @@ class PublishPipeline:
     def bypass_route(self, topic_name: str) -> Route[Any] | None:
         """Return the recipients if `can_bypass`. The answer holds until `tree.generation` changes."""
         return self._tree.match(topic_name) if self.can_bypass(topic_name) else None
+
+    def run_sink(self, topic_name: str) -> TopicSink | None:
+        """Return the sink whose `write_run` can replace the pipeline, because nothing else would act."""
+        sinks = self._sinks_for(topic_name)
+        if len(sinks) != 1 or self._hooks.has_hooks:
+            return None
+        try:
+            self.check_topic(topic_name)
+            if self._stands_for_others(topic_name) or self._router.has_subscribers(topic_name):
+                return None
+        except MqttError:
+            return None
+        return sinks[0]
 
     # ---- sinks
 

@@ -18,6 +18,8 @@ class TopicSink:
 
     # While this is False, the sink is asked only about `$` topics and costs other messages nothing.
     watches_ordinary_topics: bool = False
+    # True if a write at PUBREL survives a failed commit, so that the message must not be held again.
+    retries_release: bool = False
 
     def handles(self, topic_name: str) -> bool:
         """Return True to receive the messages on this topic. The fast lane caches the answer."""
@@ -48,3 +50,11 @@ class TopicSink:
         PUBREL then writes and routes the message again.
         """
         raise NotImplementedError
+
+    def write_run(self, source: Source, messages: list[Message]) -> tuple[int, list[bytes]] | None:
+        """Check and write QoS 1 messages on one topic, which need no hook and no routing.
+
+        Return the journal batch to wait for and each PUBACK's encoded properties, of at most 123 bytes. Or
+        change nothing and return None to receive the messages one by one.
+        """
+        return None

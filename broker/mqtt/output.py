@@ -67,7 +67,7 @@ class HeldAck(NamedTuple):
 
 
 # What an acknowledgement is for. It is revoked if the disk write fails.
-AckSubject = Message | StoredRun | HeldAck | None
+AckSubject = list[Message] | Message | StoredRun | HeldAck | None
 
 
 class GateEntry:
@@ -342,7 +342,7 @@ class OutputQueue:
         """Queue *data* once *batch* has committed and all earlier gate entries have left.
 
         A *batch* of 0 or -1 needs no commit. With a *run_length*, *data* holds that many PUBLISH packets,
-        or that many PUBACK packets whose *subject* is their `StoredRun`.
+        or that many PUBACK packets whose *subject* is their `StoredRun` or the list of their messages.
         """
         if self.closed:
             return
@@ -404,11 +404,16 @@ class OutputQueue:
             messages = subject.revoke()
         elif isinstance(subject, HeldAck):
             messages = [subject.message]
+        elif isinstance(subject, list):
+            messages = subject
         else:
             messages = [subject]
         refusals = []
-        for index, message in enumerate(messages):
-            ack = entry.data[4 * index : 4 * index + 4] if entry.run_length else entry.data
+        start = 0
+        for message in messages:
+            end = start + 2 + entry.data[start + 1] if entry.run_length else len(entry.data)
+            ack = entry.data[start:end]
+            start = end
             refusal = owner.build_negative_ack(ack, message, failure) or b""
             if not self.closed:
                 self._adjust_gated_bytes(len(refusal) - len(ack))

@@ -91,8 +91,13 @@ class LogAdministration:
         """
         self._check()
         log_name = self._log_name(name)
-        if not self._logs.delete(log_name):
+        log = self._logs.get(log_name)
+        if log is None:
             return False
+        is_followed = log.readers > 0 and not self._is_queues
+        self._logs.delete(log_name)
+        if is_followed:  # a publish alone would not start recording again
+            self._logs.open(log_name)
         for client in self._logs.clients:
             self._logs.clients.delete_cursor(client, log_name)
         await self._logs.sync()

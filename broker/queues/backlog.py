@@ -68,7 +68,8 @@ class Backlog:
             self._budget.release(record.size + RECORD_OVERHEAD_BYTES)
         elif records := self._reader.take(1):
             record = records[0]
-            self._read_ahead()
+            if self._reads_ahead:
+                self._read_ahead()
         else:
             return None
         if record.offset > self._cursor.next_offset:

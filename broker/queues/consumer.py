@@ -176,7 +176,8 @@ class Consumer:
             member = assignment.member
             del member.assigned[offset]
             self._context.deadlines.pop(assignment, None)
-            member.wake(member)
+            if len(member.assigned) + 1 >= member.window:
+                member.wake(member)
 
     # ---- settling
 

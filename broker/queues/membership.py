@@ -12,7 +12,7 @@ from broker.errors import MqttError, NotAuthorized, SessionActive
 from broker.logs import Cursor, Lease, Leases, Log
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import Feed
-from broker.queues.names import GROUP, NEWEST, OLDEST, InvalidOption, ReadOptions, Start, refusal
+from broker.queues.names import GROUP, NEWEST, OLDEST, QUEUE, InvalidOption, ReadOptions, Start, refusal
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 
 
@@ -70,7 +70,7 @@ class Membership:
         log_name = member.target.log_name
         self._feeds.setdefault(log_name, {})[member] = feed
         self._waiting[member] = feed
-        if log_name in self._logs or member.cursor is None:
+        if log_name in self._logs or member.cursor is None or not log_name.startswith(QUEUE):
             with suppress(MqttError):  # another session is active, or a limit is reached
                 self.join(feed, [(member, ReadOptions(in_flight=member.in_flight))])
 
@@ -181,11 +181,10 @@ class Membership:
     def log_changed(self, log_name: str) -> None:
         """Suspend the subscriptions of a deleted log, or resume them when it is defined again."""
         for member, feed in self._feeds.get(log_name, {}).items():
-            if log_name in self._logs:
-                asyncio.get_running_loop().call_soon(self._retry, member)
-            else:
+            if log_name not in self._logs:
                 self._leave_consumer(member)
                 self._waiting[member] = feed
+            asyncio.get_running_loop().call_soon(self._retry, member)
 
     def _retry(self, member: Member) -> None:
         if member in self._waiting:

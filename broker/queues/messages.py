@@ -23,6 +23,9 @@ class MessageBuilder:
         self._encoded_epoch = _encode([self._epoch])
         self._encoded_queue = _encode(self._queue)
         typical = [("offset", str(log.newest)), self._epoch, ("timestamp", "0" * 13), *self._queue]
+        self._timestamp_ms = -1
+        self._shared_pairs: Pairs = []  # all but the offset, for records stored in that millisecond
+        self._shared_wire = b""
         self._properties_size = properties_size({"user_property": typical})
 
     def build(self, record: Record, qos: int, redelivered: int, dropped: tuple[int, int] | None) -> Message:
@@ -34,8 +37,9 @@ class MessageBuilder:
         if not self._add_properties:
             return message
         offset = str(record.offset)
-        timestamp = str(record.timestamp_ms)
-        pairs = [("offset", offset), self._epoch, ("timestamp", timestamp), *self._queue]
+        if record.timestamp_ms != self._timestamp_ms:
+            self._set_timestamp(record.timestamp_ms)
+        pairs = [("offset", offset), *self._shared_pairs]
         if redelivered:
             pairs.append(("redelivered", str(redelivered)))
         if dropped:
@@ -44,19 +48,19 @@ class MessageBuilder:
             _add_pairs(message, pairs)
             return message
         # The general encoder would cost more than the rest of the delivery.
-        wire = b"\x26\0\x06offset\0%c%b%b\x26\0\x09timestamp\0%c%b%b" % (
-            len(offset),
-            offset.encode(),
-            self._encoded_epoch,
-            len(timestamp),
-            timestamp.encode(),
-            self._encoded_queue,
-        )
+        wire = b"\x26\0\x06offset\0%c%b%b" % (len(offset), offset.encode(), self._shared_wire)
         properties = message.properties = {"user_property": pairs}
         head = varint_bytes(len(wire)) + wire
         size = self._properties_size
         message.block = PropertyBlock(properties, properties, wire, head, None, 0, len(pairs), False, size)
         return message
+
+    def _set_timestamp(self, timestamp_ms: int) -> None:
+        text = str(timestamp_ms)
+        self._timestamp_ms = timestamp_ms
+        self._shared_pairs = [self._epoch, ("timestamp", text), *self._queue]
+        encoded = b"\x26\0\x09timestamp\0%c%b" % (len(text), text.encode())
+        self._shared_wire = self._encoded_epoch + encoded + self._encoded_queue
 
 
 def dead_letter(queue: str, record: Record, reason: str) -> Message:

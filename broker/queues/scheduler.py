@@ -39,8 +39,10 @@ class Scheduler:
         try:
             while senders and budget > 0:
                 sender = senders.popitem(last=False)[0]
-                if cost := sender.send_one():
+                while cost := sender.send_one():
                     budget -= cost
-                    senders[sender] = None
+                    if senders or budget <= 0:
+                        senders[sender] = None
+                        break
         finally:
             self._handle = asyncio.get_running_loop().call_soon(self._run) if senders else None

@@ -55,6 +55,8 @@ class LogSink(TopicSink):
     The message is also routed as usual. Only log readers see an offset, and only after its commit.
     """
 
+    retries_release = True
+
     def __init__(self, core: Core, logs: Logs, policies: Mapping[str, QueuePolicy], has_queues: bool) -> None:
         self._core = core
         self._logs = logs
@@ -145,13 +147,29 @@ class LogSink(TopicSink):
             reason = "store_failed" if isinstance(error, StoreUnavailable) else "queue_full"
             self._core.dropped(source.client_id, message, reason)
             return message, UNMATCHED
-        append.owned = source.origin == "will"  # after a failed commit, any other sender can try again
+        if source.origin == "will":
+            append.owned = True  # there is no sender to try again after a failed commit
         if type(source) is StreamPublisher:
             source.result = append
             return None, Receipt(True, append.batch)
         if type(source) is ProgramAppend:
             source.result = append
         return message, Receipt(True, append.batch, None, _positions(append))
+
+    def write_run(self, source: Source, messages: list[Message]) -> tuple[int, list[bytes]] | None:
+        topic_name = messages[0].topic_name
+        log = self._logs.get(topic_name)
+        if log is None or not topic_name.startswith(QUEUE):
+            return None
+        first = log.staged_newest + 1
+        try:
+            self.check(source, messages[0])
+            batch = self._logs.append_run(log, messages)
+        except MqttError:
+            return None
+        epoch = log.epoch.encode()
+        indexes = [b"%d" % index for index in range(first, first + len(messages))]
+        return batch, [POSITION_BLOCK % (len(index), index, len(epoch), epoch) for index in indexes]
 
 
 def _is_best_effort(message: Message) -> bool:

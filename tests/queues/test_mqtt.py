@@ -20,6 +20,7 @@ from tests.queues.helpers import (
 )
 from tests.support.broker_scenes import config
 from tests.support.peer import Clock, memory_broker, run_async
+from tests.support.wire import turns
 
 
 async def snapshot(broker):
@@ -288,6 +289,24 @@ async def test_one_active_session_across_mqtt_and_python():
         await broker.sweep()
         assert offsets(await client.take(1)) == [2]
         assert await broker.queues.describe("other") is None
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+@run_async
+async def test_blocked_reader_loses_nothing_and_its_memory_is_released(qos):
+    async with memory_broker(config(maximum_outbound_packets=10)) as broker:
+        budget = broker._core.budget
+        client = await connect(broker)
+        await client.read("$queue/q", qos=qos, in_flight="1000")
+        for _ in range(500):
+            await broker.queues.publish("p", "q", bytes(20_000))
+        await turns(100)
+        assert broker.stats.publish_sent < 500
+        assert offsets(await client.take(500)) == list(range(1, 501))
+        await client.cut()
+        await broker.queues.delete("q")
+        await broker.queues.unregister("c")
+    assert budget.used == 0
 
 
 class Secrets(HookBase):

@@ -116,6 +116,15 @@ async def test_subscriptions_continue_when_a_deleted_queue_returns():
         assert await progress(broker, "c") == (0, [1])
 
 
+@run_async
+async def test_follower_of_a_deleted_stream_misses_nothing():
+    async with memory_broker() as broker, broker.streams.subscribe("t") as records:
+        await broker.publish("t", "deleted")
+        await broker.streams.delete("t")
+        await broker.publish("t", "new")
+        assert [(each.offset, each.message.payload) for each in await take(records, 1)] == [(1, b"new")]
+
+
 @pytest.mark.parametrize("limit", [{"maximum_queues": 1}, {"maximum_clients": 1}])
 @run_async
 async def test_subscription_over_a_limit_leaves_no_trace(limit):

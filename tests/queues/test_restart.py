@@ -8,7 +8,7 @@ import pytest
 
 from broker import BrokerError, StoreUnavailable
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
-from tests.queues.helpers import KEEP, connect, fill, offsets, pairs, progress, settings
+from tests.queues.helpers import KEEP, connect, fill, offsets, pairs, progress, settings, take
 from tests.support.broker_scenes import config
 from tests.support.durable import Machine, broken_disk, recovered, slow_disk
 from tests.support.peer import memory_broker, run_async
@@ -72,11 +72,13 @@ async def test_offset_is_hidden_until_committed(tmp_path):
 
 
 @run_async
-async def test_failed_release_is_appended_once_after_reconnect(tmp_path):
-    async with Machine(tmp_path) as machine:
+async def test_failed_release_is_appended_and_routed_once(tmp_path):
+    async with Machine(tmp_path, settings(rules=("t=q",))) as machine:
         broker = machine.broker
+        live = await connect(broker, "live", **KEEP)
+        await live.read("t", qos=2)
         client = await connect(broker, **KEEP)
-        client.send(Publish("$queue/q", b"x", 2, packet_id=1))
+        client.send(Publish("t", b"x", 2, packet_id=1))
         await client.expect(Pubrec)
         with broken_disk(broker):
             client.send(Pubrel(1))
@@ -87,8 +89,37 @@ async def test_failed_release_is_appended_once_after_reconnect(tmp_path):
         await recovered(broker)
         client = await connect(broker, **KEEP)
         client.send(Pubrel(1))
-        assert pairs(await client.expect(Pubcomp))["offset"] == "1"
-        assert (await broker.queues.describe("q")).newest == 1
+        await client.expect(Pubcomp)
+        await live.take(1)
+        await machine.kill()
+        assert (await machine.broker.queues.describe("q")).newest == 1
+
+
+@pytest.mark.parametrize("fast_lane", [True, False])
+@run_async
+async def test_bursts_are_answered_message_by_message(tmp_path, fast_lane):
+    limits = settings(config(fast_lane=fast_lane), maximum_messages=401, overflow="reject")
+    packets = [Publish("$queue/q", bytes(n), 1, packet_id=n) for n in range(1, 301)]
+    packets[290].properties = {"content_type": "a"}
+
+    async def burst():
+        client.send(*packets)
+        answers = [await client.expect(Puback) for _ in packets]
+        assert [each.packet_id for each in answers] == list(range(1, 301))
+        return [(each.reason_code, pairs(each).get("offset")) for each in answers]
+
+    async with Machine(tmp_path, limits) as machine:
+        await fill(machine.broker, "q", 1)
+        client = await connect(machine.broker)
+        with broken_disk(machine.broker):
+            assert await burst() == [(0x97, None)] * 300
+        await recovered(machine.broker)
+        assert await burst() + await burst() == [(0, str(n)) for n in range(2, 402)] + [(0x97, None)] * 200
+        assert machine.broker.stats.publish_received == 900
+        await machine.kill()
+        async with machine.broker.streams.subscribe("$queue/q", start=2) as records:
+            stored = [record.message.payload for record in await take(records, 400)]
+        assert stored == [packet.payload for packet in packets + packets[:100]]
 
 
 @pytest.mark.parametrize("listed", [("$queue/", "$stream/"), ()])

@@ -8,6 +8,7 @@ packets take the same route. tests/mqtt/fastlane checks that clients see the sam
 
     qos0.py, qos1.py    PUBLISH without RETAIN or DUP
     uniform.py          the same, when a read has one packet or many with identical headers
+    appends.py          QoS 1 PUBLISH to a queue
     retained.py         QoS 0 PUBLISH with RETAIN
     qos2.py             QoS 2 PUBLISH and PUBREL, if there is no durable store
     acks.py             PUBACK, PUBREC and PUBCOMP from subscribers
@@ -27,6 +28,7 @@ from typing import Final
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.fastlane.acks import AckPath
+from broker.mqtt.fastlane.appends import AppendPath
 from broker.mqtt.fastlane.current_read import CurrentRead
 from broker.mqtt.fastlane.hook_precheck import HookPrecheck, PublishHandler, RunNotifier
 from broker.mqtt.fastlane.properties import PropertyBlockCache, expand_topic_aliases
@@ -81,6 +83,7 @@ class FastLane:
         self._qos2 = Qos2Path(core, self.route_cache, self._read)
         self._retained = RetainedPath(core, self.route_cache, self._read, self._qos0)
         self._uniform = UniformPath(core, self.route_cache, self._qos1)
+        self._appends = AppendPath(core, self.route_cache)
         self._acks = AckPath(core, self._read)
         self._run_notifier = RunNotifier(core)
         self.precheck = HookPrecheck(
@@ -193,6 +196,8 @@ class FastLane:
                 offset = self._qos0.consume(client, data, offset)
             elif first_byte == PUBLISH_1 and self._maximum_qos:
                 offset = self._qos1.consume(client, data, offset)
+                if offset < size and self._appends.enabled:
+                    offset = self._appends.consume(client, data, offset)
             elif first_byte == PUBLISH_RETAINED and self._retained.enabled:
                 offset = self._retained.consume(client, data, offset)
             elif first_byte in (PUBLISH_2, PUBREL) and self._qos2.enabled and self._maximum_qos == 2:

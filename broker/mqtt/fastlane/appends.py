@@ -1,0 +1,89 @@
+"""Passes consecutive QoS 1 packets for one `$` topic, such as a queue, to its sink in a single call."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.mqtt.client import Client
+from broker.mqtt.fastlane.route_cache import RouteCache
+from broker.mqtt.fastlane.runs import MAX_LANE_PACKET_BYTES, PUBACK, PUBLISH_1
+from broker.mqtt.state import MqttState
+from broker.packet.enums import Version
+from broker.packet.message import Message
+from broker.packet.packets import NO_PROPERTIES
+
+DOLLAR: Final = 0x24
+MAX_RUN_MESSAGES: Final = 1000  # bounds the time of one call
+
+
+class AppendPath:
+    """Handles packets without properties, on a broker without hooks."""
+
+    def __init__(self, core: MqttState, route_cache: RouteCache) -> None:
+        self._publishing = core.publishing
+        self._stats = core.stats
+        self._route_cache = route_cache
+        self.enabled = not core.hooks.has_hooks
+
+    def consume(self, client: Client, data: bytes, offset: int) -> int:
+        """Handle the whole run that starts at *offset*, or none of it."""
+        session = client.session
+        if session is None or offset + 6 > len(data) or data[offset] != PUBLISH_1:
+            return offset
+        start = offset + (2 if data[offset + 1] < 0x80 else 3)
+        if data[start + 2] != DOLLAR or client.needs_own_encoding or session.inflight.held:
+            return offset
+        topic = data[start : start + 2 + (data[start] << 8 | data[start + 1])]
+        topic_name = self._route_cache.decode_topic(topic)
+        sink = self._publishing.run_sink(topic_name) if topic_name else None
+        if sink is None:
+            return offset
+        is_v5 = client.version is Version.MQTT_5
+        packet_ids, payloads, end = _split_run(data, offset, topic, is_v5)
+        client_id = session.client_id
+        messages = [Message(topic_name, payload, 1, False, NO_PROPERTIES, client_id) for payload in payloads]
+        written = sink.write_run(client, messages) if messages else None
+        if written is None:
+            return offset
+
+        batch, blocks = written
+        if is_v5 and client.options.request_problem_information:
+            acks = [
+                b"%c%c%b\0%c%b" % (PUBACK, len(block) + 4, packet_id, len(block), block)
+                for packet_id, block in zip(packet_ids, blocks, strict=True)
+            ]
+        else:
+            acks = [b"%c\2%b" % (PUBACK, packet_id) for packet_id in packet_ids]
+        self._stats.messages_received += len(acks)
+        self._stats.publish_received += len(acks)
+        client.output.put_after_commit(batch, b"".join(acks), messages, len(acks))
+        return end
+
+
+def _split_run(data: bytes, offset: int, topic: bytes, is_v5: bool) -> tuple[list[bytes], list[bytes], int]:
+    """Return the Packet Identifiers and payloads of the valid packets on *topic*, and where they end."""
+    packet_ids: list[bytes] = []
+    payloads: list[bytes] = []
+    size = len(data)
+    while offset + 3 < size and data[offset] == PUBLISH_1 and len(payloads) < MAX_RUN_MESSAGES:
+        length = data[offset + 1]
+        start = offset + 2
+        if length >= 0x80:
+            if not 0 < data[start] < 0x80:
+                break
+            length = length & 0x7F | data[start] << 7
+            start += 1
+        end = start + length
+        if end - offset > MAX_LANE_PACKET_BYTES:
+            break
+        id_end = start + len(topic) + 2
+        payload_start = id_end + 1 if is_v5 else id_end
+        if not payload_start <= end <= size or not data.startswith(topic, start):
+            break
+        packet_id = data[id_end - 2 : id_end]
+        if packet_id == b"\0\0" or (is_v5 and data[id_end]):
+            break
+        packet_ids.append(packet_id)
+        payloads.append(data[payload_start:end])
+        offset = end
+    return packet_ids, payloads, offset
