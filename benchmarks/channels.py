@@ -42,11 +42,11 @@ class Server(NamedTuple):
 
 
 @contextlib.contextmanager
-def start(command: Sequence[str]) -> Iterator[Server]:
+def start(command: Sequence[str], front_end: str = "channels") -> Iterator[Server]:
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
-            url = next(line.split()[-1] for line in process.stdout if line.startswith("channels at"))
+            url = next(line.split()[-1] for line in process.stdout if line.startswith(f"{front_end} at"))
             yield Server(process.pid, f"{url}?failures=error")
         finally:
             process.kill()
