@@ -25,6 +25,7 @@ from typing import Any
 from broker import Broker, Capacity, Config, Limits, Queues, Version
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest
+from broker.packet.raw import packet_bounds
 from broker.packet.reader import PacketReader
 from broker.transport.base import Connection
 from broker.transport.memory import MemoryListener
@@ -32,6 +33,8 @@ from broker.transport.memory import MemoryListener
 WINDOW = 100
 PAYLOAD = bytes(100)
 TIMEOUT_SECONDS = 120
+PUBLISH_QOS_1 = 0x32
+PUBACK_HEADER = b"\x40\x02"
 V5 = Version.MQTT_5
 
 
@@ -55,7 +58,7 @@ def server(command: list[str]) -> Iterator[int]:
 
 
 class MqttClient:
-    """A blocking MQTT 5 client that encodes and decodes every packet."""
+    """A blocking MQTT 5 client."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), TIMEOUT_SECONDS)
@@ -68,17 +71,20 @@ class MqttClient:
     def send(self, packets: list[Packet]) -> None:
         self._socket.sendall(b"".join(encode(packet, V5) for packet in packets))
 
-    def receive(self) -> list[Packet]:
-        data = self._socket.recv(4096)  # small reads keep the window moving
+    def _read(self) -> bytes:
+        data = self._socket.recv(8192)  # small reads keep the window moving
         if not data:
             raise ConnectionError("the broker closed the connection")
-        return list(self._reader.feed(data))
+        return data
+
+    def receive(self) -> list[Packet]:
+        return list(self._reader.feed(self._read()))
 
     def subscribe(self, topic_filter: str) -> None:
         self.send([Subscribe(1, [SubscribeRequest(topic_filter, 1)])])
 
     def transfer(self, topic_name: str, publish: int, consume: int) -> None:
-        """Publish and consume that many messages at QoS 1."""
+        """Publish and consume that many messages at QoS 1, decoding every packet."""
         sent = confirmed = received = 0
         while confirmed < publish or received < consume:
             numbers = range(sent, min(publish, confirmed + WINDOW))
@@ -97,16 +103,38 @@ class MqttClient:
                 self.send(answers)
                 received += len(answers)
 
+    def drain(self, count: int) -> None:
+        """Check and acknowledge each payload. Like nats-py, leave the delivery's metadata unparsed."""
+        data = b""
+        while count:
+            data += self._read()
+            acks = []
+            offset = 0
+            while 0 < (bounds := packet_bounds(data, offset))[1] <= len(data):
+                start, end = bounds
+                if data[offset] == PUBLISH_QOS_1:
+                    if not data.endswith(PAYLOAD, start, end):
+                        raise RuntimeError("received a wrong payload")
+                    id_start = start + 2 + int.from_bytes(data[start : start + 2])
+                    acks.append(PUBACK_HEADER + data[id_start : id_start + 2])
+                offset = end
+            data = data[offset:]
+            self._socket.sendall(b"".join(acks))
+            count -= len(acks)
+
     def close(self) -> None:
         self._socket.close()
 
 
-def mqtt_rate(port: int, count: int, *, publish_to: str = "", read: str = "") -> float:
+def mqtt_rate(port: int, count: int, *, publish_to: str = "", read: str = "", decode: bool = True) -> float:
     with closing(MqttClient(port)) as client:
         started = time.perf_counter()
         if read:
             client.subscribe(read)
-        client.transfer(publish_to, count if publish_to else 0, count if read else 0)
+        if decode:
+            client.transfer(publish_to, count if publish_to else 0, count if read else 0)
+        else:
+            client.drain(count)
         return count / (time.perf_counter() - started)
 
 
@@ -124,7 +152,8 @@ def measure_pybroker(folder: str, count: int) -> dict[str, float]:
     rates = {}
     with server(command) as port:
         rates["append"] = mqtt_rate(port, count, publish_to="$queue/q")
-        rates["consume"] = mqtt_rate(port, count, read="$queue/q")
+        rates["consume"] = mqtt_rate(port, count, read="$queue/q", decode=False)
+        rates["consume, decoding all properties"] = mqtt_rate(port, count, read="$queue/q")
         rates["append, fsync always"] = mqtt_rate(port, count, publish_to="$queue/synced")
     with server([*command, "--set", "capacity.fast_lane=false"]) as port:  # no record is in memory now
         rates["replay"] = mqtt_rate(port, count, read="$stream/@earliest/$queue/q")
