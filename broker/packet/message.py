@@ -227,6 +227,21 @@ class Message:
             found = frames[key] = self._make_frame(version, qos, retain)
         return found
 
+    def preset(self, wire: bytes, size: int) -> None:
+        """Fill the caches of `size` and of the MQTT 5 `frame`, given the encoded properties as *wire*.
+
+        For a message without expiry that is sent once, at its own QoS and without RETAIN.
+        """
+        self._size = size
+        topic = ENCODED_TOPICS[self.topic_name]
+        tail = varint_bytes(len(wire)) + wire + self.payload
+        length = len(topic) + len(tail)
+        flags = self.qos << 1
+        if flags:
+            self._frames = {8 | flags: (_HEADS[length + 2 << 4 | flags] + topic, tail)}
+        else:
+            self._frames = {8: (_HEADS[length << 4] + topic + tail, b"")}
+
     def _sent_properties(self) -> bytes:
         """All properties on the wire, with what is left of the Message Expiry Interval."""
         block, left = self.block, self._left

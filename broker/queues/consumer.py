@@ -152,8 +152,11 @@ class Consumer:
         if built.expires_at is not None and built.expires_at <= core.clock():
             core.dropped(member.client_id, built, "expired")
             message = None
-        else:
+        elif core.hooks.inspects_delivery:
+            built.changed()  # drops the preset encoding, since a hook may modify the message
             message = core.router.apply_delivery_hooks(member.client_id, built)
+        else:
+            message = built
         if message is None:
             self.cursor.ack(self.lease, offset)
             return None

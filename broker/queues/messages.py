@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from broker.logs import Log, Record
 from broker.packet.message import Message
-from broker.packet.packets import PropertyBlock
 from broker.packet.properties import Place, properties_size, property_block
-from broker.packet.wire import varint_bytes
 from broker.queues.names import QUEUE, dead_log_name
+
+MAX_PRESET_BYTES = 4096  # presetting copies the payload, which only an MQTT 5 subscriber needs
 
 Pairs = list[tuple[str, str]]
 
@@ -44,15 +44,13 @@ class MessageBuilder:
             pairs.append(("redelivered", str(redelivered)))
         if dropped:
             pairs.append(("dropped", f"{dropped[0]}-{dropped[1]}"))
-        if stored.properties or redelivered or dropped:
+        if stored.properties or redelivered or dropped or record.size > MAX_PRESET_BYTES:
             _add_pairs(message, pairs)
             return message
         # The general encoder would cost more than the rest of the delivery.
         wire = b"\x26\0\x06offset\0%c%b%b" % (len(offset), offset.encode(), self._shared_wire)
-        properties = message.properties = {"user_property": pairs}
-        head = varint_bytes(len(wire)) + wire
-        size = self._properties_size
-        message.block = PropertyBlock(properties, properties, wire, head, None, 0, len(pairs), False, size)
+        message.properties = {"user_property": pairs}
+        message.preset(wire, record.size + self._properties_size)
         return message
 
     def _set_timestamp(self, timestamp_ms: int) -> None:

@@ -57,6 +57,7 @@ class SessionFeed(Feed):
         self.members: dict[str, SessionMember] = {}  # by Topic Filter
         self.in_flight: dict[Delivery, Unacknowledged | None] = {}  # None: only PUBCOMP is missing
         self.persistent_option: str | None = None  # `queue-persistent` of the current connection
+        self._is_blocked = False  # sending stopped because the session had no room
         session.ensure_optional().source = self
 
     def registration(self) -> Registration:
@@ -178,6 +179,7 @@ class SessionFeed(Feed):
         self._scheduler.add(self)
 
     def resume(self) -> None:
+        self._is_blocked = False
         if self._ready:
             self._scheduler.add(self)
 
@@ -185,12 +187,14 @@ class SessionFeed(Feed):
         session = self.session
         client = session.client
         if client is None or not session.can_send or session.has_backlog or client.is_closing:
+            self._is_blocked = True
             return 0
         limits = session.context
         # Leave half of the session's memory to ordinary messages, which cannot wait in a log.
         if self.in_flight and (
             2 * session.message_bytes > limits.maximum_queued_bytes or limits.budget.is_low
         ):
+            self._is_blocked = True
             return 0
         assignment = self.take()
         if assignment is None:
@@ -224,10 +228,12 @@ class SessionFeed(Feed):
         return message.size + limits.overhead
 
     def acknowledged(self, delivery: Delivery, reason_code: int) -> None:
-        self.resume()
-        if delivery not in self.in_flight:
+        if self._is_blocked:
+            self.resume()
+        try:
+            sent = self.in_flight.pop(delivery)
+        except KeyError:  # an ordinary message
             return
-        sent = self.in_flight.pop(delivery)
         if delivery.state is not DONE:
             self.in_flight[delivery] = None
         is_stored = self.save()

@@ -309,6 +309,22 @@ async def test_blocked_reader_loses_nothing_and_its_memory_is_released(qos):
     assert budget.used == 0
 
 
+@run_async
+async def test_delivery_hook_changes_only_its_own_copy():
+    class Sign(HookBase):
+        def on_publish_deliver(self, client_id, message):
+            message.payload += client_id.encode()
+            return message
+
+    async with memory_broker(hooks=[Sign()]) as broker:
+        await fill(broker, "q", 1)
+        for client_id in "ab":
+            client = await connect(broker, client_id)
+            await client.read("$queue/q")
+            (packet,) = await client.take(1)
+            assert (packet.payload.decode(), pairs(packet)["offset"]) == (f"1{client_id}", "1")
+
+
 class Secrets(HookBase):
     def __init__(self):
         self.filters = []
