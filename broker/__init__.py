@@ -1,10 +1,11 @@
 """pybroker: an MQTT 3.1.1 and 5.0 broker in plain Python."""
 
+from broker.acl.hook import AclFile
 from broker.broadcast import BroadcastQueue
 from broker.broker import Broker
 from broker.config import VERSION as __version__
-from broker.config import Broadcast as BroadcastConfig
 from broker.config import (
+    Acl,
     Capacity,
     Config,
     Limits,
@@ -17,6 +18,7 @@ from broker.config import (
     Transport,
     WebSocket,
 )
+from broker.config import Broadcast as BroadcastConfig
 from broker.config import Channels as ChannelsConfig
 from broker.config import Dedup as DedupConfig
 from broker.config import MessageLog as MessageLogConfig
@@ -48,6 +50,8 @@ from broker.packet.packets import Connect, SubscribeRequest
 
 __all__ = [
     "AcknowledgeOnly",
+    "Acl",
+    "AclFile",
     "AuthStep",
     "BadUserNameOrPassword",
     "BroadcastConfig",

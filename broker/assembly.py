@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from broker.acl.hook import AclFile
 from broker.broadcast.service import BroadcastService
 from broker.channels.service import ChannelService
 from broker.config import VERSION, Config
@@ -15,6 +16,7 @@ from broker.core.housekeeping import Housekeeping
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
 from broker.core.rate_limits import TakeoverLimiter
+from broker.core.read_permissions import ReadPermissions
 from broker.core.router import Router
 from broker.core.service import Service
 from broker.core.state import Core
@@ -120,7 +122,10 @@ def build_core(
         queue_qos_0=limits.queue_qos_0,
     )
     sessions = SessionManager(context)
-    router = Router(tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow)
+    read_permissions = ReadPermissions(hooks, access, tree, clock) if hooks.has_user_may_receive else None
+    router = Router(
+        tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, read_permissions
+    )
     flush_pending = PendingMessages()
     publishing = PublishPipeline(
         config=config,
@@ -161,6 +166,8 @@ def build_core(
 def configured_hooks(config: Config) -> list[HookBase]:
     """Return the enabled built-in hooks. They run last, so they never record a refused message."""
     hooks: list[HookBase] = []
+    if config.acl.file:
+        hooks.append(AclFile(config.acl.file))
     if config.dedup.enabled:
         hooks.append(Dedup(config.dedup.maximum_producers))
     if config.message_log.path:

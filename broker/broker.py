@@ -19,6 +19,7 @@ from broker.assembly import build_core, build_services, open_store
 from broker.broadcast.service import BroadcastService
 from broker.config import Config
 from broker.core.housekeeping import begin_sweep
+from broker.core.revocation import refresh_permissions
 from broker.core.service import Service
 from broker.core.source import PROGRAM
 from broker.errors import (
@@ -407,16 +408,11 @@ class Broker:
         return True
 
     def ask_again(self, client_id: str | None = None) -> None:
-        """Clear the cached `may_publish` permissions of one client, or of all clients."""
+        """Apply changed permissions to one client, or to all clients, including their queued messages."""
         if (loop := self._loop) and runs_in_other_thread(loop):
             block_on_loop(loop, partial(self.ask_again, client_id))
             return
-        self._core.flush_pending()
-        access = self._core.access
-        if client_id is None:
-            access.invalidate()
-        elif client := access.find(client_id):
-            access.invalidate(client.info)
+        refresh_permissions(self._core, client_id)
 
     async def delete_session(self, client_id: str) -> bool:
         """Close a client's connection and end its session. Return False if there is no session.

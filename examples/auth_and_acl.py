@@ -1,6 +1,7 @@
 """Users, passwords and who may use which topics, by a hook.
 
 Each user owns the topics below `users/<name>/`, and everybody may read `public/#`.
+docs/acl.md shows how to write such rules in a file instead.
 
     python examples/auth_and_acl.py
     mosquitto_sub -u ada -P lovelace -t 'users/ada/#' -t 'public/#' -v
@@ -33,8 +34,12 @@ class Users(HookBase):
         """Asked once for each connection and topic: after a change of rules, `broker.ask_again()`."""
         return topic_name.startswith(f"users/{client.user_name}/")
 
+    def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
+        """Also covers retained messages and offline sessions."""
+        return topic_name.startswith((f"users/{user_name}/", "public/"))
+
     async def on_subscribe(self, client: ClientInfo, request: SubscribeRequest) -> SubscribeRequest:
-        if not request.topic_filter.startswith((f"users/{client.user_name}/", "public/")):
+        if not request.plain_filter.startswith((f"users/{client.user_name}/", "public/")):
             raise NotAuthorized(f"{client.user_name} subscribes to {request.topic_filter}")
         return request
 

@@ -31,7 +31,7 @@ class ResponseLink:
         self._properties = {} if correlation is None else {"correlation_data": correlation}
 
     def subscription(self) -> Subscription | None:
-        matches = self._core.tree.match(self._topic_name).direct
+        matches = self._core.router.recipients(self._topic_name).direct
         return next((each for each in matches if each.subscriber is self._session), None)
 
     def send_text(self, text: str) -> None:
@@ -79,7 +79,7 @@ class Bridge(TopicSink):
 
     def check(self, source: Source, message: Message) -> None:
         if ResponseLink(self._core, _requesting_session(source, message), message).subscription() is None:
-            raise _refusal("subscribe to the Response Topic before sending a channel request")
+            raise _refusal("subscribe to a Response Topic that you may read before sending a channel request")
         maximum = self._core.config.channels.maximum_message_size
         if len(message.payload) > maximum:
             raise QuotaExceeded(f"the request is larger than {maximum} bytes (channels.maximum_message_size)")

@@ -12,6 +12,7 @@ from functools import cache
 from operator import attrgetter
 from typing import Annotated, Any, ClassVar
 
+from broker.config.acl import Acl as Acl
 from broker.config.broadcast import Broadcast as Broadcast
 from broker.config.channels import Channels as Channels
 from broker.config.dedup import Dedup as Dedup
@@ -63,6 +64,7 @@ class Config(Section):
     transport: Transport = field(default_factory=Transport)
     tls: Tls = field(default_factory=Tls)
     websocket: WebSocket = field(default_factory=WebSocket)
+    acl: Acl = field(default_factory=Acl)
     store: Store = field(default_factory=Store)
     channels: Channels = field(default_factory=Channels)
     queues: Queues = field(default_factory=Queues)

@@ -26,7 +26,7 @@ class PermissionCache:
     Sets are cleared in place because the fast lane may hold a reference.
     """
 
-    __slots__ = ("_allowed", "_contexts", "_count", "_invalidations", "_methods")
+    __slots__ = ("_allowed", "_contexts", "_count", "_invalidations", "_methods", "restored_wills")
 
     def __init__(self, methods: tuple[HookMethod, ...], contexts: HookContexts) -> None:
         """*methods* are the `may_publish` handlers."""
@@ -35,6 +35,7 @@ class PermissionCache:
         self._allowed: dict[ClientInfo, set[bytes]] = {}  # holds no empty sets
         self._count = 0  # topics in all sets
         self._invalidations = 0
+        self.restored_wills: dict[str, bool] = {}  # answers from before the restart, by ClientID
 
     def __len__(self) -> int:
         """Return the number of cached permissions."""
@@ -57,7 +58,12 @@ class PermissionCache:
 
     def check_uncached(self, client: ClientInfo, topic_name: str) -> None:
         """Like `check`, but without reading or updating the cache."""
+        earlier_answer = self.restored_wills.get(client.client_id) if client.restored else None
+        if earlier_answer is False:
+            raise NotAuthorized("may_publish refused the will before the restart")
         for method in self._methods:
+            if earlier_answer and not _checks_restored_wills(method):
+                continue
             try:
                 result = self._contexts.select(client).run(method.call, client, topic_name)
                 if inspect.iscoroutine(result):
@@ -101,3 +107,8 @@ class PermissionCache:
             topics.clear()
         self._allowed.clear()
         self._count = 0
+
+
+def _checks_restored_wills(method: HookMethod) -> bool:
+    hook = getattr(method.call, "__self__", None)
+    return bool(getattr(hook, "checks_restored_wills", False))

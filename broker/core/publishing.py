@@ -225,6 +225,15 @@ class PublishPipeline:
             self._access.check_publish(source, topic_name)
             await self._hooks.on_publish(info, message.with_(topic_name=topic_name))
 
+    def may_publish(self, source: Source, topic_name: str) -> bool:
+        """Return True if the `may_publish` hooks allow each topic that *topic_name* stands for."""
+        try:
+            for each in _permission_topics(self._sinks_for(topic_name), topic_name):
+                self._access.check_publish(source, each)
+        except MqttError:
+            return False
+        return True
+
     def check_topic(self, topic_name: str) -> None:
         """Raise TopicNameInvalid if the settings forbid clients to use this well-formed Topic Name."""
         if topic_name[0] == "$" and not self._is_open_to_clients(topic_name):
@@ -332,7 +341,9 @@ class PublishPipeline:
             if self._journal.failure is not None and (needs_store or self._would_be_stored(message)):
                 self._journal.check_writable()
             if needs_check(self._context, message):
-                check_room(self._context, self._tree.match(message.topic_name), message, source.session)
+                check_room(
+                    self._context, self._router.recipients(message.topic_name), message, source.session
+                )
         if message.retain:
             self._router.check_retained_quota(message)
         for sink in sinks:
@@ -341,7 +352,7 @@ class PublishPipeline:
     def _would_be_stored(self, message: Message) -> bool:
         if message.retain and not self._hooks.has_store_retained:
             return True
-        route = self._tree.match(message.topic_name)
+        route = self._router.recipients(message.topic_name)
         subscribers = [subscription.subscriber for subscription in route.direct]
         subscribers += [member for group in route.groups for member, _ in group]
         return any(isinstance(each, Session) and each.state_recorder is not None for each in subscribers)
@@ -616,7 +627,11 @@ class PublishPipeline:
 
     def bypass_route(self, topic_name: str) -> Route[Any] | None:
         """Return the recipients if `can_bypass`. The answer holds until `tree.generation` changes."""
-        return self._tree.match(topic_name) if self.can_bypass(topic_name) else None
+        if not self.can_bypass(topic_name):
+            return None
+        route = self._tree.match(topic_name)  # `Router.recipients`, inlined for topics that are used once
+        permissions = self._router.read_permissions
+        return route if permissions is None else permissions.restrict(route, topic_name)
 
     def run_sink(self, topic_name: str) -> TopicSink | None:
         """Return the sink whose `write_run` can replace the pipeline, because nothing else would act."""

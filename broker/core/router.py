@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from broker.core.read_permissions import ReadPermissions
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained
 from broker.session.flow_control import FlowControl
 from broker.store.base import RetainedStore
 from broker.topic.shared import Choice, SharedGroup
 from broker.topic.subscription import Subscriber, Subscription
-from broker.topic.tree import SubscriptionTree
+from broker.topic.tree import Route, SubscriptionTree
 
 DropCallback = Callable[[str, Message | None, str], None]  # client_id, message, reason
 
@@ -28,8 +29,10 @@ class Router:
         dropped: DropCallback,
         shared_choice: Choice = "round_robin",
         flow: FlowControl | None = None,
+        read_permissions: ReadPermissions | None = None,
     ) -> None:
         self.tree = tree
+        self.read_permissions = read_permissions
         self.retained = retained
         self._hooks = hooks
         self._clock = clock
@@ -47,6 +50,8 @@ class Router:
         route = self.tree.routes.get(topic_name)
         if route is None:
             route = self.tree.match(topic_name)
+        if self.read_permissions is not None:
+            route = route.permitted or self.read_permissions.restrict(route, topic_name)
         if self._overflowed:
             self._overflowed.clear()
         has_hooks = self._has_delivery_hooks
@@ -66,6 +71,15 @@ class Router:
             message.forget_frames()
         return route.size > 0
 
+    def recipients(self, topic_name: str) -> Route[Any]:
+        """Return the matching subscribers that may receive the topic."""
+        route = self.tree.match(topic_name)
+        return route if self.read_permissions is None else self.read_permissions.restrict(route, topic_name)
+
+    def may_receive(self, subscriber: Subscriber, topic_name: str) -> bool:
+        """Return the cached answer of `user_may_receive`."""
+        return self.read_permissions is None or self.read_permissions.allows(subscriber, topic_name)
+
     def _deliver_to_group(self, group: SharedGroup[Any], message: Message) -> None:
         chosen = group.choose(message, None, self._shared_choice, message.client_id)
         if chosen is None:
@@ -78,13 +92,18 @@ class Router:
             member.deliver(message, subscription)
 
     def deliver(self, subscriber: Subscriber, message: Message, subscription: Subscription) -> None:
-        """Deliver a message to one subscriber, if the delivery hooks allow it."""
+        """Deliver a message to one subscriber, if its permissions and the delivery hooks allow it."""
+        if self.read_permissions is not None and not self.may_receive(subscriber, message.topic_name):
+            return
         allowed = self.apply_delivery_hooks(subscriber.client_id, message)
         if allowed is not None:
             subscriber.deliver(allowed, subscription)
 
     def apply_delivery_hooks(self, client_id: str, message: Message) -> Message | None:
-        """Run `can_read` and `on_publish_deliver`. Return the message to send, or None if it was dropped."""
+        """Run `can_read` and `on_publish_deliver`. Return the message to send, or None if it was dropped.
+
+        The caller must have checked `may_receive`.
+        """
         if not self._has_delivery_hooks:
             return message
         hooks = self._hooks
@@ -111,16 +130,27 @@ class Router:
         for delivery in deliveries:
             message = delivery.message.original or delivery.message
             group = self.tree.group(delivery.shared_filter)
-            chosen = group.choose(message, leaver) if group is not None else None
             if message.expires_at is not None and message.expires_at <= self._clock():
                 self._dropped(leaver.client_id, message, "expired")
-            elif chosen is not None:
-                member, subscription = chosen
-                self.deliver(member, message, subscription)
+            elif self.pass_to_other_member(leaver, delivery):
+                continue
             elif group is not None and any(member is leaver for member, _ in group):
                 leaver.requeue(delivery)
             else:
                 self._dropped(leaver.client_id, delivery.message, "no_shared_member")
+
+    def pass_to_other_member(self, leaver: Any, delivery: Any) -> bool:
+        """Give a shared delivery to another member of its group. Return False if none can take it."""
+        message = delivery.message.original or delivery.message
+        group = self.tree.group(delivery.shared_filter)
+        if group is None:
+            return False
+        if self.read_permissions is not None:
+            group = group.subset(lambda member: self.may_receive(member, message.topic_name))
+        chosen = group.choose(message, leaver)
+        if chosen is not None:
+            self.deliver(chosen[0], message, chosen[1])
+        return chosen is not None
 
     # ---- retained messages
 

@@ -11,12 +11,13 @@ from broker.config import Limits
 from broker.core.router import Router
 from broker.core.source import Source
 from broker.errors import MqttError, NotAuthorized, QuotaExceeded, TopicFilterInvalid
+from broker.hook.base import ClientInfo
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained
 from broker.packet.packets import NO_PROPERTIES, Properties, SubscribeRequest
 from broker.session.context import SessionContext
 from broker.session.session import Session
-from broker.topic.name import check_topic_filter, levels, split_share
+from broker.topic.name import check_topic_filter, has_wildcard, levels, split_share
 from broker.topic.subscription import Subscriber, Subscription, footprint
 
 PROVIDED_CHUNK_MESSAGES = 256
@@ -124,7 +125,23 @@ class Subscriptions:
                     granted, topic_filter=_restore_prefix(requested, shown, granted.topic_filter)
                 )
         self._check_filter(request.topic_filter)
+        if info is not None:
+            self._check_readable(info, request.topic_filter)
         return request
+
+    def _check_readable(self, info: ClientInfo, topic_filter: str) -> None:
+        """Refuse a queue or stream that the client may not read, because subscribing creates or moves state.
+
+        Ordinary MQTT filters are granted, as in mosquitto, and the router filters their messages.
+        """
+        permissions = self._router.read_permissions
+        if permissions is None:
+            return
+        providers = self._providers_for(topic_filter)
+        for provider in providers:
+            topic_filter = provider.permission_filter(topic_filter)
+        if (_is_exclusive(providers) or info.protocol != "mqtt") and not has_wildcard(topic_filter):
+            permissions.check(info, split_share(topic_filter)[1])
 
     def _check_filter(self, topic_filter: str) -> None:
         check_topic_filter(topic_filter)

@@ -38,6 +38,7 @@ class LocalSubscription:
         broker_loop: Callable[[], asyncio.AbstractEventLoop | None] = lambda: None,
     ) -> None:
         self.client_id = client_id
+        self.is_program = True  # exempt from `user_may_receive`
         self._maximum = maximum
         self._budget = budget
         self._dropped = dropped

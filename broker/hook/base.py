@@ -39,6 +39,7 @@ class ClientInfo(ContextOwner):
     bytes_sent: int = 0
     dropped: int = 0  # messages to or from this connection that have been dropped so far
     protocol: str = "mqtt"  # the front end that the client uses
+    restored: bool = False  # rebuilt for a will after a restart; only the names and version are known
     _user_properties: list[tuple[str, str]] | None = field(default=None, init=False, repr=False)
     _attributes: dict[str, Any] | None = field(default=None, init=False, repr=False)
 
@@ -132,7 +133,7 @@ class BrokerApi(Protocol):
     ) -> bool: ...
 
     def ask_again(self, client_id: str | None = None) -> None:
-        """Clear the cached `may_publish` permissions of one client, or of all clients."""
+        """Apply changed permissions to one client, or to all clients, including their queued messages."""
 
 
 class HookBase:
@@ -145,6 +146,7 @@ class HookBase:
 
     id: str = ""  # the hook's name in logs; defaults to the class name
     holds: bool = True  # on_taken may hold acknowledgements; False lets the fast lane take QoS 1 and 2
+    checks_restored_wills: bool = False  # may_publish needs only the names, so ask it again after a restart
 
     async def init(self, broker: BrokerApi) -> None:
         """Set up the hook before the first connection. An exception prevents the broker from starting."""
@@ -211,6 +213,14 @@ class HookBase:
     def on_publish_deliver(self, client_id: str, message: Message) -> Message:
         """Return the message to deliver to this client."""
         return message
+
+    def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
+        """Return True if the client, which may be offline, may receive the topic, otherwise False.
+
+        Both answers are cached until `BrokerApi.ask_again` is called, which makes this much cheaper than
+        `can_read`. It runs while a message is being routed, so it must not call the broker.
+        """
+        return True
 
     def can_read(self, client_id: str, topic_name: str) -> bool:
         """Return True if this client may receive the topic, otherwise False. Runs for every delivery."""
@@ -307,6 +317,7 @@ EVENTS = (
     "on_accepted",
     "on_taken_back",
     "on_publish_deliver",
+    "user_may_receive",
     "can_read",
     "on_session_created",
     "on_session_resumed",

@@ -76,6 +76,7 @@ class Hooks:
         self._max_expiry_seconds = max_expiry_seconds  # limits.message_expiry_interval; 0 means no limit
         self.contexts = HookContexts()
         self.outside_task = False  # true while the caller runs in an I/O callback instead of a task
+        self.is_rechecking = False  # true while `ask_again` calls hooks, which may call it in turn
         lists = {event: methods_for_event(self._hooks, event) for event in EVENTS}
         self._on_connect = lists["on_connect"]
         self._on_auth = lists["on_auth"]
@@ -95,6 +96,7 @@ class Hooks:
         )
         self._on_taken_back = lists["on_taken_back"]
         self._on_publish_deliver = lists["on_publish_deliver"]
+        self._user_may_receive = lists["user_may_receive"]
         self._can_read = lists["can_read"]
         self._on_session_created = lists["on_session_created"]
         self._on_session_resumed = lists["on_session_resumed"]
@@ -134,6 +136,7 @@ class Hooks:
         self.checks_publish = self.inspects_publish or bool(self.may_publish)
         self.inspects_delivery = bool(self._on_publish_deliver or self._can_read)
         self.has_on_publish_deliver = bool(self._on_publish_deliver)
+        self.has_user_may_receive = bool(self._user_may_receive)
         self.has_can_read = bool(self._can_read)
         self.replaces_retained_store = bool(self._store_retained or self._get_retained)
         self.has_store_retained = bool(self._store_retained)
@@ -322,6 +325,22 @@ class Hooks:
         return message
 
     # ---- all must pass
+
+    def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
+        """Return True only if every hook returns True, and None if one fails."""
+        for method in self._user_may_receive:
+            try:
+                result = self.contexts.initial.copy().run(method.call, user_name, client_id, topic_name)
+            except MqttError:
+                return False
+            except (Exception, asyncio.CancelledError):
+                log_hook_failure(method)
+                return None
+            if result is not True:
+                if not is_refusal(result):
+                    warn_once(method, result, "so the topic is not delivered; return True or False")
+                return False
+        return True
 
     def can_read(self, client_id: str, topic_name: str) -> bool:
         """Return True only if every hook returns True."""

@@ -62,6 +62,9 @@ class RetainedFeed:
                 chunk = chunk[count:]
                 if may_be_stale:
                     messages = self._core.router.still_retained(messages)
+                if self._core.router.read_permissions is not None:
+                    cost += len(messages)
+                    messages = [each for each in messages if self._may_receive(each)]
                 singles, batch_cost = self._send_batch(messages)
                 cost += batch_cost
                 if cost:
@@ -72,6 +75,9 @@ class RetainedFeed:
                 may_be_stale = True
             if cost:
                 yield cost
+
+    def _may_receive(self, retained: Retained) -> bool:
+        return self._core.router.may_receive(self._session, as_message(retained).topic_name)
 
     def _is_subscribed(self) -> bool:
         session = self._session
@@ -141,6 +147,8 @@ class RetainedFeed:
             yield 0
         is_own = subscription.no_local and message.client_id == session.client_id
         if is_own or not self._is_subscribed() or not router.still_retained([retained]):
+            return
+        if router.read_permissions is not None and not self._may_receive(message):  # revoked while waiting
             return
         if message.expires_at is None or message.expires_at > self._core.clock():
             allowed = router.apply_delivery_hooks(session.client_id, message)

@@ -11,7 +11,9 @@ import logging
 from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any
 
+from broker.core.revocation import mark_restored_session
 from broker.core.source import Sender
+from broker.core.will_permissions import restore_will_permissions, save_will_permission
 from broker.errors import (
     DisconnectedByClient,
     MqttError,
@@ -157,6 +159,8 @@ def _end_or_keep(
 ) -> Awaitable[None] | None:
     if client.disconnected_normally:
         session.set_will(None)
+    if core.access.permissions is not None and (session.will is None or session.will.delay):
+        save_will_permission(core, session)
     if session.expiry_interval == 0:
         return end_session(core, session)
     return _keep_session(core, session, closed_at)
@@ -218,15 +222,16 @@ async def publish_will(core: MqttState, session: Session) -> None:
         return
     source = Sender("will", session.client_id, info if isinstance(info, ClientInfo) else None)
     await core.publishing.publish_will(source, will.message.with_())
+    save_will_permission(core, session)
     session.save()
 
 
 async def detach_restored_sessions(core: MqttState, connected: Iterable[Session]) -> None:
     """Treat the sessions that were *connected* when the broker crashed as if their clients had just left."""
     now = core.clock()
+    restore_will_permissions(core)
     for session in core.sessions:
-        if session.will is not None:  # hooks need to know whose will it is
-            session.will_client_info = ClientInfo(session.client_id, session.version, session.user_name)
+        mark_restored_session(core, session)
     for session in connected:
         async with core.turns.lock(session.client_id):
             if session.state_recorder is None:

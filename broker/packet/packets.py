@@ -183,6 +183,16 @@ class SubscribeRequest:
     retain_as_published: bool = False
     retain_handling: int = 0
 
+    @property
+    def share_name(self) -> str:
+        """The NAME of a `$share/NAME/FILTER` subscription, or "" if it is not shared."""
+        return self.topic_filter.split("/", 2)[1] if self.topic_filter.startswith("$share/") else ""
+
+    @property
+    def plain_filter(self) -> str:
+        """The filter without any `$share/NAME/`. Access rules should check this one."""
+        return self.topic_filter.removeprefix(f"$share/{self.share_name}/")
+
 
 @dataclass(slots=True)
 class Subscribe:

@@ -100,6 +100,11 @@ class Delivery:
         self.sequence = sequence
 
     @property
+    def published_topic(self) -> str:
+        """The topic before `on_publish_deliver` changed it. Permissions refer to this one."""
+        return (self.message.original or self.message).topic_name
+
+    @property
     def can_join_run(self) -> bool:
         """True if a SentRun can represent this delivery without losing information."""
         if self.retain or self.subscription_ids or self.shared_filter or self.record is not None:

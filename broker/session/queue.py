@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
+from enum import IntEnum
 from typing import Final
 
 from broker.packet.enums import Version
@@ -26,12 +27,20 @@ from broker.session.will import PendingWill
 EXPIRY_SCAN_PAUSE_SECONDS: Final = 0.01  # for each 1,000 queued messages
 
 
+class Recheck(IntEnum):
+    """Which hooks must allow the waiting messages again when the session resumes."""
+
+    NONE = 0
+    USER = 1  # only `user_may_receive`; after a restart, `can_read` may not know the client yet
+    ALL_HOOKS = 2
+
+
 class OptionalSessionState:
     """Fields that most sessions never set. Those sessions share EMPTY_SESSION_STATE to save memory."""
 
     __slots__ = (
         "disconnect_slow", "extra_run_messages", "qos_0_span", "queue_expires_at", "queued_qos_0",
-        "shared_filters", "source", "will", "will_client_info", "will_due",
+        "recheck", "shared_filters", "source", "will", "will_client_info", "will_due",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -42,6 +51,7 @@ class OptionalSessionState:
         self.source: DeliverySource | None = None
         self.queue_expires_at = NEVER
         self.disconnect_slow = False
+        self.recheck = Recheck.NONE
         self.will: PendingWill | None = None
         self.will_due = NEVER
         self.will_client_info: object = None
@@ -49,7 +59,7 @@ class OptionalSessionState:
     @property
     def is_empty(self) -> bool:
         """True if EMPTY_SESSION_STATE can replace this object."""
-        if self.extra_run_messages or self.queued_qos_0 or self.shared_filters:
+        if self.extra_run_messages or self.queued_qos_0 or self.shared_filters or self.recheck:
             return False
         if self.queue_expires_at != NEVER or self.disconnect_slow or self.source is not None:
             return False
@@ -235,12 +245,16 @@ class SessionQueue:
             if entry.qos == 0:
                 self.optional.queued_qos_0 -= 1
             return entry
-        self._adjust_run_messages(1 - entry.count)
-        deliveries = list(entry.deliveries())
-        if entry.stored_part is not None:
-            entry.stored_part.replace_with_deliveries(deliveries)
-        self.queue.extendleft(reversed(deliveries))
+        self.queue.extendleft(reversed(self._expand_queued_run(entry)))
         return self._pop_next()
+
+    def _expand_queued_run(self, run: QueuedRun) -> list[Delivery]:
+        """Return the deliveries that the caller must put in the place of *run*."""
+        self._adjust_run_messages(1 - run.count)
+        deliveries = list(run.deliveries())
+        if run.stored_part is not None:
+            run.stored_part.replace_with_deliveries(deliveries)
+        return deliveries
 
     def start_queued_run(self, version: Version) -> tuple[SentRun | None, int]:
         """Put the front of the queue in flight as a run. The queue must not be empty.
@@ -364,6 +378,22 @@ class SessionQueue:
         filters = {shared_filter} if shared_filter else set(queued_filters)
         queued_filters.difference_update(filters)
         removed = self._pop_matching(lambda delivery: delivery.shared_filter in filters)
+        for delivery in removed:
+            self._release(delivery)
+        return removed
+
+    def _pop_queued_on(self, topic_names: set[str]) -> list[Delivery]:
+        """Remove and return the queued messages on these topics, expanding the runs that have any."""
+        expanded: deque[Delivery | QueuedRun] = deque()
+        for entry in self.queue:
+            if isinstance(entry, Delivery) or topic_names.isdisjoint(entry.topic_names()):
+                expanded.append(entry)
+            else:
+                expanded.extend(self._expand_queued_run(entry))
+        self.queue = expanded
+        if self.optional.queued_qos_0:
+            self.optional.qos_0_span = len(expanded)
+        removed = self._pop_matching(lambda delivery: delivery.published_topic in topic_names)
         for delivery in removed:
             self._release(delivery)
         return removed

@@ -23,7 +23,14 @@ from typing import Any, Final, Protocol
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Publish
-from broker.packet.raw import convert_publishes, measure_publish, renumber, renumber_each, topic_size
+from broker.packet.raw import (
+    convert_publishes,
+    measure_publish,
+    packet_bounds,
+    renumber,
+    renumber_each,
+    topic_size,
+)
 from broker.packet.reader import PacketReader
 from broker.session.delivery import WAIT_PUBACK, WAIT_PUBCOMP, WAIT_PUBREC, Delivery, DeliveryState
 
@@ -302,6 +309,16 @@ class QueuedRun:
         sent = SentRun(first_packet_id, self.count, packets, self.cost, self.client_id, is_v5, 0.0)
         sent.stored_part = self.stored_part
         return sent
+
+    def topic_names(self) -> set[str]:
+        """Return the distinct topics, without decoding the messages."""
+        packets = self.packets
+        topics = set()
+        end = self._start
+        for _ in range(self.count):
+            start, end = packet_bounds(packets, end)
+            topics.add(packets[start + 2 : start + 2 + (packets[start] << 8 | packets[start + 1])])
+        return {topic.decode() for topic in topics}
 
     def deliveries(self) -> Iterator[Delivery]:
         """Yield a queued Delivery for each message."""

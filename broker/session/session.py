@@ -297,6 +297,36 @@ class Session(SessionQueue):
         self.inflight.finish(delivery)
         self._release(delivery)
 
+    # ---- withdrawing messages
+
+    def unsent_topics(self) -> set[str]:
+        """Return the topics of the messages that wait to be sent or resent."""
+        topic_names = {delivery.published_topic for delivery in self._publishes_to_resend()}
+        for entry in self.queue:
+            if isinstance(entry, Delivery):
+                topic_names.add(entry.published_topic)
+            else:
+                topic_names.update(entry.topic_names())
+        return topic_names
+
+    def pop_unsent(self, topic_names: set[str]) -> list[Delivery]:
+        """Remove and return the messages on these topics that wait to be sent or resent."""
+        withdrawn = [each for each in self._publishes_to_resend() if each.published_topic in topic_names]
+        source = self.optional.source
+        for delivery in withdrawn:
+            if delivery.qos == 1:
+                self.abandon(delivery)
+            else:  # the client may remember the packet ID, so it still gets a PUBREL
+                delivery.state = WAIT_PUBCOMP
+                if delivery.record is not None:
+                    delivery.record.update_delivery(delivery)
+            if source is not None:
+                source.acknowledged(delivery, ReasonCode.NOT_AUTHORIZED)
+        return withdrawn + self._pop_queued_on(topic_names)
+
+    def _publishes_to_resend(self) -> list[Delivery]:
+        return [delivery for delivery in self.inflight.resend if delivery.state not in (WAIT_PUBCOMP, DONE)]
+
     # ---- acknowledgements from the client
 
     def acknowledge(self, packet_id: int, packet: PacketType, reason_code: int) -> Delivery | None:

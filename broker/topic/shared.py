@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import IntEnum
 from itertools import chain
 from typing import Any, Generic, Literal, TypeVar
@@ -31,7 +31,7 @@ class SharedGroup(Generic[S]):
     that only grows or gets holes, and a race of two threads can at worst give one member two turns.
     """
 
-    __slots__ = ("_next", "_places", "_ring", "share_name", "topic_filter")
+    __slots__ = ("_next", "_places", "_ring", "_whole", "share_name", "topic_filter")
 
     def __init__(self, share_name: str, topic_filter: str) -> None:
         self.share_name = share_name
@@ -39,6 +39,7 @@ class SharedGroup(Generic[S]):
         self._ring: list[tuple[S, Subscription] | None] = []  # None: a hole where a member left
         self._places: dict[S, int] = {}
         self._next = 0
+        self._whole: SharedGroup[S] | None = None  # the group of which this is a subset
 
     def __len__(self) -> int:
         return len(self._places)
@@ -95,6 +96,8 @@ class SharedGroup(Generic[S]):
                     break
         if chosen is not None:
             self._next = place + 1
+            if self._whole is not None:  # a subset may be used only once, and the next must continue here
+                self._whole._next = place + 1
         return chosen
 
     def _start(self, choice: Choice, key: str) -> int:
@@ -103,6 +106,18 @@ class SharedGroup(Generic[S]):
         if choice == "hash" and self._ring:
             return crc32(key.encode()) % len(self._ring)
         return self._next
+
+    def subset(self, includes: Callable[[S], bool]) -> SharedGroup[S]:
+        """Return a group of only some members. It is valid until a member joins or leaves."""
+        places = {member: place for member, place in self._places.items() if includes(member)}
+        if len(places) == len(self._places):
+            return self
+        subset: SharedGroup[S] = SharedGroup(self.share_name, self.topic_filter)
+        subset._ring = [entry if entry is not None and entry[0] in places else None for entry in self._ring]
+        subset._places = places
+        subset._next = self._next
+        subset._whole = self
+        return subset
 
     def others(self, subscriber: S) -> Iterator[tuple[S, Subscription]]:
         """The members except *subscriber*."""

@@ -11,7 +11,7 @@ from broker.topic.name import has_wildcard, split_share
 from broker.topic.shared import SharedGroup
 from broker.topic.subscription import Subscriber, Subscription, merge
 
-__all__ = ["Route", "Subscriber", "Subscription", "SubscriptionTree"]
+__all__ = ["Route", "Subscriber", "Subscription", "SubscriptionTree", "WildcardFilters"]
 
 S = TypeVar("S", bound=Subscriber)
 
@@ -32,7 +32,7 @@ class Route(Generic[S]):
     `valid` turns False once a subscription changed that could matter: whoever keeps a Route checks it.
     """
 
-    __slots__ = ("direct", "groups", "size", "valid")
+    __slots__ = ("direct", "groups", "permitted", "size", "valid")
 
     def __init__(
         self, direct: tuple[Subscription, ...], groups: tuple[SharedGroup[S], ...], size: int
@@ -41,6 +41,7 @@ class Route(Generic[S]):
         self.groups = groups  # each gives one copy to the member it chooses
         self.size = size  # subscriptions and groups that it is made of
         self.valid = True
+        self.permitted: Route[S] | None = None  # cached by `ReadPermissions.restrict`
 
 
 class SubscriptionTree(Generic[S]):
@@ -73,7 +74,7 @@ class SubscriptionTree(Generic[S]):
         self._cached_subscriptions = 0
         # By filter without share prefix. Most filters have one subscription: it stands here itself.
         self._held: dict[str, Subscription | _Crowd[S]] = {}
-        self._wildcards = _Wildcards()
+        self._wildcards = WildcardFilters()
 
     def __len__(self) -> int:
         return self.count
@@ -116,6 +117,12 @@ class SubscriptionTree(Generic[S]):
     def advance_generation(self) -> None:
         """Expire the caches that depend on `generation`, although no subscription has changed."""
         with self._lock:
+            self.generation += 1
+
+    def forget_routes(self) -> None:
+        """Expire every Route and the caches built from them."""
+        with self._lock:
+            self._forget_all()
             self.generation += 1
 
     def group(self, topic_filter: str) -> SharedGroup[S] | None:
@@ -299,7 +306,7 @@ class _Node:
         self.rest: str | None = None
 
 
-class _Wildcards:
+class WildcardFilters:
     """The filters that have wildcards, by Topic Name. No recursion: a filter has up to 65,536 levels."""
 
     __slots__ = ("_root",)

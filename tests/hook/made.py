@@ -44,7 +44,7 @@ def boom(*args: Any) -> Any:
     raise RuntimeError("boom")
 
 
-ASKED_AT_ONCE = ("can_read", "may_publish")
+ASKED_AT_ONCE = ("user_may_receive", "can_read", "may_publish")
 OF_THE_STORE = ("on_store_failed", "on_store_recovered")
 OF_A_MESSAGE = ("on_accepted", "on_taken_back")
 TOLD_AT_ONCE = (

@@ -160,7 +160,7 @@ def test_a_hook_that_fails_touches_nobody_else(
     """Client "bad" alone meets the failure; the bystander's service goes on before, during and after."""
 
     def only_for_bad(*args: Any) -> Any:
-        who = getattr(args[0], "client_id", args[0])
+        who = args[1] if event == "user_may_receive" else getattr(args[0], "client_id", args[0])
         bad = who in ("bad", "bad/t") or (event == "store_retained" and args[0].topic_name == "bad/t")
         if bad:
             return failure()

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from broker.core.access import check_user_name
+from broker.core.revocation import refresh_permissions
 from broker.errors import (
     BadAuthenticationMethod,
     NotAuthorized,
@@ -107,6 +108,7 @@ async def _finish_reauthentication(core: MqttState, client: Client, new_user_nam
         if client.session is not None:
             client.session.user_name = new_user_name
             client.session.save()
+        refresh_permissions(core, client.client_id)
     if protocol.re_check_subscriptions:
         await reauthorize_subscriptions(core, client)
 

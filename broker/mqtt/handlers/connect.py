@@ -9,7 +9,9 @@ from typing import Any
 
 from broker.config import Limits
 from broker.core.access import check_assigned_client_id
+from broker.core.revocation import check_resumed_session
 from broker.core.source import Sender
+from broker.core.will_permissions import save_will_permission
 from broker.errors import (
     ClientIdentifierNotValid,
     ImplementationSpecificError,
@@ -327,6 +329,7 @@ def _attach_session(
     if core.hooks.has_hooks:
         session.will_client_info = None if will is None else client.info
         client.info.session_expiry_interval = session.expiry_interval
+    previous_user_name = session.user_name
     session.user_name = client.user_name
     session.version = client.version
     attach_recorder(session, core.journal)
@@ -344,6 +347,8 @@ def _attach_session(
     core.access.count_user(client, client.user_name)
     client.phase = Phase.CONNECTED
     client.mark_authenticated()
+    if core.access.permissions is not None:
+        save_will_permission(core, session)
     if packet.version is Version.MQTT_5:
         connack_properties.update(_server_properties(core, client, packet, session))
     if core.journal.failure is None:
@@ -351,6 +356,8 @@ def _attach_session(
     client.send(Connack(present and packet.version is not Version.MQTT_3_1, 0, connack_properties))
     log_connected(client, present)
     if core.hooks.has_hooks:
+        if present:
+            check_resumed_session(core, session, previous_user_name)
         core.hooks.on_connack(client.info, 0, present)
         core.hooks.on_session(session.client_id, "resumed" if present else "created", session.queued_count)
     session.send_pending()

@@ -1,0 +1,1 @@
+"""Access rules in the format of mosquitto's ACL files. See docs/acl.md."""

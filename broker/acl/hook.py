@@ -1,0 +1,45 @@
+"""The hook behind the `acl.file` setting."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from broker.acl.file import read_rules
+from broker.acl.report import describe_rules, find_mistakes
+from broker.acl.rules import RuleSet
+from broker.hook.base import ClientInfo, HookBase
+
+
+class AclFile(HookBase):
+    """Enforces an ACL file in mosquitto's format. `Broker.reload` reads it again."""
+
+    checks_restored_wills = True
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        """Read the file. Raise ConfigError if it is missing or invalid."""
+        self.path = os.path.abspath(os.path.expanduser(path))
+        self._rule_set = RuleSet(read_rules(self.path))
+
+    def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
+        return self._rule_set.allows("write", client.user_name, client.client_id, topic_name)
+
+    def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
+        return self._rule_set.allows("read", user_name, client_id, topic_name)
+
+    def prepare_reload(self) -> Callable[[], None]:
+        """Read the file and return a function that puts its rules in force. Raise ConfigError."""
+        rule_set = RuleSet(read_rules(self.path))
+
+        def apply() -> None:
+            self._rule_set = rule_set
+
+        return apply
+
+    def describe_access(self) -> list[str]:
+        """Return a summary of the rules."""
+        return describe_rules(self._rule_set.rules)
+
+    def access_warnings(self, users: frozenset[str] | None) -> list[str]:
+        """Return likely mistakes. *users* are all names that can log in, or None if they are unknown."""
+        return find_mistakes(self.path, self._rule_set.rules, users)

@@ -1,0 +1,16 @@
+"""The [acl] section."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from broker.config.schema import FilePath, Section
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Acl(Section):
+    """Restricts the topics that each user may read and write. See [acl.md](acl.md)."""
+
+    file: FilePath = ""
+    """Access rules in the format of mosquitto's `acl_file`. Whatever they do not grant is denied. Without a
+    file, every client may use every topic."""

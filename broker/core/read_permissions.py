@@ -1,0 +1,94 @@
+"""Caches the answers of `user_may_receive`, and removes refused subscribers from routes.
+
+Each route keeps its filtered copy, so a message on a known topic needs no check. The individual answers are
+cached too, because any change of a subscription can discard routes.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, Final
+
+from broker.core.access import Access
+from broker.errors import NotAuthorized
+from broker.hook.base import ClientInfo
+from broker.hook.hooks import Hooks
+from broker.log_limiter import LogLimiter, quote
+from broker.session.session import Session
+from broker.topic.subscription import Subscriber
+from broker.topic.tree import Route, SubscriptionTree
+
+log = logging.getLogger("broker.dropped")
+
+MAX_CACHED_ANSWERS: Final = 32_768  # the cache is cleared when full
+MAX_CACHED_KEY_LENGTH: Final = 256  # characters of the User Name, ClientID and topic together
+
+
+class ReadPermissions:
+    """Decides which clients may receive a topic. It exists only if a hook has `user_may_receive`."""
+
+    def __init__(
+        self, hooks: Hooks, access: Access, tree: SubscriptionTree[Any], clock: Callable[[], float]
+    ) -> None:
+        self._hooks = hooks
+        self._access = access
+        self._tree = tree
+        self._log = LogLimiter(log, clock)
+        self._answers: dict[tuple[str | None, str, str], bool] = {}
+        # Services that deliver without the router check their subscribers again in these callbacks.
+        self.on_change: list[Callable[[], None]] = []
+
+    def allows_user(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
+        key = (user_name, client_id, topic_name)
+        answer = self._answers.get(key)
+        if answer is not None:
+            return answer
+        answer = self._hooks.user_may_receive(user_name, client_id, topic_name)
+        if answer is None:  # a hook failed, so no cache may keep this refusal
+            self._tree.advance_generation()
+            return False
+        if len(user_name or "") + len(client_id) + len(topic_name) <= MAX_CACHED_KEY_LENGTH:
+            if len(self._answers) >= MAX_CACHED_ANSWERS:
+                self._answers.clear()
+            self._answers[key] = answer
+        if not answer and log.isEnabledFor(logging.INFO):
+            self._log.log(logging.INFO, "read", client_id, "%s", _explain(user_name, client_id, topic_name))
+        return answer
+
+    def allows(self, subscriber: Subscriber, topic_name: str) -> bool:
+        if isinstance(subscriber, Session):
+            return self.allows_user(subscriber.user_name, subscriber.client_id, topic_name)
+        if getattr(subscriber, "is_program", False):
+            return True
+        client = self._access.find(subscriber.client_id)
+        return client is not None and self.allows_user(client.user_name, subscriber.client_id, topic_name)
+
+    def check(self, client: ClientInfo, topic_name: str) -> None:
+        """Raise NotAuthorized unless the client may receive the topic."""
+        if not self.allows_user(client.user_name, client.client_id, topic_name):
+            raise NotAuthorized(_explain(client.user_name, client.client_id, topic_name))
+
+    def restrict(self, route: Route[Any], topic_name: str) -> Route[Any]:
+        """Return *route* without the subscribers that may not receive the topic. Its `size` is unchanged."""
+        if route.permitted is not None:
+            return route.permitted
+        generation = self._tree.generation
+        direct = [each for each in route.direct if self.allows(each.subscriber, topic_name)]
+        groups = [group.subset(lambda member: self.allows(member, topic_name)) for group in route.groups]
+        permitted = Route(tuple(direct), tuple(filter(len, groups)), route.size)
+        if generation == self._tree.generation:
+            route.permitted = permitted
+        return permitted
+
+    def invalidate(self) -> None:
+        """Forget all answers and the routes that were built from them."""
+        self._answers.clear()
+        self._tree.forget_routes()
+        for callback in self.on_change:
+            callback()
+
+
+def _explain(user_name: str | None, client_id: str, topic_name: str) -> str:
+    user = "anonymous" if user_name is None else f"user {quote(user_name)}"
+    return f"client {quote(client_id)} ({user}) may not read {quote(topic_name)} (acl.file, user_may_receive)"

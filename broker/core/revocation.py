@@ -1,0 +1,83 @@
+"""Applies changed permissions to caches, waiting messages and stored wills.
+
+The queue of a connected session is checked at once. An offline session is only marked, and is checked when
+it resumes, so it loses nothing to a wrong rule that is corrected in time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from broker.core.state import Core
+from broker.core.will_permissions import save_will_permission
+from broker.session.delivery import Delivery
+from broker.session.queue import Recheck
+from broker.session.session import Session
+
+
+def refresh_permissions(core: Core, client_id: str | None = None) -> None:
+    """Ask the hooks again about one client, or about all. This implements `Broker.ask_again`."""
+    core.flush_pending()
+    access = core.access
+    if client_id is None:
+        access.invalidate()
+    elif client := access.find(client_id):
+        access.invalidate(client.info)
+    if core.router.read_permissions is not None:
+        core.router.read_permissions.invalidate()
+    checks_reads = core.router.read_permissions is not None or core.hooks.has_can_read
+    checks_wills = access.permissions is not None and core.journal.has_store
+    if not (checks_reads or checks_wills) or core.hooks.is_rechecking:
+        return
+    sessions: Iterable[Session] = core.sessions
+    if client_id is not None:
+        sessions = filter(None, [core.sessions.get(client_id)])
+    core.hooks.is_rechecking = True
+    try:
+        for session in sessions:
+            if session.will is not None:
+                save_will_permission(core, session)
+            if checks_reads and session.message_bytes:
+                session.ensure_optional().recheck = Recheck.ALL_HOOKS
+                if session.connected:
+                    _remove_unreadable(core, session, Recheck.ALL_HOOKS)
+    finally:
+        core.hooks.is_rechecking = False
+
+
+def mark_restored_session(core: Core, session: Session) -> None:
+    """Have the stored messages checked, because the rules may have changed while the broker was stopped."""
+    if core.router.read_permissions is not None and session.message_bytes:
+        session.ensure_optional().recheck = Recheck.USER
+
+
+def check_resumed_session(core: Core, session: Session, previous_user_name: str | None) -> None:
+    """Remove the messages that the new connection may not read. Call this before sending any."""
+    recheck = session.optional.recheck
+    if session.user_name != previous_user_name and core.router.read_permissions is not None:
+        core.tree.forget_routes()
+        recheck = max(recheck, Recheck.USER)
+    if recheck:
+        session.ensure_optional().recheck = Recheck.NONE
+        _remove_unreadable(core, session, recheck)
+
+
+def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> None:
+    refused = {
+        topic_name
+        for topic_name in session.unsent_topics()
+        if not core.router.may_receive(session, topic_name)
+        or (recheck is Recheck.ALL_HOOKS and not core.hooks.can_read(session.client_id, topic_name))
+    }
+    if not refused:
+        return
+    for delivery in session.pop_unsent(refused):
+        if not (_can_move(delivery, core.clock()) and core.router.pass_to_other_member(session, delivery)):
+            core.dropped(session.client_id, delivery.message, "not_authorized")
+
+
+def _can_move(delivery: Delivery, now: float) -> bool:
+    if delivery.qos == 2 and delivery.packet_id:  # once sent, it must not go to another client [MQTT5 4.8.2]
+        return False
+    expires_at = delivery.message.expires_at
+    return bool(delivery.shared_filter) and (expires_at is None or expires_at > now)

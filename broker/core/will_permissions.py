@@ -1,0 +1,51 @@
+"""Keeps the answer of `may_publish` about each stored will.
+
+A restart loses everything about a connection except its ClientID and User Name, so hooks could no longer
+decide correctly. They are asked while they still can, and the answer is committed with the will as a note.
+"""
+
+from __future__ import annotations
+
+from broker.core.source import Sender
+from broker.core.state import Core
+from broker.hook.base import ClientInfo
+from broker.session.session import Session
+
+NOTE_PREFIX = "$will/"
+ALLOWED = b"1"
+REFUSED = b"0"
+
+
+def save_will_permission(core: Core, session: Session) -> None:
+    """Store the hooks' current answer about the session's will, or delete it if there is no will."""
+    permissions = core.access.permissions
+    if permissions is None or not core.journal.has_store:
+        return
+    key = NOTE_PREFIX + session.client_id
+    info = session.will_client_info
+    if session.will is None:
+        permissions.restored_wills.pop(session.client_id, None)
+        core.notes.delete(key)
+    elif isinstance(info, ClientInfo) and not info.restored:
+        permissions.restored_wills.pop(session.client_id, None)
+        source = Sender("will", session.client_id, info)
+        answer = ALLOWED if core.publishing.may_publish(source, session.will.message.topic_name) else REFUSED
+        if core.notes.get(key) != answer:
+            core.notes.put(key, answer)
+
+
+def restore_will_permissions(core: Core) -> None:
+    """Give each restored will an identity without privileges, and load the stored answers."""
+    for session in core.sessions:
+        if session.will is not None and session.will_client_info is None:
+            session.will_client_info = ClientInfo(
+                session.client_id, session.version, session.user_name,
+                address="", transport="", local=False, restored=True,
+            )  # fmt: skip
+    permissions = core.access.permissions
+    for key, answer in core.notes.items_with_prefix(NOTE_PREFIX):
+        owner = core.sessions.get(key.removeprefix(NOTE_PREFIX))
+        if permissions is None or owner is None or owner.will is None:
+            core.notes.delete(key)  # nothing would keep it up to date
+        else:
+            permissions.restored_wills[owner.client_id] = answer == ALLOWED
