@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, Final
 
+from broker.packet import raw as raw_packets
 from broker.packet.enums import Version
 from broker.packet.packets import NO_PROPERTIES, Properties, PropertyBlock
 from broker.packet.properties import (
@@ -18,10 +19,8 @@ from broker.packet.properties import (
     travelling,
 )
 from broker.packet.raw import MAX_PACKET_ID as LAST_IDENTIFIER
-from broker.packet.raw import convert_publishes as rewrite
-from broker.packet.raw import packet_bounds as bounds
 from broker.packet.raw import packet_id_bytes as halves
-from broker.packet.raw import renumber, renumber_each, topic_size
+from broker.packet.raw import topic_size
 from broker.packet.wire import Seen, TopicNames, string_bytes, varint_bytes
 
 # The names from packet.raw and packet.properties are also part of this module's public interface.
@@ -393,3 +392,22 @@ def _properties(
     for identifier in identifiers:
         block += b"\x0b" + varint_bytes(identifier)
     return varint_bytes(len(block)) + block
+
+
+# These wrappers keep the names and parameters that version 0.1.0 released. New code uses `packet.raw`.
+
+
+def bounds(data: bytes, at: int) -> tuple[int, int]:
+    return raw_packets.packet_bounds(data, at)
+
+
+def rewrite(stretch: bytes, five: bool, qos: int, to_five: bool, to_qos: int) -> bytes:
+    return raw_packets.convert_publishes(stretch, five, qos, to_five, to_qos)
+
+
+def renumber(packets: bytes, size: int, offset: int, first: int) -> bytes:
+    return raw_packets.renumber(packets, size, offset, first)
+
+
+def renumber_each(packets: bytes, first: int) -> bytes:
+    return raw_packets.renumber_each(packets, first)
