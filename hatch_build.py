@@ -51,6 +51,7 @@ def compile_modules(modules: list[str], folder: Path) -> list[Path]:
     paths = sorted(str(path) for each in modules for path in Path().glob(each) if path.name != "__init__.py")
     # mypy's own settings are for `make check`; here it need only know the types.
     options = ["--config-file=", f"--cache-dir={folder / 'types'}"]
+    options.append("--ignore-missing-imports")  # the optional extras are not installed during a build
     sources = str(folder / "c")
     extensions = mypycify([*options, *paths], debug_level="0", target_dir=sources, group_name="pybroker")
     command = build_ext(Distribution({"name": "pybroker", "ext_modules": extensions}))
