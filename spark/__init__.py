@@ -1,4 +1,4 @@
-"""The pipeline from the broker's message log to tables: see README.md beside this file."""
+"""The pipeline from the broker's message log to tables: see docs/spark.md."""
 
 import sys
 from importlib.util import find_spec
@@ -9,7 +9,8 @@ JOBS = ("ingest", "decode", "report", "compact")
 def _check(words: list[str]) -> None:
     """Who starts a job without what it needs hears what to install; *words* are those of the command."""
     job = words[words.index("-m") + 1] if "-m" in words[:-1] else ""
-    if job.removeprefix("spark.") in JOBS and any(find_spec(name) is None for name in ("pyspark", "pyarrow")):
+    is_job = job == "spark" or job.removeprefix("spark.") in JOBS
+    if is_job and any(find_spec(name) is None for name in ("pyspark", "pyarrow")):
         advice = "run pip install '.[spark]' in the pybroker source folder"
         print(f"{job} needs PySpark and pyarrow: {advice}", file=sys.stderr)
         sys.exit(2)  # 1 would say that data are lost

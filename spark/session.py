@@ -7,7 +7,6 @@ asked to end refuses the next batch at its first line (`Ending.check`) and stops
 from __future__ import annotations
 
 import datetime as dt
-import fcntl
 import json
 import os
 import re
@@ -25,9 +24,14 @@ from pyspark.errors import PySparkException, StreamingQueryException
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
-ROOT = Path(__file__).parent.parent
+from spark.errors import DONE as DONE
+from spark.errors import LOSS as LOSS
+from spark.errors import UNREADABLE as UNREADABLE
+from spark.errors import USAGE as USAGE
+from spark.errors import Refused as Refused
+from spark.storage import Location, exclusive
 
-DONE, LOSS, USAGE, UNREADABLE = range(4)  # exit codes of every job
+ROOT = Path(__file__).parent.parent
 
 MASTER = "local[2]"
 SETTINGS: Mapping[str, str] = {
@@ -45,14 +49,6 @@ SETTINGS: Mapping[str, str] = {
 }
 # Where the executors are on this machine too. On a cluster they must find the driver by its name.
 LOCAL: Mapping[str, str] = {"spark.driver.host": "127.0.0.1", "spark.driver.bindAddress": "127.0.0.1"}
-
-
-class Refused(Exception):
-    """A job cannot go on: what is wrong, the way out, and the exit code."""
-
-    def __init__(self, message: str, code: int = USAGE) -> None:
-        super().__init__(message)
-        self.code = code
 
 
 def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = None) -> SparkSession:
@@ -119,14 +115,12 @@ def pairs(texts: list[str]) -> dict[str, str]:
 
 
 @contextmanager
-def alone(checkpoint: Path) -> Iterator[None]:
+def alone(checkpoint: Location) -> Iterator[None]:
     """Two jobs on one checkpoint would undo each other's batches. Raises Refused."""
     checkpoint.mkdir(parents=True, exist_ok=True)
-    with open(checkpoint.with_suffix(".lock"), "w", encoding="ascii") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            raise Refused(f"another job is at work on {checkpoint}") from error
+    with exclusive(
+        checkpoint.with_name(f"{checkpoint.stem}.lock"), f"another job is at work on {checkpoint}"
+    ):
         yield
 
 
@@ -160,6 +154,15 @@ def carried_out(name: str, job: Callable[[], int]) -> int:
     except (PySparkException, Py4JError, ConnectionError) as error:  # ConnectionError: the JVM is gone
         print(f"{name}: {why(error)}", file=sys.stderr)
         return UNREADABLE
+    except storage_errors() as error:
+        print(f"{name}: {' '.join(str(error).split())}", file=sys.stderr)
+        return UNREADABLE
+
+
+def storage_errors() -> tuple[type[Exception], ...]:
+    """Return the exceptions that a failed read or write raises. deltalake is optional."""
+    delta = sys.modules.get("deltalake.exceptions")
+    return (OSError, delta.DeltaError) if delta else (OSError,)
 
 
 def why(error: Exception) -> str:

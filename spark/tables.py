@@ -11,7 +11,8 @@ as a whole when the batch is done again, and `<table>/_progress/<batch>.json` on
 being written, or was when its job was killed: leave it alone. Reading gives a column `batch`.
 
 delta: a Delta table. Files are in `data/<batch>-<uuid>/date=/hour=/`; the commit has the transaction (query
-id, number of the batch) and, under "batch", what `_progress` has in the other layout.
+id, number of the batch) and, under "batch", what `_progress` has in the other layout. Tables on S3
+always have this layout, since the other one renames folders.
 
 While a compaction puts one folder `batch=c<first>~<last>.<id>` in the place of others, `_swap.json` says so:
 whoever reads the table by this module finishes that first. Others may see an hour without them for a moment.
@@ -23,9 +24,9 @@ batch; `hours` says what each hour is made of, so that one can see which hours c
 
 from __future__ import annotations
 
+import datetime as dt
 import fcntl
 import json
-import os
 import re
 import shutil
 import uuid
@@ -33,15 +34,17 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from urllib.parse import unquote
 
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from spark.log.consumers import write_whole
+from spark.s3 import S3Path
 from spark.schema import LOG_GAPS, PARTITIONS, QUARANTINE_LINES, Column, bronze_columns, ddl
 from spark.session import Refused, crash_point
+from spark.storage import Location, hadoop_path, locate, move, write_whole
+from spark.storage import sync as sync
 
 if TYPE_CHECKING:
     from deltalake import DeltaTable
@@ -52,6 +55,7 @@ KEPT = 100  # files in _progress, of each query
 BATCH_FOLDER = re.compile(r"batch=([0-9a-f]{8})-(\d+)")
 
 Hour = tuple[str, int]  # date and hour
+Replace = Hour | Literal["all"] | None
 
 
 class Batch(NamedTuple):
@@ -102,7 +106,7 @@ def swap(path: Path, stage: Path, old: Iterable[Path]) -> None:
     settle(path, alone=True)
 
 
-def settle(path: Path, alone: bool = False) -> None:
+def settle(path: Location, alone: bool = False) -> None:
     """Finish a swap of the table *path* that has begun, or wait until it is done. *alone*: it is locked."""
     if not (path / SWAP).exists():
         return
@@ -128,21 +132,12 @@ def settle(path: Path, alone: bool = False) -> None:
         sync(path)
 
 
-def sync(path: Path) -> None:
-    """Make the file, or the names in the folder, survive a power loss."""
-    opened = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(opened)
-    finally:
-        os.close(opened)
-
-
 class Table(ABC):
     """`stage` rows of a batch or `adopt` files, then `commit`: again too, after a crash at any point."""
 
     layout = ""
 
-    def __init__(self, out: Path, name: str, partitions: Iterable[str] = PARTITIONS) -> None:
+    def __init__(self, out: Location, name: str, partitions: Iterable[str] = PARTITIONS) -> None:
         self.name, self.path, self.partitions = name, out / name, list(partitions)
 
     @abstractmethod
@@ -162,12 +157,18 @@ class Table(ABC):
         """`place` of what is to be staged."""
 
     @abstractmethod
-    def folder(self, place: str, hour: Hour) -> Path:
-        """Where the files of *hour* of it are."""
+    def folder(self, place: str, hour: Hour | None) -> Location:
+        """Where the files of *hour* of it are; None in a table without partitions."""
 
     @abstractmethod
-    def commit(self, staged: Staged, batch: Batch, said: Mapping[str, Any] | None = None) -> None:
-        """*batch* is done; *said* is kept beside it."""
+    def commit(
+        self, staged: Staged, batch: Batch, said: Mapping[str, Any] | None = None, replace: Replace = None
+    ) -> None:
+        """*batch* is done; *said* is kept beside it.
+
+        A Delta table drops the earlier rows of *replace* in the same commit; "all" may change the schema.
+        In the parquet layout the caller removes their folders.
+        """
 
     @abstractmethod
     def progress(self) -> Iterator[dict[str, Any]]:
@@ -177,7 +178,7 @@ class Table(ABC):
     def read(self, session: SparkSession, columns: Iterable[Column]) -> DataFrame: ...
 
     @abstractmethod
-    def files(self) -> list[Path]:
+    def files(self) -> list[Location]:
         """What `read` reads: one Parquet file each, in folders that tell date and hour."""
 
     @abstractmethod
@@ -196,9 +197,17 @@ class Table(ABC):
         """
 
     @property
-    def incoming(self) -> Path:
+    def incoming(self) -> Location:
         """Where files wait to be adopted; on the table's own file system, and out of readers' sight."""
         return self.path / "_incoming"
+
+    def end_of(self, batch: Batch) -> dict[str, Any] | None:
+        """Return the offsets that were committed with *batch*, if the table still has them."""
+        commits = (kept for kept in self._newest_first() if (kept["query"], kept["batch"]) == batch[:2])
+        return next((kept["end"] for kept in commits), None)
+
+    def _newest_first(self) -> Iterator[dict[str, Any]]:
+        return reversed(list(self.progress()))
 
     def is_done(self, batch: Batch) -> bool:
         last = self.last(batch.query)
@@ -214,21 +223,32 @@ class Table(ABC):
 
         *schema*: of the rows, as Spark has it, JSON. All else in `incoming` is of failed tasks, and goes.
         """
+        paths = {hour: [self.incoming / name for name in names] for hour, names in files.items()}
+        staged = self.move_in(paths, batch, schema)
+        for file in self.incoming.iterdir():
+            file.unlink(missing_ok=True)
+        return staged
+
+    def move_in(self, files: Mapping[Hour | None, Sequence[Location]], batch: Batch, schema: str) -> Staged:
+        """Stage finished Parquet files from anywhere in the same storage."""
         staged = Staged(self.new_place(batch), schema)
-        for hour, names in files.items():
+        for hour, paths in files.items():
             folder = self.folder(staged.place, hour)
+            if isinstance(folder, S3Path):  # always Delta, whose readers see only committed files
+                for path in paths:
+                    move(path, folder / path.name)
+                    crash_point("after one is moved")
+                continue
             for left in (hidden(folder), folder):  # by a try that was killed
                 shutil.rmtree(left, ignore_errors=True)
             hidden(folder).mkdir(parents=True)
-            for name in names:
-                (self.incoming / name).rename(hidden(folder) / name)
+            for path in paths:
+                move(path, hidden(folder) / path.name)
                 crash_point("after one is moved")
             hidden(folder).rename(folder)
             depth = len(folder.relative_to(self.path).parts)
             for each in (folder, *folder.parents[:depth]):
                 sync(each)
-        for file in self.incoming.iterdir():
-            file.unlink(missing_ok=True)
         return staged
 
 
@@ -250,16 +270,18 @@ class ParquetTable(Table):
         folders = [*self.partitions, "batch"]
         named = rows.withColumn("batch", F.lit(batch.name))
         writer = named.write.mode("overwrite").option("partitionOverwriteMode", "dynamic")
-        writer.partitionBy(*folders).parquet(str(self.path))
+        writer.partitionBy(*folders).parquet(hadoop_path(self.path))
         return Staged(batch.name, rows.schema.json())
 
     def new_place(self, batch: Batch) -> str:
         return batch.name
 
-    def folder(self, place: str, hour: Hour) -> Path:
-        return self.path / f"date={hour[0]}" / f"hour={hour[1]}" / f"batch={place}"
+    def folder(self, place: str, hour: Hour | None) -> Location:
+        return self.path / hour_folder(hour) / f"batch={place}"
 
-    def commit(self, staged: Staged, batch: Batch, said: Mapping[str, Any] | None = None) -> None:
+    def commit(
+        self, staged: Staged, batch: Batch, said: Mapping[str, Any] | None = None, replace: Replace = None
+    ) -> None:
         self._progress.mkdir(parents=True, exist_ok=True)
         write_whole(self._progress / f"{staged.place}.json", kept_of(batch, said))
         (self._progress / f"{batch.query[:8]}-{batch.number - KEPT}.json").unlink(missing_ok=True)
@@ -276,9 +298,9 @@ class ParquetTable(Table):
         settle(self.path)
         if not any(self.folders()):
             return session.createDataFrame([], schema)
-        return session.read.schema(schema).parquet(str(self.path))
+        return session.read.schema(schema).parquet(hadoop_path(self.path))
 
-    def files(self) -> list[Path]:
+    def files(self) -> list[Location]:
         settle(self.path)
         return [file for folder in self.folders() for file in folder.glob("part-*")]
 
@@ -299,7 +321,7 @@ class ParquetTable(Table):
             if found and found[1] in done and int(found[2]) > done[found[1]]:
                 shutil.rmtree(folder)
 
-    def folders(self) -> Iterator[Path]:
+    def folders(self) -> Iterator[Location]:
         """Of all batches, done or not."""
         depth = "/".join(f"{name}=*" for name in [*self.partitions, "batch"])
         return self.path.glob(depth)
@@ -308,19 +330,25 @@ class ParquetTable(Table):
 class DeltaLakeTable(Table):
     layout = "delta"
 
-    def __init__(self, out: Path, name: str, partitions: Iterable[str] = PARTITIONS) -> None:
+    def __init__(self, out: Location, name: str, partitions: Iterable[str] = PARTITIONS) -> None:
         super().__init__(out, name, partitions)
         self._opened: DeltaTable | None = None
+        self._options = out.settings.delta_options() if isinstance(out, S3Path) else None
+        self._history: list[dict[str, Any]] = []  # what `progress` has read, up to _history_version
+        self._history_version = -1
 
     def exists(self) -> bool:
+        if self._opened is not None and isinstance(self.path, S3Path):
+            return True  # saves listing the whole log
         return any((self.path / "_delta_log").glob("*.json"))
 
     def table(self) -> DeltaTable | None:
         """As it is now; None before the first commit."""
         if not self.exists():
+            self._opened = None
             return None
         if self._opened is None:
-            self._opened = delta_lake().DeltaTable(str(self.path))
+            self._opened = delta_lake().DeltaTable(str(self.path), storage_options=self._options)
         else:
             self._opened.update_incremental()
         return self._opened
@@ -331,29 +359,40 @@ class DeltaLakeTable(Table):
 
     def stage(self, rows: DataFrame, batch: Batch) -> Staged:
         folder = self.new_place(batch)
-        rows.write.mode("error").partitionBy(*self.partitions).parquet(str(self.path / folder))
+        rows.write.mode("error").partitionBy(*self.partitions).parquet(hadoop_path(self.path / folder))
         return Staged(folder, rows.schema.json())
 
     def new_place(self, batch: Batch) -> str:
         """Never a folder that was used before: a table may point to what is in it."""
         return f"data/{batch.name}-{uuid.uuid4()}"
 
-    def folder(self, place: str, hour: Hour) -> Path:
-        return self.path / place / f"date={hour[0]}" / f"hour={hour[1]}"
+    def folder(self, place: str, hour: Hour | None) -> Location:
+        return self.path / place / hour_folder(hour)
 
-    def commit(self, staged: Staged, batch: Batch, said: Mapping[str, Any] | None = None) -> None:
+    def commit(
+        self, staged: Staged, batch: Batch, said: Mapping[str, Any] | None = None, replace: Replace = None
+    ) -> None:
         deltalake = delta_lake()
         from deltalake.transaction import CommitProperties, Transaction
 
         schema = deltalake.Schema.from_json(nullable(staged.schema))
         table = self.table() or deltalake.DeltaTable.create(
-            str(self.path), schema, mode="ignore", partition_by=self.partitions
+            str(self.path), schema, mode="ignore", partition_by=self.partitions, storage_options=self._options
         )
+        # deltalake rejects the same transaction from a writer that commits after this check.
+        if isinstance(self.path, S3Path) and not replace:
+            last = table.transaction_version(batch.query)
+            if last is not None and last >= batch.number:
+                raise Refused(f"another job has committed batch {batch.number} to {self.path}")
+        filters = None
+        if isinstance(replace, tuple):
+            filters = [("date", "=", replace[0]), ("hour", "=", str(replace[1]))]
         table.create_write_transaction(
             [self._added(file) for file in sorted((self.path / staged.place).rglob("part-*.parquet"))],
-            "append",
+            "overwrite" if replace else "append",
             schema,
             self.partitions,
+            filters,
             commit_properties=CommitProperties(
                 custom_metadata={"batch": kept_of(batch, said)},
                 app_transactions=[Transaction(batch.query, batch.number)],
@@ -362,9 +401,28 @@ class DeltaLakeTable(Table):
 
     def progress(self) -> Iterator[dict[str, Any]]:
         table = self.table()
-        for commit in reversed(list(table.history()) if table else []):  # an iterator since deltalake 1.7
-            if "batch" in commit:
-                yield json.loads(commit["batch"])
+        version = table.version() if table else -1
+        if version < self._history_version:  # the table was deleted
+            self._history = []
+            self._history_version = -1
+        self._history += reversed(list(self._read_commits(version, self._history_version)))
+        self._history_version = version
+        return iter(self._history)
+
+    def _newest_first(self) -> Iterator[dict[str, Any]]:
+        table = self.table()
+        return self._read_commits(table.version() if table else -1, -1)
+
+    def _read_commits(self, newest: int, after: int) -> Iterator[dict[str, Any]]:
+        """Yield the batches in a range of versions, newest first. `history()` cannot select a range."""
+        for version in range(newest, after, -1):
+            try:
+                actions = (self.path / "_delta_log" / f"{version:020}.json").read_bytes()
+            except FileNotFoundError:  # Delta removes commits after 30 days
+                return
+            for line in actions.splitlines():
+                if b'"commitInfo"' in line and (kept := json.loads(line).get("commitInfo", {}).get("batch")):
+                    yield json.loads(kept)
 
     def read(self, session: SparkSession, columns: Iterable[Column]) -> DataFrame:
         """Partition columns come from the paths: files of several folders have no base for Spark."""
@@ -373,28 +431,30 @@ class DeltaLakeTable(Table):
             return session.createDataFrame([], ddl(columns))
         return read_files(session, files, list(columns), self.partitions)
 
-    def files(self) -> list[Path]:
+    def files(self) -> list[Location]:
         table = self.table()
-        root = f"{self.path.resolve()}{os.sep}"
+        base = self.path if isinstance(self.path, S3Path) else self.path.resolve()
+        root = f"{base}/"
         uris = table.file_uris() if table else []
         # deltalake 1.6 percent-encodes the folder of the table; 1.7 does not.
-        return [Path(uri if uri.startswith(root) else unquote(uri)) for uri in uris]
+        return [base / (uri if uri.startswith(root) else unquote(uri)).removeprefix(root) for uri in uris]
 
     def hours(self) -> dict[Hour, frozenset[str]]:
         return by_hour((hour_in(file), file.name) for file in self.files())
 
     def done(self) -> dict[str, int]:
-        kept = list(self.progress())
-        return {each["query"][:8]: self.last(each["query"]) or 0 for each in kept}
+        queries = {each["query"] for each in self.progress()}
+        return {query[:8]: self.last(query) or 0 for query in queries}
 
     def tidy(self, done: Mapping[str, int], beyond: str = "false") -> None:
         """Files that no commit took, or that compaction replaced, go once they are older than a week."""
         if table := self.table():
             if beyond != "false":
                 table.delete(beyond)
-            table.vacuum(dry_run=False, full=True)
+            # A full vacuum would delete the files of tables nested in this one.
+            table.vacuum(dry_run=False, full=not any(self.path.glob("schema=*")))
 
-    def _added(self, file: Path) -> Any:
+    def _added(self, file: Location) -> Any:
         from deltalake.transaction import AddAction
 
         parts = [part.partition("=") for part in file.relative_to(self.path).parts[:-1]]
@@ -414,11 +474,18 @@ class DeltaLakeTable(Table):
 
 
 def read_files(
-    session: SparkSession, files: Iterable[Path], columns: Sequence[Column], partitions: Iterable[str]
+    session: SparkSession, files: Iterable[Location], columns: Sequence[Column], partitions: Iterable[str]
 ) -> DataFrame:
     """*columns* of Parquet files in any folders; those of *partitions* are in the names of the folders."""
+    files = list(files)
+    if files and isinstance(files[0], S3Path):
+        from spark.arrow_reader import read_parquet
+
+        return read_parquet(session, files, ddl(columns), list(partitions))
     inside = ddl(column for column in columns if column.name not in partitions)
-    found = session.read.schema(inside).option("recursiveFileLookup", "true").parquet(*map(str, files))
+    found = (
+        session.read.schema(inside).option("recursiveFileLookup", "true").parquet(*map(hadoop_path, files))
+    )
     for column in columns:
         if column.name in partitions:
             value = F.regexp_extract(F.col("_metadata.file_path"), rf"/{column.name}=([^/]*)/", 1)
@@ -445,7 +512,11 @@ def by_hour(found: Iterable[tuple[Hour, str]]) -> dict[Hour, frozenset[str]]:
     return {hour: frozenset(names) for hour, names in hours.items()}
 
 
-def hour_in(path: Path) -> Hour:
+def hour_folder(hour: Hour | None) -> str:
+    return f"date={hour[0]}/hour={hour[1]}" if hour else ""
+
+
+def hour_in(path: Location) -> Hour:
     """Date and hour of a path with `date=` and `hour=` in it."""
     parts = dict(part.split("=", 1) for part in path.parts if "=" in part)
     return parts["date"], int(parts["hour"])
@@ -457,11 +528,12 @@ def nullable(schema: str) -> str:
     return StructType([type(field)(field.name, field.dataType, True) for field in fields]).json()
 
 
-def statistics(file: Path) -> str:
+def statistics(file: Location) -> str:
     """Of a Parquet file, for Delta: rows, and the least and greatest of what is short and has an order."""
     from pyarrow import parquet
 
-    found = parquet.ParquetFile(file).metadata
+    with file.open("rb") as stream:
+        found = parquet.ParquetFile(stream).metadata
     least: dict[str, Any] = {}
     greatest: dict[str, Any] = {}
     for n in range(found.num_columns):
@@ -469,7 +541,15 @@ def statistics(file: Path) -> str:
         name, known = groups[0].path_in_schema if groups else "", [each.statistics for each in groups]
         if "." in name or not known or not all(each and each.has_min_max for each in known):
             continue
-        low, high = min(each.min for each in known), max(each.max for each in known)
+        try:
+            low, high = min(each.min for each in known), max(each.max for each in known)
+            if isinstance(low, dt.datetime):  # Delta keeps milliseconds, so round outwards
+                bounds = (low, high + dt.timedelta(microseconds=999))
+                low, high = (
+                    each.isoformat(timespec="milliseconds").replace("+00:00", "Z") for each in bounds
+                )
+        except (OverflowError, ValueError):  # a year that Python cannot represent
+            continue
         if isinstance(low, int | str) and not isinstance(low, bool) and len(str(low) + str(high)) <= 256:
             least[name], greatest[name] = low, high
     return json.dumps({"numRecords": found.num_rows, "minValues": least, "maxValues": greatest})
@@ -479,9 +559,16 @@ TABLES = {kind.layout: kind for kind in (ParquetTable, DeltaLakeTable)}
 
 
 def open_table(
-    out: Path, name: str, layout: str | None = None, partitions: Iterable[str] = PARTITIONS
+    out: Location | str, name: str, layout: str | None = None, partitions: Iterable[str] = PARTITIONS
 ) -> Table:
     """The table OUT/<name>. Without *layout*: the one that it has, or parquet. Raises Refused."""
+    if isinstance(out, str):
+        out = locate(out)
+    if isinstance(out, S3Path):
+        if layout == "parquet":
+            raise Refused(f"--table parquet renames folders, which S3 cannot do: use --table delta for {out}")
+        delta_lake()
+        return DeltaLakeTable(out, name, partitions)
     there = next((kind.layout for kind in TABLES.values() if kind(out, name, partitions).exists()), None)
     if layout and there and layout != there:
         raise Refused(
@@ -490,14 +577,14 @@ def open_table(
     return TABLES[layout or there or "parquet"](out, name, partitions)
 
 
-def bronze(session: SparkSession, out: Path, kind: str) -> DataFrame:
+def bronze(session: SparkSession, out: Location | str, kind: str) -> DataFrame:
     """All of bronze/<kind>; no rows where nothing was ingested yet."""
     return open_table(out, f"bronze/{kind}").read(session, bronze_columns(kind))
 
 
-def quarantine_lines(session: SparkSession, out: Path) -> DataFrame:
+def quarantine_lines(session: SparkSession, out: Location | str) -> DataFrame:
     return open_table(out, "quarantine/lines").read(session, QUARANTINE_LINES)
 
 
-def log_gaps(session: SparkSession, out: Path) -> DataFrame:
+def log_gaps(session: SparkSession, out: Location | str) -> DataFrame:
     return open_table(out, "log_gaps", partitions=()).read(session, LOG_GAPS)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.spark.minio import BUCKET, minio_server
 from tests.spark.shared_session import SharedSession
 
 if TYPE_CHECKING:
@@ -42,3 +45,19 @@ def spark(shared_session: SharedSession) -> Iterator[SparkSession]:
     yield session
     for query in session.streams.active:
         query.stop()
+
+
+@pytest.fixture(scope="session")
+def minio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    with minio_server(tmp_path_factory.mktemp("minio")) as environment:
+        yield environment
+
+
+@pytest.fixture
+def s3_url(minio: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return an unused prefix on MinIO, and configure this process and its children for that server."""
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name, value in minio.items():
+        monkeypatch.setenv(name, value)
+    return f"s3://{BUCKET}/{uuid.uuid4().hex}"

@@ -61,6 +61,9 @@ def environment(folder: Path) -> dict[str, str]:
     return {
         "PYSPARK_SUBMIT_ARGS": f"--driver-java-options '{' '.join(FLAGS)}' pyspark-shell",
         "PYSPARK_PYTHON": str(worker_python(folder / "worker")),
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
     }
 
 
