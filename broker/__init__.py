@@ -19,6 +19,7 @@ from broker.config import (
     WebSocket,
 )
 from broker.config import Broadcast as BroadcastConfig
+from broker.config import Cable as CableConfig
 from broker.config import Channels as ChannelsConfig
 from broker.config import Dedup as DedupConfig
 from broker.config import MessageLog as MessageLogConfig
@@ -58,6 +59,7 @@ __all__ = [
     "BroadcastQueue",
     "Broker",
     "BrokerError",
+    "CableConfig",
     "Capacity",
     "ChannelsConfig",
     "ClientInfo",

@@ -9,6 +9,7 @@ from typing import Any
 
 from broker.acl.hook import AclFile
 from broker.broadcast.service import BroadcastService
+from broker.cable.service import CableService
 from broker.channels.service import ChannelService
 from broker.config import VERSION, Config
 from broker.core.access import Access
@@ -68,6 +69,7 @@ def build_services(core: MqttState) -> list[Service]:
         queues,
         BroadcastService(core, Queues(queues)),
         mqtt_server,
+        *([CableService(core, queues.logs)] if core.config.cable.enabled else []),
         *([ChannelService(core)] if core.config.channels.enabled else []),
         SysTopics(core),
         Housekeeping(core),

@@ -17,6 +17,7 @@ from typing import TypeVar
 from broker import system
 from broker.assembly import build_core, build_services, open_store
 from broker.broadcast.service import BroadcastService
+from broker.cable.service import CableApi, CableService
 from broker.config import Config
 from broker.core.housekeeping import begin_sweep
 from broker.core.revocation import refresh_permissions
@@ -92,6 +93,7 @@ class Broker:
         self._core.services.extend(build_services(self._core))
         self.queues = Queues(self._service(QueueService))
         self.streams = Streams(self._service(QueueService))
+        self.cable = CableApi(self._service(CableService) if config.cable.enabled else None)
         self.broadcast = self._service(BroadcastService).queue
         self._mqtt_server = self._service(MqttServer)
         self._listeners = self._service(Listeners).bound

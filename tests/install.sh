@@ -15,6 +15,7 @@ missing_packages() {
     "$python" -c "$headers" || echo python3-dev
     has mosquitto_pub || echo mosquitto-clients
     PATH=$PATH:/usr/local/sbin:/usr/sbin has mosquitto || echo mosquitto
+    has redis-server || echo redis-server
     has node || echo nodejs
     has npm || echo npm
     has cc || printf '%s\n' gcc libc6-dev

@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar
 
 from broker.config.acl import Acl as Acl
 from broker.config.broadcast import Broadcast as Broadcast
+from broker.config.cable import Cable as Cable
 from broker.config.channels import Channels as Channels
 from broker.config.dedup import Dedup as Dedup
 from broker.config.limits import Capacity as Capacity
@@ -66,6 +67,7 @@ class Config(Section):
     websocket: WebSocket = field(default_factory=WebSocket)
     acl: Acl = field(default_factory=Acl)
     store: Store = field(default_factory=Store)
+    cable: Cable = field(default_factory=Cable)
     channels: Channels = field(default_factory=Channels)
     queues: Queues = field(default_factory=Queues)
     streams: Streams = field(default_factory=Streams)

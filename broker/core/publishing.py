@@ -127,10 +127,11 @@ class PublishPipeline:
                 raise
             receipt = self.duplicate_receipt()
         if receipt is not MATCHED and receipt is not UNMATCHED:
-            await self._wait_for(source, receipt, message.qos)
+            await self.wait_for(source, receipt, message.qos)
         return receipt
 
-    async def _wait_for(self, source: Source, receipt: Receipt, qos: int) -> None:
+    async def wait_for(self, source: Source, receipt: Receipt, qos: int) -> None:
+        """Wait until a committed message may be acknowledged."""
         hold = receipt.hold or Hold()
         if qos:
             try:
@@ -412,6 +413,14 @@ class PublishPipeline:
         if message.retain and not self._hooks.has_store_retained:
             self._router.retain_builtin(message)
         return self._router.route(message)
+
+    def distribute_for(self, source: Source, message: Message) -> Receipt:
+        """Like `distribute`, but return what *source* has to wait for: the store and slow subscribers."""
+        self._flush_pending()
+        changes = self._journal.change_count
+        matched = self.distribute(message)
+        receipt = Receipt(matched, self._journal.require_commit(changes, message.topic_name))
+        return self._slow_down(source, receipt) if self._overflowed else receipt
 
     async def _commit_regardless_after_hook(self, source: Source, message: Message, sinks: Sinks) -> Receipt:
         try:

@@ -9,7 +9,13 @@ from pathlib import Path
 import pytest
 
 BROKER = Path(__file__).parents[2] / "broker"
-OPTIONAL = {"cli/serve.py": {"uvloop"}, "broadcast/consul/client.py": {"aiohttp", "consul"}}
+OPTIONAL = {
+    "cable/redis_consumer.py": {"redis"},
+    "cable/rpc.py": {"aiohttp"},
+    "cable/tokens.py": {"jwt"},
+    "cli/serve.py": {"uvloop"},
+    "broadcast/consul/client.py": {"aiohttp", "consul"},
+}
 
 
 def packages(tree: ast.AST) -> set[str]:

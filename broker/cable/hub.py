@@ -1,0 +1,93 @@
+"""The state that all cable connections share."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Callable
+from inspect import isawaitable
+from typing import Any, Protocol
+
+from broker.cable.controller import Controller, ControllerError
+from broker.cable.presence import Presence
+from broker.cable.publications import RemoteDisconnect
+from broker.cable.sessions import Owner, Sessions
+from broker.cable.streams import Streams
+from broker.cable.timers import Timers
+from broker.cable.tokens import TokenVerifier
+from broker.core.state import Core
+from broker.errors import MqttError, NotAuthorized
+from broker.hook.cancellation import wait_for_hook
+from broker.log_limiter import LogLimiter, quote
+from broker.logs import Logs
+
+logger = logging.getLogger("broker.cable")
+
+
+class Revocable(Protocol):
+    def disconnect(self, reason: str, reconnect: bool) -> None: ...
+
+
+class Hub:
+    """Holds the streams, sessions, presence sets and controller of one broker."""
+
+    def __init__(self, core: Core, logs: Logs) -> None:
+        self.core = core
+        self.settings = core.config.cable
+        self.log = LogLimiter(logger, core.clock)
+        self.streams = Streams(core, logs if self.settings.history else None)
+        self.presence = Presence(self.streams)
+        self.sessions = Sessions(core, self.log)
+        self.timers = Timers()
+        self.tokens = TokenVerifier(self.settings.jwt_secret) if self.settings.jwt_secret else None
+        self.controller = Controller()
+        self.owners: dict[Revocable, Owner] = {}  # the connections that have been welcomed
+        self.errors = dict.fromkeys(("command", "subscription", "slow", "controller", "redis"), 0)
+
+    def report(self, kind: str, subject: str, text: str, level: int = logging.INFO) -> None:
+        """Count an error and write a rate-limited log line. The caller quotes any text from a peer."""
+        self.errors[kind] += 1
+        self.log.log(level, kind, subject, "%s: %s", subject, text)
+
+    async def call(self, controller: Controller, method: str, *arguments: Any) -> None:
+        """Call a controller. Raise MqttError if it refuses, or log and raise ControllerError if it fails."""
+        name = f"{type(controller).__name__}.{method}"
+        try:
+            result = getattr(controller, method)(*arguments)
+            if controller.is_remote:
+                result = await result
+            elif isawaitable(result):
+                result = await wait_for_hook(result, self.core.config.capacity.hook_timeout)
+            if method in ("connect", "subscribe") and not isinstance(result, bool | None):
+                raise ControllerError(f"must return True, False or None, got {type(result).__name__}")
+        except MqttError:
+            raise
+        except Exception as error:
+            self.report("controller", name, _describe(error), logging.ERROR)
+            raise ControllerError("the controller failed") from error
+        if result is False:
+            raise NotAuthorized(f"refused by {name}")
+
+    async def revoke(self, matches: Callable[[Owner], bool], reconnect: bool) -> int:
+        """Close the matching connections and delete their sessions. Return the number of connections.
+
+        Wait until a crash cannot bring the sessions back, or raise StoreUnavailable.
+        """
+        journal = self.core.journal
+        changes = journal.change_count
+        sockets = [socket for socket, owner in self.owners.items() if matches(owner)]
+        for socket in sockets:
+            socket.disconnect("remote", reconnect)
+        self.sessions.revoke(matches)
+        await journal.wait_committed(journal.require_commit(changes) or journal.pending_batch)
+        return len(sockets)
+
+    async def disconnect(self, command: RemoteDisconnect) -> int:
+        return await self.revoke(lambda owner: owner.identity == command.identity, command.reconnect)
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ControllerError):
+        return str(error)
+    frames = "".join(traceback.format_tb(error.__traceback__))
+    return f"{type(error).__name__}: {quote(str(error))}\n{frames.rstrip()}"

@@ -1,0 +1,191 @@
+"""A controller that asks an AnyCable application over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+from weakref import WeakValueDictionary
+
+from broker.cable.controller import Channel, Connection, Controller, ControllerError
+from broker.cable.extras import missing_extra
+from broker.cable.publications import optional
+from broker.cable.signing import derive_key
+from broker.config import Config
+from broker.log_limiter import quote
+from broker.web.json_text import dump, is_json, parse
+
+try:
+    import aiohttp
+except ImportError as error:
+    raise missing_extra("rpc", "rpc_url") from error
+
+SUCCESS = 1
+REFUSAL = 2
+FIRST_RETRY_SECONDS = 0.05
+# Shorter than the idle timeout of common servers: a call on a connection that is closing cannot be retried.
+KEEP_ALIVE_SECONDS = 1.5
+
+
+class Reply:
+    """A response of the application. The constructor validates all of it and raises ValueError."""
+
+    def __init__(self, body: bytes) -> None:
+        members = parse(body)
+        if not isinstance(members, dict):
+            raise ValueError("expected a JSON object")
+        self.status = optional(members, "status", int)
+        self.error = optional(members, "error_msg", str)
+        self.identity = optional(members, "identifiers", str)
+        self.transmissions = _strings(members, "transmissions")
+        self.streams = _strings(members, "streams")
+        self.stopped_streams = _strings(members, "stopped_streams")
+        self.stop_streams = optional(members, "stop_streams", bool)
+        self.disconnect = optional(members, "disconnect", bool)
+        env = optional(members, "env", dict)
+        self.connection_state = _string_map(env, "cstate")
+        self.channel_state = _string_map(env, "istate")
+        self.presence = _string_map(members, "presence")
+
+
+class RpcController(Controller):
+    authenticates = True
+    is_remote = True
+
+    def __init__(self, config: Config) -> None:
+        self._settings = config.cable
+        self._maximum_reply_bytes = config.limits.maximum_outbound_bytes
+        self._header_names = {name.lower() for name in self._settings.rpc_headers}
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by sid
+        self._http: aiohttp.ClientSession | None = None
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        settings = self._settings
+        headers = {"Content-Type": "application/json", "x-anycable-meta-protov": "v1"}
+        if key := settings.rpc_key or derive_key(settings.secret, "rpc"):
+            headers["Authorization"] = f"Bearer {key}"
+        self._http = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(
+                limit=settings.rpc_concurrency, keepalive_timeout=KEEP_ALIVE_SECONDS
+            ),
+            headers=headers,
+            cookie_jar=aiohttp.DummyCookieJar(),  # one client's cookie must not reach another's call
+            timeout=aiohttp.ClientTimeout(),
+        )
+        async with self._http:
+            yield
+
+    async def connect(self, connection: Connection) -> bool:
+        reply = await self._call("connect", connection, {}, {})
+        connection.identity = reply.identity
+        connection.transmissions = reply.transmissions
+        return reply.status == SUCCESS
+
+    async def subscribe(self, channel: Channel) -> bool:
+        return await self._command("subscribe", channel)
+
+    async def unsubscribe(self, channel: Channel) -> None:
+        await self._command("unsubscribe", channel)
+
+    async def perform(self, channel: Channel, data: str) -> None:
+        await self._command("message", channel, data)
+
+    async def disconnect(self, connection: Connection) -> None:
+        states = {identifier: dump(state) for identifier, state in connection.channels.items()}
+        request = {"identifiers": _identity(connection), "subscriptions": list(states)}
+        await self._call("disconnect", connection, states, request)
+
+    async def _command(self, name: str, channel: Channel, data: str = "") -> bool:
+        request = {
+            "command": name,
+            "identifier": channel.identifier,
+            "connection_identifiers": _identity(channel.connection),
+            "data": data,
+        }
+        reply = await self._call("command", channel.connection, channel.state, request)
+        channel.transmissions = reply.transmissions
+        channel.closes_connection = reply.disconnect
+        channel.stopped_streams = reply.stopped_streams
+        channel.stops_all_streams = reply.stop_streams
+        if reply.status != SUCCESS:
+            return False
+        channel.started_streams = reply.streams
+        presence = reply.presence
+        channel.leaves = presence.get("type") == "leave"
+        if presence.get("type") == "join" and presence.get("id"):
+            info = presence.get("info") or "null"
+            channel.joins_as = (presence["id"], info if is_json(info) else dump(info))
+        return True
+
+    async def _call(
+        self, name: str, connection: Connection, state: dict[str, Any], request: dict[str, Any]
+    ) -> Reply:
+        """Make a call after the connection's earlier ones, and merge the returned state."""
+        headers = {key: value for key, value in connection.headers.items() if key in self._header_names}
+        headers["REMOTE_ADDR"] = connection.address.rpartition(":")[0].strip("[]")
+        async with self._locks.setdefault(connection.sid, asyncio.Lock()):
+            env = {"url": connection.url, "headers": headers, "cstate": connection.state, "istate": state}
+            reply = await self._post(name, connection.sid, dump({**request, "env": env}).encode())
+            if reply.status not in (SUCCESS, REFUSAL):
+                raise ControllerError(f"the application reported an error: {quote(reply.error)}")
+            _merge(connection.state, reply.connection_state)
+            _merge(state, reply.channel_state)
+            return reply
+
+    async def _post(self, name: str, sid: str, body: bytes) -> Reply:
+        seconds = self._settings.rpc_timeout
+        delay = FIRST_RETRY_SECONDS
+        cause = ""
+        try:
+            async with asyncio.timeout(seconds):
+                while True:
+                    try:
+                        return Reply(await self._post_once(name, sid, body))
+                    except aiohttp.ClientConnectorError as error:  # nothing was sent
+                        cause = f": {error}"
+                    await asyncio.sleep(delay)
+                    delay *= 2
+        except TimeoutError:
+            raise ControllerError(f"no answer within {seconds:g} s (cable.rpc_timeout){cause}") from None
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise ControllerError(f"no valid response from cable.rpc_url: {quote(str(error))}") from None
+
+    async def _post_once(self, name: str, sid: str, body: bytes) -> bytes:
+        assert self._http is not None
+        url = f"{self._settings.rpc_url.rstrip('/')}/{name}"
+        headers = {"x-anycable-meta-sid": sid}
+        async with self._http.post(url, data=body, headers=headers, allow_redirects=False) as response:
+            if response.status != 200:
+                raise ControllerError(f"cable.rpc_url answered with HTTP status {response.status}")
+            received = bytearray()
+            async for chunk in response.content.iter_any():
+                received += chunk
+                if len(received) > self._maximum_reply_bytes:
+                    raise ControllerError("the response is too large (limits.maximum_outbound_bytes)")
+            return bytes(received)
+
+
+def _identity(connection: Connection) -> str:
+    return connection.identity or "{}"  # @anycable/serverless-js cannot parse an empty string
+
+
+def _merge(state: dict[str, Any], changes: dict[str, str]) -> None:
+    for key, value in changes.items():
+        if value:
+            state[key] = value
+        else:
+            state.pop(key, None)
+
+
+def _strings(members: dict[str, Any], key: str) -> list[str]:
+    values = optional(members, key, list)
+    if not all(isinstance(value, str) for value in values):
+        raise ValueError(f'"{key}" must contain only strings')
+    return values
+
+
+def _string_map(members: dict[str, Any], key: str) -> dict[str, str]:
+    values = optional(members, key, dict)
+    return {name: optional(values, name, str) for name in values}

@@ -1,0 +1,382 @@
+"""Ordered delivery of streams to connections.
+
+A Feed is the position of one subscription in one log. While it is paused, replaying or catching up, it has
+a Reader of its own. Once it reaches the position of its Stream's shared Reader, it drops its own and is
+live: new records are then encoded once for all feeds with the same identifier. Both changes happen at
+equal positions and without waiting, so no record is skipped or repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+from broker.cable.protocol import (
+    EXCLUDE_PROPERTY,
+    HistoryRequest,
+    broadcast_option,
+    message_body,
+    message_head,
+)
+from broker.core.receipt import MATCHED, Receipt
+from broker.core.sink import TopicSink
+from broker.core.source import Source
+from broker.core.state import Core
+from broker.hook.base import ClientInfo
+from broker.logs import Log, Logs, Reader, Record
+from broker.packet.message import Message
+from broker.queues.sink import StreamPublisher
+from broker.transport.frames import text_frame
+from broker.web.json_text import dump
+
+RECORDS_PER_STEP = 256
+WRITE_BYTES = 64 * 1024
+OVERTAKEN = "unsent messages were dropped from the history (streams.maximum_messages, streams.maximum_age)"
+
+
+class Recipient(Protocol):
+    """What a stream needs from a connection."""
+
+    info: ClientInfo
+    digest: str
+    is_blocked: bool
+
+    def offer(self, frame: bytes) -> bool: ...
+    def write_now(self, frame: bytes) -> bool: ...
+    def when_drained(self, callback: Callable[[], None]) -> None: ...
+    def disconnect(self, reason: str, reconnect: bool) -> None: ...
+    def drop_as_slow(self, cause: str = ...) -> None: ...
+
+
+class Streams(TopicSink):
+    """The streams that have subscribers, by topic. Without logs, it gets their messages as a sink."""
+
+    watches_ordinary_topics = True
+
+    def __init__(self, core: Core, logs: Logs | None) -> None:
+        self.core = core
+        self.logs = logs
+        self.by_topic: dict[str, Stream] = {}
+        if logs is None:
+            core.publishing.add_sink(self)
+        if core.router.read_permissions is not None:
+            core.router.read_permissions.on_change.append(self._disconnect_revoked)
+
+    def open(self, topic_name: str) -> Stream:
+        """Return the stream, to which the caller must add a feed. Raise MqttError."""
+        stream = self.by_topic.get(topic_name)
+        if stream is None:
+            log = None if self.logs is None else self.logs.open(topic_name)
+            stream = self.by_topic[topic_name] = Stream(self, topic_name, log)
+            self._topics_changed()
+        return stream
+
+    def remove(self, topic_name: str) -> None:
+        del self.by_topic[topic_name]
+        self._topics_changed()
+
+    def _topics_changed(self) -> None:
+        if self.logs is None:
+            self.core.publishing.invalidate_routes()
+
+    def handles(self, topic_name: str) -> bool:
+        return topic_name in self.by_topic
+
+    def write(self, source: Source, message: Message) -> tuple[Message, Receipt]:
+        if not isinstance(source, StreamPublisher):  # PendingPublication delivers those itself
+            self.send_unrecorded(message)
+        return message, MATCHED
+
+    def send_unrecorded(self, message: Message, excluded: str = "") -> None:
+        """Deliver a message that has no offset, except to the connection whose digest is *excluded*."""
+        if stream := self.by_topic.get(message.topic_name):
+            stream.pump()  # earlier records go first
+            stream.send_each(message, 0, excluded)
+
+    def send_event(self, topic_name: str, body: bytes) -> None:
+        """Send a presence event to the subscribers that may read the topic."""
+        stream = self.by_topic.get(topic_name)
+        for audience in tuple(stream.audiences.values()) if stream else ():
+            frame = audience.frame(body, 0)
+            for socket in audience.everyone():
+                if self.core.hooks.can_read(socket.info.client_id, topic_name) and not socket.offer(frame):
+                    socket.drop_as_slow()
+
+    def _disconnect_revoked(self) -> None:
+        """Make the clients that may no longer read a stream reconnect, so that they are told of it."""
+        permissions = self.core.router.read_permissions
+        assert permissions is not None
+        revoked = [
+            socket
+            for topic_name, stream in self.by_topic.items()
+            for audience in stream.audiences.values()
+            for socket in audience.everyone()
+            if not permissions.allows_user(socket.info.user_name, socket.info.client_id, topic_name)
+        ]
+        for socket in revoked:
+            socket.disconnect("remote", True)
+
+
+class Audience:
+    """The feeds that get identical bytes, because they use the same identifier and stream name."""
+
+    __slots__ = ("_head", "_position", "behind", "key", "live")
+
+    def __init__(self, identifier: str, name: str, epoch: str) -> None:
+        self.key = (identifier, name)
+        self._head = message_head(identifier)
+        self._position = f',"stream_id":{dump(name)},"epoch":{dump(epoch)},"offset":'.encode()
+        self.live: dict[Feed, Recipient] = {}
+        self.behind: dict[Feed, Recipient] = {}
+
+    def everyone(self) -> list[Recipient]:
+        return [*self.live.values(), *self.behind.values()]
+
+    def frame(self, body: bytes, offset: int) -> bytes:
+        if offset:
+            return text_frame(b"%b%b%b%d}" % (self._head, body, self._position, offset))
+        return text_frame(b"%b%b}" % (self._head, body))
+
+    def batches(self, bodies: list[tuple[bytes, int]]) -> Iterator[list[bytes]]:
+        """Yield the frames for these bodies and offsets, in lists of about WRITE_BYTES."""
+        frames = []
+        size = 0
+        for body, offset in bodies:
+            frames.append(self.frame(body, offset))
+            size += len(frames[-1])
+            if size >= WRITE_BYTES:
+                yield frames
+                frames = []
+                size = 0
+        if frames:
+            yield frames
+
+
+class Stream:
+    """The subscribers of one topic. A send may close a slow one, so loops run over copies."""
+
+    __slots__ = ("_core", "_streams", "audiences", "reader", "topic_name")
+
+    def __init__(self, streams: Streams, topic_name: str, log: Log | None) -> None:
+        self._streams = streams
+        self._core = streams.core
+        self.topic_name = topic_name
+        self.audiences: dict[tuple[str, str], Audience] = {}
+        self.reader = None if log is None else Reader(log, log.newest + 1, self.pump)
+        self.pump()
+
+    def audience(self, identifier: str, name: str) -> Audience:
+        audience = self.audiences.get((identifier, name))
+        if audience is None:
+            audience = Audience(identifier, name, self.reader.log.epoch if self.reader else "")
+            self.audiences[audience.key] = audience
+        return audience
+
+    def remove_if_empty(self, audience: Audience) -> None:
+        if audience.live or audience.behind:
+            return
+        del self.audiences[audience.key]
+        if not self.audiences:
+            self._streams.remove(self.topic_name)
+            if self.reader is not None:
+                self.reader.close()
+
+    def pump(self) -> None:
+        """Send the new records to the live feeds."""
+        reader = self.reader
+        while reader is not None:
+            records = reader.take(RECORDS_PER_STEP)
+            if reader.pop_dropped() or reader.log.deleted:
+                self._disconnect_all(reader.log)
+            self._fan_out(records)
+            if len(records) < RECORDS_PER_STEP:
+                return
+
+    def _disconnect_all(self, log: Log) -> None:
+        """Make the clients reconnect, so that `reject_history` tells them about the gap."""
+        for audience in tuple(self.audiences.values()):
+            for socket in audience.everyone():
+                if log.deleted:
+                    socket.disconnect("server_restart", True)
+                else:
+                    socket.drop_as_slow(OVERTAKEN)
+
+    def _fan_out(self, records: list[Record]) -> None:
+        bodies: list[tuple[bytes, int]] = []
+        for record in records:
+            message = record.message
+            if self._has_expired(message):
+                continue
+            excluded = broadcast_option(message, EXCLUDE_PROPERTY)
+            if excluded or self._core.hooks.inspects_delivery:
+                self._send_shared(bodies)
+                bodies.clear()
+                self.send_each(message, record.offset, excluded)
+            else:
+                bodies.append((message_body(message), record.offset))
+        self._send_shared(bodies)
+
+    def _send_shared(self, bodies: list[tuple[bytes, int]]) -> None:
+        if not bodies:
+            return
+        for audience in tuple(self.audiences.values()):
+            for frames in audience.batches(bodies):
+                data = b"".join(frames)
+                count = len(frames)
+                sockets = list(audience.live.values())
+                for socket in sockets:
+                    if socket.write_now(data):
+                        socket.info.publish_sent += count
+                    else:
+                        socket.drop_as_slow()
+                self._core.stats.publish_sent += count * len(sockets)
+
+    def send_each(self, message: Message, offset: int, excluded: str) -> None:
+        """Decide for each recipient. A message with offset 0 also goes to feeds that are not live."""
+        body = message_body(message)
+        for audience in tuple(self.audiences.values()):
+            shared = audience.frame(body, offset)
+            for socket in tuple(audience.live.values()) if offset else audience.everyone():
+                allowed = self._admit(socket, message, excluded)
+                if allowed is None:
+                    continue
+                frame = shared if allowed is message else audience.frame(message_body(allowed), offset)
+                if not socket.offer(frame):
+                    socket.drop_as_slow()
+
+    def send_record(self, socket: Recipient, audience: Audience, record: Record) -> None:
+        """Send a record to one connection whose output is not blocked."""
+        message = record.message
+        if not self._has_expired(message):
+            allowed = self._admit(socket, message, broadcast_option(message, EXCLUDE_PROPERTY))
+            if allowed is not None and not socket.offer(audience.frame(message_body(allowed), record.offset)):
+                socket.drop_as_slow()
+
+    def _admit(self, socket: Recipient, message: Message, excluded: str) -> Message | None:
+        if socket.digest == excluded:
+            return None
+        allowed = self._core.router.apply_delivery_hooks(socket.info.client_id, message)
+        if allowed is not None:
+            socket.info.publish_sent += 1
+            self._core.stats.publish_sent += 1
+        return allowed
+
+    def _has_expired(self, message: Message) -> bool:
+        return message.expires_at is not None and message.expires_at <= self._core.clock()
+
+
+class Feed:
+    """One stream of one subscription. It starts paused at the head of the log."""
+
+    __slots__ = ("_audience", "_last", "_reader", "_replayed", "_socket", "stream")
+
+    def __init__(self, stream: Stream, socket: Recipient, identifier: str, name: str) -> None:
+        self.stream = stream
+        self._socket = socket
+        self._audience = stream.audience(identifier, name)
+        self._audience.behind[self] = socket
+        self._last: int | None = 0  # the feed pauses after this offset; None: it goes live
+        self._replayed: asyncio.Event | None = None
+        self._reader: Reader | None = None
+        if stream.reader is not None:
+            self._reader = Reader(stream.reader.log, stream.reader.log.newest + 1, self._advance)
+
+    def pause(self) -> None:
+        self._last = 0
+        shared = self.stream.reader
+        if shared is not None and self in self._audience.live:
+            self._audience.behind[self] = self._audience.live.pop(self)
+            self._reader = Reader(shared.log, shared.position, self._advance)
+
+    def resume(self) -> None:
+        self._last = None
+        self._advance()
+
+    async def find_history(self, request: HistoryRequest) -> range | None:
+        """Return the offsets that a paused feed has to replay, or None if they are not all there.
+
+        The range starts at 0 if the request does not concern this stream.
+        """
+        if self._reader is None:
+            return None
+        log = self._reader.log
+        name = self._audience.key[1]
+        if name in request.positions:
+            return _offsets_after(log, request.positions[name])
+        if request.since:
+            return range(await log.offset_at(request.since), log.newest + 1)
+        return range(0)
+
+    async def replay(self, offsets: range) -> None:
+        """Send these records as fast as the client reads them, and pause again."""
+        if self._reader is None or not offsets.start:
+            return
+        self._reader.seek(offsets.start)
+        self._last = offsets.stop - 1
+        replayed = self._replayed = asyncio.Event()
+        self._advance()
+        await replayed.wait()
+        self._replayed = None
+
+    def skip_gap(self) -> None:
+        """Move to the head if the next record is gone. The client must have been sent `reject_history`."""
+        reader = self._reader
+        if reader is not None and reader.position < reader.log.oldest:
+            reader.seek(reader.log.newest + 1)
+
+    def _advance(self) -> None:
+        if self._last is None:
+            self.stream.pump()
+        shared = self.stream.reader
+        for _ in range(RECORDS_PER_STEP):
+            reader = self._reader
+            if reader is None or shared is None:
+                return
+            if self._last is None and reader.position == shared.position:
+                self._close_reader()
+                self._audience.live[self] = self._audience.behind.pop(self)
+                return
+            if self._last is not None and reader.position > self._last:
+                self._end_replay()
+                return
+            if not self._send_next(reader):
+                return
+        asyncio.get_running_loop().call_soon(self._advance)
+
+    def _send_next(self, reader: Reader) -> bool:
+        """Send one record, or return False. The socket or the reader then calls `_advance` later."""
+        if self._socket.is_blocked:
+            self._socket.when_drained(self._advance)
+            return False
+        records = reader.take(1)
+        if reader.pop_dropped():
+            self._socket.drop_as_slow(OVERTAKEN)
+        elif records:
+            self.stream.send_record(self._socket, self._audience, records[0])
+        return bool(records)
+
+    def _end_replay(self) -> None:
+        if self._replayed is not None:
+            self._replayed.set()
+
+    def _close_reader(self) -> None:
+        if self._reader is not None:
+            self._reader.close()
+            self._reader = None
+
+    def close(self) -> None:
+        self._close_reader()
+        self._end_replay()
+        self._audience.live.pop(self, None)
+        self._audience.behind.pop(self, None)
+        self.stream.remove_if_empty(self._audience)
+
+
+def _offsets_after(log: Log, position: Any) -> range | None:
+    if not isinstance(position, dict) or position.get("epoch") != log.epoch:
+        return None
+    offset = position.get("offset")
+    if type(offset) is not int or not log.oldest - 1 <= offset <= log.newest:
+        return None
+    return range(offset + 1, log.newest + 1)

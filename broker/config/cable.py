@@ -1,0 +1,89 @@
+"""The [cable] section."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+from broker.config.schema import BadSetting, Interval, Like, Positive, Section, Size, Timeout
+
+Paths = Annotated[tuple[str, ...], Like(r"/[^\s?#*]*", 'paths like "/cable"')]
+TopicPrefix = Annotated[str, Like(r"(?!\$)[^+#\x00]*", "a topic without wildcards or a leading $")]
+ChannelRules = Annotated[
+    tuple[str, ...],
+    Like(r"\s*[^=/\s]+\s*=\s*+(?:[^{}]|\{\w+\})+", 'rules like "ChatChannel=chat_{id}"'),
+]
+Key = Annotated[str, Like(r"[^\x00-\x1f\x7f]*", "a string without line breaks or control characters")]
+RpcUrl = Annotated[
+    str, Like(r"(https?://[^\s/?#@]+(/[^\s?#]*)?)?", "an http(s):// URL without credentials or query")
+]
+RedisUrl = Annotated[str, Like(r"((rediss?|unix)://\S+)?", "a redis://, rediss:// or unix:// URL")]
+Name = Annotated[str, Like(".+", "a non-empty string")]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cable(Section):
+    """Action Cable and AnyCable clients on the WebSocket listeners. See [cable.md](cable.md)."""
+
+    enabled: bool = False
+    """Serve Action Cable. The flag `--cable` sets this."""
+    paths: Paths = ("/cable",)
+    """Paths at which clients connect."""
+    topic_prefix: TopicPrefix = ""
+    """Topic level to put before every stream name."""
+    history: bool = True
+    """Record streams, so that clients can catch up. The `streams` section sets the limits."""
+    public_streams: Literal["loopback", "everywhere", "never"] = "loopback"
+    """Which clients may subscribe to unsigned stream names. `loopback` acts as `never` once `secret`,
+    `streams_secret`, `jwt_secret` or `rpc_url` is set."""
+    secret: str = field(default="", repr=False)
+    """Source of the next four settings, where they are empty."""
+    streams_secret: str = field(default="", repr=False)
+    """Verifies signed stream names."""
+    broadcast_key: Key = field(default="", repr=False)
+    """Bearer token for `/_broadcast`. Without one, only local programs are served."""
+    api_key: Key = field(default="", repr=False)
+    """Bearer token for `/api/publish` and `/api/presence`. Without one, only local programs are served."""
+    rpc_key: Key = field(default="", repr=False)
+    """Bearer token that is sent to `rpc_url`."""
+    jwt_secret: str = field(default="", repr=False)
+    """Authenticate clients by a JWT signed with this secret. Needs the `auth` extra."""
+    channel_streams: ChannelRules = ()
+    """Maps a channel and its parameters to a stream."""
+    streams_whisper: bool = False
+    """Allow whispers on signed and mapped streams. Public streams always allow them."""
+    presence: bool = True
+    """Serve the presence commands."""
+    broadcast_cors: bool = False
+    """Let web pages that have the key call the broadcast endpoints."""
+    sessions_ttl: Interval = 300
+    """How long a session can be restored after its connection ends. 0 disables restoring."""
+    presence_ttl: Interval = 15
+    """How long a client stays present after its connection ends."""
+    restore_hold: Interval = 1
+    """How long a restored subscription waits for a `history` command before it gets live messages."""
+    ping_interval: Timeout = 3
+    """Time between pings."""
+    pong_timeout: Interval = 0
+    """Disconnect a client of the extended protocol that is silent this long after a ping. 0 never does."""
+    maximum_message_size: Size = 65536
+    """Largest message from a client."""
+    rpc_url: RpcUrl = field(default="", repr=False)
+    """Address of an AnyCable application's HTTP RPC endpoint. Needs the `rpc` extra."""
+    rpc_headers: tuple[str, ...] = ("cookie",)
+    """Request headers to pass to the application."""
+    rpc_timeout: Timeout = 3
+    """Time allowed for one call, including its wait for a free connection."""
+    rpc_concurrency: Positive = 28
+    """Calls in progress at once."""
+    redis_url: RedisUrl = field(default="", repr=False)
+    """Read broadcasts from this Redis server. Needs the `redis` extra."""
+    redis_stream: Name = "__anycable__"
+    """Key of the Redis stream."""
+    redis_group: Name = "bx"
+    """Name of the consumer group."""
+
+    def validate(self) -> None:
+        if self.rpc_url and self.channel_streams:
+            allowed = "empty when cable.rpc_url is set, because the application chooses the streams"
+            raise BadSetting("cable.channel_streams", self.channel_streams, allowed)

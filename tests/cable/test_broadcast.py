@@ -1,0 +1,126 @@
+"""The HTTP endpoints, and the bus that cable shares with MQTT."""
+
+import asyncio
+import hmac
+
+import pytest
+
+from broker import Limits
+from broker.config import Streams
+from broker.packet.packets import Publish
+from tests.cable.support import PROXIED, pubsub, serve, summary
+from tests.support.durable import broken_disk, recovered, slow_disk
+from tests.support.peer import run_async
+
+GOOD = {"stream": "s", "data": "x"}
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@run_async
+async def test_cable_and_mqtt_see_the_same_offsets(durable, tmp_path):
+    async with serve(store=tmp_path / "db" if durable else None) as server:
+        client = await server.subscriber()
+        publisher, live, replay = await server.mqtt(), await server.mqtt("s"), await server.mqtt("$stream/s")
+        assert await server.post(GOOD) == 201
+        await asyncio.to_thread(asyncio.run, server.broadcast("s", "x"))
+        for qos in range(3):
+            await publisher.publish("s", b"x", qos)
+        for offset in range(1, 6):
+            frame = await client.receive()
+            assert (frame["message"], frame["offset"]) == ("x", offset)
+            for peer in (live, replay) if offset < 3 else (replay,):
+                pairs = dict((await peer.expect(Publish)).properties["user_property"])
+                assert (pairs["epoch"], pairs["offset"]) == (frame["epoch"], str(offset))
+
+
+@run_async
+async def test_meta(tmp_path):
+    async with serve(store=tmp_path / "db") as server:
+        excluded, other = await server.subscriber(), await server.subscriber()
+        mqtt = await server.mqtt("s")
+        metas = [
+            {"exclude_socket": excluded.sid, "unknown": 1},
+            {"transient": True},
+            {"broadcast_type": "news"},
+        ]
+        assert await server.post([{**GOOD, "meta": meta} for meta in metas]) == 201
+        frames = await other.drain()
+        assert len(frames) == 3
+        assert [frame.get("type") for frame in frames if "offset" in frame] == [None, "news"]
+        assert frames[0]["offset"] == 1
+        assert {"identifier": pubsub(), "message": "x"} in frames
+        assert await excluded.drain() == frames[1:]
+        excluded.send("history", history={"since": 1})
+        assert summary(await excluded.drain()) == ["news", "confirm_history"]
+        assert excluded.sid not in repr([await mqtt.expect(Publish) for _ in metas])
+
+
+@run_async
+async def test_refused_requests_store_nothing():
+    async def chunks():
+        yield b'{"stream":"s",'
+        yield b'"data":"chunked"}'
+
+    sections = {"limits": Limits(maximum_packet_size=20_000), "streams": Streams(maximum_streams=1)}
+    async with serve(sections=sections) as server:
+        client = await server.subscriber()
+        for body in [
+            b"",
+            b"\xff",
+            b"7",
+            b"[" * 10_000,
+            {"data": "x"},
+            {**GOOD, "stream": ""},
+            {**GOOD, "data": {}},
+            {**GOOD, "data": "\ud800"},
+            {**GOOD, "meta": 1},
+            {**GOOD, "meta": {"broadcast_type": "disconnect"}},
+            [GOOD, {}],
+            [GOOD, {**GOOD, "stream": "a/" * 5000}],
+            {"command": "x"},
+            {"command": "disconnect"},
+        ]:
+            assert await server.post(body) == 422, body
+        assert await server.post(b" " * 20_001) == 413
+        assert await server.post([GOOD, {**GOOD, "stream": "second"}]) == 503
+        for method in ("GET", "OPTIONS"):
+            assert (await server.request(method, "/_broadcast")).status == 422
+        for headers in (PROXIED, {"Origin": "http://localhost"}, {"Host": "example.org"}):
+            assert await server.post(GOOD, headers) == await server.post(GOOD, headers, "/api/publish") == 401
+            assert (await server.request("GET", "/api/presence/s/users", headers=headers)).status == 401
+        assert await server.post(chunks()) == 201
+        assert summary(await client.drain()) == ["chunked"]
+
+
+@run_async
+async def test_derived_keys_and_cors():
+    async with serve(secret="s3cret", broadcast_cors=True) as server:
+        paths = {"broadcast": "/_broadcast", "api": "/api/publish"}
+        for purpose, own_path in paths.items():
+            key = hmac.digest(b"s3cret", f"{purpose}-cable".encode(), "sha256").hex()
+            assert await server.post(GOOD, None, own_path) == 401
+            for path in paths.values():
+                status = await server.post(GOOD, {"Authorization": f"Bearer {key}", **PROXIED}, path)
+                assert status == (201 if path == own_path else 401)
+        response = await server.request("OPTIONS", "/_broadcast", headers={"Origin": "https://example.org"})
+        assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (
+            200,
+            "https://example.org",
+        )
+
+
+@run_async
+async def test_no_offset_is_shown_before_its_commit(tmp_path):
+    async with serve(store=tmp_path / "db") as server:
+        client, mqtt = await server.subscriber(), await server.mqtt("s")
+        with broken_disk(server.broker):
+            assert await server.post({**GOOD, "data": "lost"}) == 501
+        await recovered(server.broker)
+        async with slow_disk(server.broker):
+            sending = asyncio.create_task(server.broadcast("s", "kept"))
+            assert await client.drain() == []
+            await mqtt.expect_nothing()
+            assert not sending.done()
+        await sending
+        assert [(frame["message"], frame["offset"]) for frame in await client.drain()] == [("kept", 1)]
+        assert (await mqtt.expect(Publish)).payload == b"kept"

@@ -1,0 +1,104 @@
+"""Broadcasts through a real redis-server, published with redis-cli."""
+
+import json
+import socket
+import subprocess
+
+import pytest
+
+from tests.cable.support import WAIT, goodbye, serve, until
+from tests.support.durable import broken_disk, committed
+from tests.support.peer import run_async
+from tests.support.tools import require_tool
+
+KEY = "__anycable__"
+
+
+class RedisServer:
+    def __init__(self, folder):
+        self.folder = folder
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.port = str(probe.getsockname()[1])
+        self.url = f"redis://127.0.0.1:{self.port}"
+
+    def start(self):
+        command = [require_tool("redis-server"), "--bind", "127.0.0.1", "--port", self.port, "--save", ""]
+        self.process = subprocess.Popen(command, cwd=self.folder, stdout=subprocess.PIPE, text=True)
+        assert any("Ready to accept" in line for line in self.process.stdout)
+
+    def kill(self):
+        self.process.kill()
+        self.process.communicate()
+
+    def call(self, *words):
+        command = [
+            require_tool("redis-cli", install="redis-tools"),
+            "-h",
+            "127.0.0.1",
+            "-p",
+            self.port,
+            *words,
+        ]
+        return subprocess.check_output(command, text=True, timeout=WAIT).strip()
+
+    def broadcast(self, *numbers):
+        body = [{"stream": "s", "data": str(number)} for number in numbers]
+        return self.call("XADD", KEY, "*", "payload", json.dumps(body))
+
+    def is_empty(self):
+        return self.call("XLEN", KEY) == "0" and self.call("XPENDING", KEY, "bx") == "0"
+
+
+@pytest.fixture
+def redis(tmp_path):
+    server = RedisServer(tmp_path)
+    server.start()
+    yield server
+    server.kill()
+
+
+@run_async
+async def test_broadcasts_bad_entries_and_a_restart_of_redis(redis, caplog):
+    async with serve(redis_url=redis.url) as server:
+        client = await server.subscriber(query="username=ada")
+        redis.broadcast(1, 2)
+        redis.call("XADD", KEY, "*", "payload", "not JSON")
+        redis.call("XADD", KEY, "*", "other", "field")
+        redis.broadcast(3)
+        assert await client.take(3) == [1, 2, 3]
+        await until(redis.is_empty)
+        assert caplog.text.count("removed:") == 2
+        redis.kill()
+        redis.start()
+        redis.broadcast(4)  # before the broker has created the group again
+        assert await client.take(1) == [4]
+        redis.call("XADD", KEY, "*", "payload", '{"command":"disconnect","payload":{"identifier":"ada"}}')
+        assert await client.receive() == goodbye("remote", False)
+
+
+@run_async
+async def test_entries_stay_in_redis_until_they_are_stored(redis, tmp_path, caplog):
+    async with serve(redis_url=redis.url, store=tmp_path / "db") as server:
+        client = await server.subscriber()
+        await committed(server.broker)
+        with broken_disk(server.broker):
+            redis.broadcast(1)
+            await until(lambda: "(retrying)" in caplog.text)
+            redis.broadcast(2)
+            assert redis.call("XLEN", KEY) == "2"
+        assert await client.take(2) == [1, 2]
+        await until(redis.is_empty)
+
+
+@run_async
+async def test_entries_of_a_dead_consumer_are_claimed(redis):
+    redis.call("XGROUP", "CREATE", KEY, "bx", "$", "MKSTREAM")
+    entry = redis.broadcast(1)
+    redis.call("XREADGROUP", "GROUP", "bx", "dead", "STREAMS", KEY, ">")
+    redis.call("XCLAIM", KEY, "bx", "dead", "0", entry, "IDLE", "31000")
+    redis.broadcast(2)
+    async with serve(redis_url=redis.url) as server:
+        await until(redis.is_empty)
+        client = await server.connect()
+        assert await client.subscribe(history={"since": 1})
+        assert await client.take(3) == [1, 2, "confirm_history"]

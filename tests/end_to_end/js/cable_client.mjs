@@ -1,0 +1,51 @@
+// node cable_client.mjs LIBRARY URL PARAMS: subscribes, prints events and runs commands, as JSON lines.
+import { createInterface } from "node:readline";
+import WebSocket from "ws";
+
+const [library, url, text] = process.argv.slice(2);
+const params = JSON.parse(text);
+const print = (event, value = null) => console.log(JSON.stringify([event, value]));
+
+async function rails() {
+  globalThis.addEventListener = globalThis.removeEventListener = () => {};
+  globalThis.document = { visibilityState: "visible" };
+  const { adapters, createConsumer } = (await import("@rails/actioncable")).default;
+  adapters.WebSocket = WebSocket;
+  createConsumer(url).subscriptions.create(params, {
+    connected: () => print("subscribed"),
+    disconnected: () => print("disconnect"),
+    received: (message) => print("message", message),
+  });
+}
+
+async function anycable() {
+  const { createCable } = await import("@anycable/core");
+  const cable = createCable(url, {
+    websocketImplementation: WebSocket,
+    websocketOptions: { headers: { cookie: "user=ada" } },
+    protocol: library === "plain" ? "actioncable-v1-json" : "actioncable-v1-ext-json",
+    protocolOptions: { pongs: true, disableSessionRecovery: library === "forgetful" },
+    reconnectStrategy: () => 30,
+  });
+  cable.on("connect", (event) => print("connect", Boolean(event.restored)));
+  cable.on("disconnect", () => print("disconnect"));
+  const { channel: name, ...rest } = params;
+  const channel = cable.subscribeTo(name, rest);
+  channel.on("connect", () => print("subscribed"));
+  channel.on("message", (message) => print("message", message));
+  channel.on("presence", (event) => print("presence", event));
+  channel.on("info", (event) => print(event.type));
+  return {
+    perform: (action) => channel.perform(action, {}),
+    whisper: (data) => channel.whisper(data),
+    join: (id, info) => channel.presence.join(id, info),
+    members: async () => print("members", await channel.presence.info()),
+  };
+}
+
+const commands = await (library === "rails" ? rails() : anycable());
+for await (const line of createInterface({ input: process.stdin })) {
+  const [name, ...values] = JSON.parse(line);
+  await commands[name](...values);
+}
+process.exit();
