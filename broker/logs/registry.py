@@ -23,6 +23,10 @@ from broker.store.journal import Journal
 
 logger = logging.getLogger("broker.store")
 
+# A log with this prefix belongs to one service, which trims it. No Topic Name can refer to it, and iteration
+# and `on_change` leave it out.
+PRIVATE = "#"
+
 LOG_OVERHEAD_BYTES = 1000  # the Python objects of an empty log
 LOGS_PER_STEP = 200  # retention yields to the event loop after this many
 
@@ -44,7 +48,7 @@ class Logs:
         self._storage = LogStorage(journal, budget, wall)
         self._appender = Appender(self._storage, self.delete)
         self._logs: dict[str, Log] = {}
-        self._policies = {"": LogPolicy()}
+        self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
         self.leases = Leases(node, wall)
         self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
         self.session_states = SessionStates(self._storage)
@@ -66,7 +70,7 @@ class Logs:
         self._journal.mark_id_used(store.last_id(Table.CHUNK))
         async for row_id, row in self._storage.load(Table.LOG):
             self._add(row_id, row.values[0]).restore(row)
-            self.on_change(row.values[0])
+            self._report_change(row.values[0])
         await self.clients.load(self._logs)
         await self.session_states.load()
 
@@ -95,7 +99,15 @@ class Logs:
         return name in self._logs
 
     def __iter__(self) -> Iterator[Log]:
-        return iter(tuple(self._logs.values()))
+        return iter([log for name, log in self._logs.items() if not name.startswith(PRIVATE)])
+
+    def with_prefix(self, prefix: str) -> list[Log]:
+        """Return the logs whose name starts with *prefix*, including private ones."""
+        return [log for name, log in self._logs.items() if name.startswith(prefix)]
+
+    def _report_change(self, name: str) -> None:
+        if not name.startswith(PRIVATE):
+            self.on_change(name)
 
     def get(self, name: str) -> Log | None:
         return self._logs.get(name)
@@ -121,7 +133,7 @@ class Logs:
         log.policy.count -= 1
         self._storage.release(LOG_OVERHEAD_BYTES + len(name))
         self._journal.require_fsync(log.fsync)
-        self.on_change(name)
+        self._report_change(name)
         return True
 
     def _add(self, row_id: int, name: str) -> Log:
@@ -135,7 +147,7 @@ class Logs:
         log.is_provisional = True
         log.save()
         self._journal.require_fsync(log.fsync)
-        self.on_change(name)
+        self._report_change(name)
         return log
 
     # ---- appending

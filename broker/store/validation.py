@@ -159,7 +159,7 @@ def _check_part(row: Row) -> None:
 
 def _check_log(row: Row) -> None:
     name, _, _, _, oldest, newest, start_position, end_position, *_ = row.values
-    check_topic_name(name)
+    check_topic_name(name.removeprefix("#"))  # the prefix of a private log
     if oldest > newest + 1 or start_position > end_position:
         raise ValueError("the log ends before it begins")
 
