@@ -1,10 +1,11 @@
-"""Inspect, compact or repair a store file.
+"""Inspect, back up, compact or repair a store file.
 
 Exits with status 1 if the file is damaged or unusable, or if data was lost.
 
 examples:
   pybroker store verify broker.db
   pybroker store dump broker.db > broker.jsonl
+  pybroker store backup broker.db copy.db
   pybroker store salvage broker.db repaired.db
 """
 
@@ -22,7 +23,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         command = commands.add_parser(name, help=action.__doc__, description=action.__doc__)
         command.set_defaults(action=action)
         command.add_argument("file", metavar="FILE", type=resolve_path, help="the store file")
-        if action is salvage:
+        if action in (salvage, backup):
             command.add_argument("new", metavar="NEWFILE", type=resolve_path, help="the file to create")
 
 
@@ -63,4 +64,11 @@ def salvage(args: argparse.Namespace) -> int:
     return 1 if report.lost else 0
 
 
-ACTIONS = {"verify": verify, "dump": dump, "compact": compact, "salvage": salvage}
+def backup(args: argparse.Namespace) -> int:
+    """Write a consistent copy of FILE to NEWFILE. The broker may be running."""
+    size = repair.backup(args.file, args.new)
+    print(f"{size} bytes written to {args.new}")
+    return 0
+
+
+ACTIONS = {"verify": verify, "dump": dump, "compact": compact, "salvage": salvage, "backup": backup}

@@ -38,6 +38,7 @@ MIN_SQLITE_VERSION = (3, 32)  # the first that allows enough parameters in one s
 TABLE_CHECK_VERSION = (3, 33)  # the first that can check a single table
 MAX_FULL_CHECK_BYTES = 64 << 20  # files up to this size are checked completely at every start
 CHECKPOINT_PAGES = 1000  # estimated WAL growth between checkpoints
+MAX_REUSED_WAL_BYTES = 32 << 20  # a WAL that grew larger, during a long read, is cut back to this
 PAGE_BYTES = 4096
 ROWS_PER_PAGE = 32  # an estimate, for rows with neighbouring IDs
 
@@ -109,6 +110,7 @@ class SqliteStore:
                 f"{self.path}: this file system does not support WAL mode; choose another with store.path"
             )
         db.execute("PRAGMA wal_autocheckpoint = 0")  # automatic checkpoints hide their errors
+        db.execute(f"PRAGMA journal_size_limit = {MAX_REUSED_WAL_BYTES}").fetchone()
         self._overwrites_deleted = db.execute("PRAGMA secure_delete").fetchone() == (1,)
         self._identity = file_identity(self.path)
         self._folder_changed = self._folder_time()

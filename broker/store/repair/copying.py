@@ -1,0 +1,76 @@
+"""`pybroker store backup`: copy a store that may be in use."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sqlite3
+import tempfile
+
+from broker import system
+from broker.errors import StoreError
+from broker.store.base import Table
+from broker.store.database import check_format, connect, damaged_error, run_check, tables_in, translate_errors
+from broker.store.files import sync_folder
+from broker.store.repair.snapshot import open_read_only
+from broker.store.schema import RENEW_EPOCHS
+
+
+def backup(path: str, new_path: str) -> int:
+    """Write one consistent state to *new_path* and return its size in bytes. Raise StoreError.
+
+    The new file appears only once it is complete, checked and synced.
+    """
+    new_path = os.path.realpath(new_path)
+    for name in (new_path, new_path + "-wal"):  # SQLite would apply a leftover WAL to the copy
+        if os.path.exists(name):
+            raise StoreError(f"{name}: already exists; choose another name")
+    folder, name = os.path.split(new_path)
+    with translate_errors(new_path):
+        descriptor, temporary = tempfile.mkstemp(prefix=f"{name}-part", dir=folder)  # mode 0600
+        os.close(descriptor)
+        try:
+            with contextlib.closing(connect(temporary, "rw")) as copy:
+                _copy(path, copy, new_path)
+            with open(temporary, "r+b") as file:
+                system.sync_file(file.fileno())
+            os.rename(temporary, new_path)
+        finally:
+            with contextlib.suppress(OSError):
+                os.unlink(temporary)
+        sync_folder(new_path)
+        return os.path.getsize(new_path)
+
+
+def _copy(path: str, copy: sqlite3.Connection, new_path: str) -> None:
+    with open_read_only(path) as source:
+        check_format(source, path)
+        with translate_errors(new_path):
+            source.backup(copy)  # in one step: a copy in several restarts whenever the broker writes
+    with translate_errors(path):
+        if problems := run_check(copy, "quick_check(1)"):
+            raise damaged_error(path, problems[0])
+    copy.execute("BEGIN")
+    if Table.LOG in tables_in(copy):
+        _renew_epochs(copy)
+    copy.execute("REPLACE INTO meta VALUES ('clean', 1)")
+    copy.execute("DELETE FROM meta WHERE key IN ('probe', 'boot')")
+    copy.execute("COMMIT")
+
+
+def _renew_epochs(copy: sqlite3.Connection) -> None:
+    """Give each log a new epoch, because a restored log reuses offsets. Positions in the copy stay valid."""
+    old = dict(copy.execute("SELECT id, epoch FROM log"))
+    copy.execute(RENEW_EPOCHS)
+    new = {old[row_id]: epoch for row_id, epoch in copy.execute("SELECT id, epoch FROM log")}
+
+    def renew_in_json(value: bytes) -> bytes:
+        text = value.decode("latin-1")
+        text = re.sub(r'("epoch": ?")(\w+)', lambda found: found[1] + new.get(found[2], found[2]), text)
+        return text.encode("latin-1")
+
+    copy.create_function("renew", 1, lambda epoch: new.get(epoch, epoch))
+    copy.create_function("renew_in_json", 1, renew_in_json)
+    copy.execute("UPDATE cursor SET epoch = renew(epoch)")
+    copy.execute("UPDATE session_state SET value = renew_in_json(value)")
