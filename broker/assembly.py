@@ -91,7 +91,7 @@ def build_core(
     all_hooks = (*check_hooks(user_hooks), *configured_hooks(config))
     hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)
     clients: dict[str, Client] = {}
-    access = Access(config, hooks, stats, clock, clients)
+    access = Access(config, hooks, stats, clock, clients, wall)
     tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, came_before=Seen().add)
     journal = make_journal(config, clock)
     retained = MemoryRetainedStore(

@@ -20,6 +20,7 @@ from broker.broadcast.service import BroadcastService
 from broker.cable.service import CableApi, CableService
 from broker.config import Config
 from broker.core.housekeeping import begin_sweep
+from broker.core.reload import prepare_all
 from broker.core.revocation import refresh_permissions
 from broker.core.service import Service
 from broker.core.source import PROGRAM
@@ -101,6 +102,7 @@ class Broker:
         self._loop: asyncio.AbstractEventLoop | None = None  # set from start until stopped
         self._start_deadline: asyncio.Timeout | None = None  # set while a start can be interrupted
         self._starting: asyncio.Future[None] | None = None  # done when start() has returned or raised
+        self._reloading = asyncio.Lock()  # keeps a slow reload from undoing a later one
         self._stop_requested = False  # for a run() whose thread has not got as far as start()
         self._stopping: asyncio.Event | None = None
         self._stop: asyncio.Task[None] | None = None  # shared by all callers of stop()
@@ -132,6 +134,7 @@ class Broker:
         self._mqtt_server.start_accepting()
         self._stop = None
         self._stopping = asyncio.Event()
+        self._reloading = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._starting = self._loop.create_future()
         deadline = self._start_deadline = asyncio.timeout(None)
@@ -408,6 +411,24 @@ class Broker:
         if isinstance(client, Client):
             await self._mqtt_server.wait_for_cleanup(client)
         return True
+
+    async def reload(self) -> None:
+        """Read the password files, access rules, keys, certificates and revocation lists again.
+
+        Clients whose credentials are no longer valid are disconnected. If any file is broken, raise
+        ConfigError and change nothing.
+        """
+        if loop := self._other_loop():
+            await await_in_loop(loop, self.reload())
+            return
+        core = self._core
+        async with self._reloading:
+            apply = await asyncio.to_thread(prepare_all, (*core.services, *core.hooks.all))
+            core.flush_pending()
+            apply()
+            self.ask_again()
+            core.access.end_invalid_logins()
+        log.info("reloaded passwords, access rules and certificates; changed settings need a restart")
 
     def ask_again(self, client_id: str | None = None) -> None:
         """Apply changed permissions to one client, or to all clients, including their queued messages."""

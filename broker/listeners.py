@@ -1,37 +1,65 @@
-"""Binds the addresses in the `listen` setting."""
+"""Binds the configured addresses, each with its own TLS, proxy and login settings."""
 
 from __future__ import annotations
 
+import logging
 import ssl
-from dataclasses import replace
+from collections.abc import Callable
+from functools import partial
 
-from broker.config import Config
+from broker.config import Auth, Config, ListenerSettings, Tls
+from broker.core.listener_policy import ListenerPolicy
+from broker.core.reload import prepare_all
 from broker.core.service import Service
 from broker.core.state import Core
+from broker.hook.base import HookBase
 from broker.mqtt.server import MqttServer
 from broker.transport.base import Listener, TransportOptions
+from broker.transport.crl import RevocationList, load_crl
 from broker.transport.listen import listen
+from broker.transport.proxy import TrustedProxies
 from broker.transport.tls import server_context
 from broker.transport.websocket import Handler
+
+log = logging.getLogger("broker")
 
 
 class Listeners(Service):
     """Hands connections to the MQTT server, and HTTP requests to the services that have a route for them."""
 
     def __init__(self, core: Core, mqtt_server: MqttServer) -> None:
+        config = core.config
         self._core = core
         self._mqtt_server = mqtt_server
+        self._contexts: dict[Tls, ssl.SSLContext] = {}
         self.bound: list[Listener] = []
+        self.authenticators: dict[Auth, HookBase] = {}  # shared by listeners with equal settings
+        self._policies = {each: self._make_policy(each.tls, each.auth) for each in config.listener_settings}
+        core.access.default_policy = self._make_policy(config.tls, config.auth)
+
+    def _make_policy(self, tls: Tls, auth: Auth) -> ListenerPolicy:
+        core = self._core
+        if auth.enabled and auth not in self.authenticators:
+            from broker.auth import Authenticator  # only brokers that use it pay for the import
+
+            timeout = core.config.limits.authentication_timeout
+            self.authenticators[auth] = Authenticator(auth, timeout=timeout, clock=core.clock)
+        return ListenerPolicy(core.config, tls, auth, self.authenticators.get(auth))
 
     async def start(self) -> None:
-        config = self._core.config
-        options = replace(transport_options(config), turn=self._core.loop_iteration)
+        core = self._core
+        warn_about_unused_tls(core.config)
+        self._use_tls(load_tls(core.config))
         routes: dict[str, Handler] = {}
-        for service in self._core.services:
+        for service in core.services:
             routes.update(service.http_routes())
-        for url in config.listen:
-            listener = listen(url, options, self._mqtt_server.accept, routes)
+        for settings in core.config.listener_settings:
+            proxy = settings.proxy
+            proxies = TrustedProxies(proxy.networks, proxy.protocol, proxy.header) if proxy.enabled else None
+            options = self._transport_options(settings)
+            listener = listen(settings.address, options, self._mqtt_server.accept, routes, proxies)
             await listener.start()
+            core.access.policies[listener.url] = self._policies[settings]  # before the loop runs again
             self.bound.append(listener)
 
     async def stop(self) -> None:
@@ -40,30 +68,65 @@ class Listeners(Service):
                 await listener.stop()
         finally:
             self.bound.clear()
+            for authenticator in self.authenticators.values():
+                await authenticator.stop()
+
+    def prepare_reload(self) -> Callable[[], None]:
+        loaded = load_tls(self._core.config)
+        apply_logins = prepare_all(self.authenticators.values())
+
+        def apply() -> None:
+            self._use_tls(loaded)
+            apply_logins()
+
+        return apply
+
+    def _use_tls(self, loaded: dict[Tls, tuple[ssl.SSLContext, RevocationList]]) -> None:
+        for settings, policy in self._policies.items():
+            if settings.encrypted:
+                self._contexts[settings.tls], policy.revoked = loaded[settings.tls]
+
+    def _transport_options(self, settings: ListenerSettings) -> TransportOptions:
+        config = self._core.config
+        return TransportOptions(
+            engine=config.transport.engine,
+            turn=self._core.loop_iteration,
+            ssl_context=partial(self._contexts.__getitem__, settings.tls),
+            handshake_timeout=settings.tls.handshake_timeout,
+            websocket_origins=config.websocket.origins,
+            websocket_require_subprotocol=config.websocket.require_subprotocol,
+            websocket_maximum_message_size=config.limits.maximum_packet_size + 1024,
+            maximum_header_size=config.websocket.maximum_header_size,
+        )
 
 
-def transport_options(config: Config) -> TransportOptions:
-    """Return the settings of the listeners, loading the TLS files. Raise ConfigError."""
-    return TransportOptions(
-        engine=config.transport.engine,
-        ssl_context=_ssl_context(config),
-        handshake_timeout=config.tls.handshake_timeout,
-        websocket_origins=config.websocket.origins,
-        websocket_require_subprotocol=config.websocket.require_subprotocol,
-        websocket_maximum_message_size=config.limits.maximum_packet_size + 1024,
-        maximum_header_size=config.websocket.maximum_header_size,
-    )
+def load_tls(config: Config) -> dict[Tls, tuple[ssl.SSLContext, RevocationList]]:
+    """Read the certificates, keys and revocation lists of all listeners. Raise ConfigError."""
+    loaded = {}
+    for tls in (each.tls for each in config.listener_settings):
+        if not tls.certificate or tls in loaded:
+            continue
+        # A listener that turns client certificates off still inherits the files for them.
+        opts_out = (
+            tls.client_certificates == "none" and tls != config.tls and tls.client_ca == config.tls.client_ca
+        )
+        context = server_context(
+            tls.certificate,
+            tls.key or tls.certificate,
+            client_ca=None if opts_out else tls.client_ca or None,
+            client_certificates=tls.client_certificates,
+            minimum=tls.minimum_version,
+            ciphers=tls.ciphers or None,
+        )
+        loaded[tls] = context, load_crl(context, tls.crl) if tls.crl and not opts_out else RevocationList()
+    return loaded
 
 
-def _ssl_context(config: Config) -> ssl.SSLContext | None:
-    tls = config.tls
-    if not tls.certificate:
-        return None
-    return server_context(
-        tls.certificate,
-        tls.key or tls.certificate,
-        client_ca=tls.client_ca or None,
-        client_certificates=tls.client_certificates,
-        minimum=tls.minimum_version,
-        ciphers=tls.ciphers or None,
-    )
+def warn_about_unused_tls(config: Config) -> None:
+    """Log each plain listener whose operator seems to expect TLS."""
+    has_tls_listener = any(each.encrypted for each in config.listener_settings)
+    for each in config.listener_settings:
+        is_for_others = has_tls_listener and each.tls == config.tls
+        has_files = each.tls.certificate or each.tls.key or each.tls.client_ca
+        if has_files and not each.encrypted and not is_for_others:
+            log.warning("%s is not encrypted: TLS settings apply only to tls:// and wss://", each.address)

@@ -58,8 +58,10 @@ class Admission:
             self._connect = Connect(client_id=connection.sid, user_name=connection.user_name)
         client = await socket.authenticate(self._connect, verified=verified)
         if not verified:
-            socket.needs_on_connect = hub.core.hooks.authenticates and (
-                bool(client.info.attributes) or client.client_id != connection.sid
+            can_be_revoked = hub.core.access.has_login_rules or client.info.login is not None
+            socket.needs_on_connect = can_be_revoked or (
+                hub.core.hooks.authenticates
+                and (bool(client.info.attributes) or client.client_id != connection.sid)
             )
             if self.session is not None and self.session.user_name != client.user_name:
                 self.session = None

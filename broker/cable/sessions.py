@@ -64,7 +64,15 @@ class Sessions:
         # Keys depend on these settings, so changing one invalidates the sessions that it had admitted.
         secrets = [settings.secret, settings.streams_secret, settings.jwt_secret]
         rules = [settings.rpc_url, settings.public_streams, settings.channel_streams]
-        self._salt = dump([secrets, rules, core.config.protocol.anonymous, core.hooks.authenticates])
+        self._salt = dump(
+            [
+                secrets,
+                rules,
+                core.config.protocol.anonymous,
+                core.hooks.authenticates,
+                core.access.has_login_rules,
+            ]
+        )
         self._open: dict[str, OpenSession] = {}  # by sid
         self._unsaved: set[str] = set()
         self._ended: OrderedDict[str, EndedSession] = OrderedDict()  # by key, oldest first

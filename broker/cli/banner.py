@@ -4,46 +4,80 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 
 from broker import Broker, Config
+from broker.config import Auth, ListenerSettings
 from broker.config.paths import IN_MEMORY
+from broker.core.listener_policy import ListenerPolicy
 from broker.transport.base import is_loopback
 from broker.transport.listen import Address, parse_address
 
 WILDCARD_HOSTS = ("0.0.0.0", "::", "")
 
 
-def describe_listener(url: str, broker: Broker) -> str:
-    """Return *url* and the clients that may connect to it."""
+def describe_listener(url: str, broker: Broker, settings: ListenerSettings | None = None) -> str:
+    """Return *url* and the clients that may connect to it. *settings* default to the top-level ones."""
+    config = broker.config
+    _, auth, tls, proxy = settings or (url, config.auth, config.tls, config.proxy)
     address = parse_address(url)
-    if broker._core.hooks.authenticates:
+    certificates = tls.client_certificates if address.encrypted else "none"
+    has_hooks = broker._core.hooks.authenticates
+    certificate_is_enough = tls.user_name != "connect" if auth.enabled else not has_hooks
+    if certificates == "required" and certificate_is_enough:
+        clients = "clients"
+    elif auth.enabled:
+        clients = _login_clients(auth)
+    elif has_hooks:
         clients = "clients that the on_connect hooks accept"
     else:
-        clients = _anonymous_clients(address, broker.config.protocol.anonymous)
-    if address.encrypted and broker.config.tls.client_certificates == "required":
-        clients += ", with a client certificate"
+        clients = _anonymous_clients(address, ListenerPolicy(config, tls, auth), proxy.protocol)
+    if certificates == "required":
+        clients += " with a client certificate" if certificate_is_enough else ", with a client certificate"
+    elif certificates == "optional" and certificate_is_enough:
+        clients = f"clients with a client certificate, and otherwise for {clients}"
+    if auth.enabled and has_hooks:
+        clients += ", if the on_connect hooks accept them"
+    if proxy.protocol:
+        clients += f"; only through proxies in {', '.join(proxy.networks)}"
     return f"{url} for {clients}"
 
 
-def _anonymous_clients(address: Address, anonymous: str) -> str:
+def _login_clients(auth: Auth) -> str:
+    groups = {
+        "clients with a valid token": auth.jwt.enabled,
+        f"the users in {auth.password_file}": auth.password_file,
+        "users that the HTTP callback accepts": auth.http.url,
+        "anonymous clients of this machine": auth.anonymous == "loopback",
+        "anonymous clients from everywhere": auth.anonymous == "everywhere",
+    }
+    return " and ".join(text for text, applies in groups.items() if applies)
+
+
+def _anonymous_clients(address: Address, policy: ListenerPolicy, is_proxied: bool) -> str:
+    anonymous = policy.anonymous
     local = "clients of this machine, without authentication"
-    advice = "(--set protocol.anonymous=everywhere admits them)"
+    advice = f"(--set {policy.anonymous_setting}=everywhere admits them)"
     if anonymous == "never":
-        return "nobody: protocol.anonymous is never, and no hook authenticates"
+        return f"nobody: {policy.anonymous_setting} is never, and no hook authenticates"
     if anonymous == "everywhere":
         return "everybody who reaches it, without authentication"
-    if address.scheme == "unix" or address.host == "localhost" or is_loopback(address.host):
+    if is_local(address) and not is_proxied:
         return local
-    if address.host in WILDCARD_HOSTS:
+    if address.host in WILDCARD_HOSTS and not is_proxied:
         return f"{local}; clients from other machines are refused without authentication {advice}"
     return f"nobody: clients are refused without authentication {advice}"
 
 
+def is_local(address: Address) -> bool:
+    """Return True if only this machine can reach *address*."""
+    return address.scheme == "unix" or address.host == "localhost" or is_loopback(address.host)
+
+
 def describe_front_ends(urls: Sequence[str], config: Config) -> list[str]:
     """Return a line for each URL that serves a protocol other than MQTT."""
-    paths = []
+    paths = [("cable", path) for path in config.cable.paths if config.cable.enabled]
     if config.channels.enabled:
         paths.append(("channels", config.channels.path))
     addresses = [address for address in map(parse_address, urls) if address.websocket]
@@ -59,7 +93,7 @@ def describe_store(config: Config) -> str:
     return f"sessions and messages are kept in {os.path.abspath(store.path)} and survive {survives}"
 
 
-def example_command(urls: Sequence[str]) -> str:
+def example_command(urls: Sequence[str], with_password: Container[str] = ()) -> str:
     """Return a command that publishes to the first listener that mosquitto_pub can use."""
     for address in map(parse_address, urls):
         if address.websocket:
@@ -69,5 +103,7 @@ def example_command(urls: Sequence[str]) -> str:
         else:
             host = "localhost" if address.host in WILDCARD_HOSTS else address.host
             target = f"-h {host} -p {address.port}" + (" --cafile ca.pem" if address.encrypted else "")
+        if str(address) in with_password:
+            target += " -u USER -P PASSWORD"
         return f"try: mosquitto_pub {target} -t hello -m world"
     return f"try: an MQTT client for WebSocket with the address {urls[0]}"

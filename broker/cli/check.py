@@ -1,6 +1,7 @@
 """Validate a configuration without starting the broker.
 
-Prints the listeners, the store and every changed setting. It loads hooks and
+Prints who may connect to each listener, what they may do, the store and every
+changed setting, and warns about unsafe ones. It loads hooks, passwords and
 certificates and checks addresses and paths, so run it as the broker's user.
 It is safe to run beside a running broker.
 
@@ -15,6 +16,7 @@ import argparse
 import asyncio
 import os
 
+from broker.cli.audit import describe_permissions, log_warnings
 from broker.cli.banner import describe_front_ends, describe_listener, describe_store
 from broker.cli.options import add_config_options, default_store_path, load_config
 from broker.cli.preflight import check_environment
@@ -22,6 +24,7 @@ from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
 from broker.errors import ConfigError
+from broker.listeners import warn_about_unused_tls
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -37,14 +40,16 @@ def run(args: argparse.Namespace) -> int:
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
     check_environment(config)
-    for url in config.listen:
-        print("would listen on", describe_listener(url, broker))
-    for line in describe_front_ends(config.listen, config):
+    warn_about_unused_tls(config)
+    log_warnings(broker, args.config)
+    for settings in config.listener_settings:
+        print("would listen on", describe_listener(settings.address, broker, settings))
+    for line in (*describe_front_ends(config.addresses, config), *describe_permissions(broker)):
         print(line)
     print(describe_store(config))
     for key, value in changed_settings(config).items():
         setting = every_setting()[key]
-        if key == "store.path" and value == default_store_path():
+        if key == "listeners" or (key == "store.path" and value == default_store_path()):
             continue
         if setting.resolver is PATH and isinstance(value, str) and value not in ("", IN_MEMORY):
             value = os.path.abspath(value)

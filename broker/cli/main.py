@@ -19,6 +19,7 @@ from broker.errors import BrokerError, ConfigError
 COMMANDS = (
     "serve",
     "check",
+    "passwd",
     "settings",
     "store",
     "bq",
@@ -31,6 +32,7 @@ examples:
   pybroker -c broker.toml          read settings from a file
   pybroker --hook auth:Login       load the class Login from auth.py
   pybroker check broker.toml       validate a file without starting
+  pybroker passwd passwords ann    add a user to a password file
   pybroker settings tls            list the TLS settings
   pybroker store --help            show the help of one command
 

@@ -16,6 +16,7 @@ from broker.errors import ConfigError
 
 # Each flag --NAME is short for --set NAME.enabled=true.
 FRONT_ENDS = {
+    "cable": "serve Action Cable on the WebSocket listeners",
     "channels": "serve JSON channels on the WebSocket listeners",
 }
 
@@ -127,7 +128,7 @@ def _read_settings(args: argparse.Namespace) -> Config:
     flags = {"log.format": args.log_format, "log.level": args.log_level}
     sets = [*args.sets, *(f"{key}={value}" for key, value in flags.items() if value)]
     config = load(args.config, environ, sets, args.listen)
-    if not config.listen:
+    if not config.addresses:
         raise ConfigError("listen is empty: the daemon needs an address, such as --listen 127.0.0.1:1883")
     if not config.store.path:
         config = replace(config, store=replace(config.store, path=default_store_path()))

@@ -9,7 +9,7 @@ from pathlib import Path
 from broker import Config, system
 from broker.config.paths import IN_MEMORY
 from broker.errors import BrokerError, ConfigError, MqttError, StoreError
-from broker.listeners import transport_options
+from broker.listeners import load_tls
 from broker.store.database import check_format, is_empty
 from broker.store.repair.snapshot import open_read_only
 from broker.topic.name import check_topic_filter
@@ -18,9 +18,9 @@ from broker.transport.listen import Address, parse_address, uses_epoll
 
 def check_environment(config: Config) -> None:
     """Raise the kind of BrokerError that `serve` would, so that both exit with the same status."""
-    transport_options(config)
+    load_tls(config)
     uses_epoll(config.transport.engine)
-    _check_listeners(config.listen)
+    _check_listeners(config.addresses)
     if config.store.path != IN_MEMORY:
         _check_store(config.store.path)
     if config.message_log.path and (problem := _folder_problem(config.message_log.path)):

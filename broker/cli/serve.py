@@ -1,11 +1,12 @@
 """Run the broker (the default command).
 
 Ctrl-C or SIGTERM stops it cleanly. A second signal ends it immediately.
+SIGHUP reloads passwords, access rules and certificates.
 
 examples:
   pybroker serve -c broker.toml
   pybroker serve -p 2883 --set store.path=:memory:
-  pybroker serve --listen 0.0.0.0:1883 --hook auth:Login
+  pybroker serve --listen 0.0.0.0:1883 --set auth.password_file=passwords
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ import signal
 from collections.abc import Callable
 
 from broker import Broker, Config, system
+from broker.cli import systemd
+from broker.cli.audit import log_warnings
 from broker.cli.banner import describe_front_ends, describe_listener, describe_store, example_command
 from broker.cli.options import add_config_options, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
@@ -40,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
     config = load_config(args)
     system.raise_descriptor_limit()
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
-        runner.run(_serve(config))
+        runner.run(_serve(config, args.config))
     return 0
 
 
@@ -63,9 +66,10 @@ async def create_broker(config: Config) -> Broker:
         raise ConfigError(str(error)) from error
 
 
-async def _serve(config: Config) -> None:
+async def _serve(config: Config, config_file: str | None) -> None:
+    reload_requested = asyncio.Event()
     for number in system.reload_signals():
-        system.add_signal_handler(number, _ignore_reload)
+        system.add_signal_handler(number, lambda _: reload_requested.set())
     broker = await create_broker(config)
     _create_store_folder(config.store.path)
     try:
@@ -73,13 +77,21 @@ async def _serve(config: Config) -> None:
     except OSError as error:
         raise BrokerError(f"{error.strerror or error}{BIND_ADVICE.get(error.errno or 0, '')}") from error
     _stop_on_signal(broker)
-    for url in broker.addresses:
-        print("listening on", describe_listener(url, broker))
+    log_warnings(broker, config_file)
+    listeners = dict(zip(broker.addresses, config.listener_settings, strict=True))
+    for url, settings in listeners.items():
+        print("listening on", describe_listener(url, broker, settings))
     for line in describe_front_ends(broker.addresses, config):
         print(line)
     print(describe_store(config))
-    print(example_command(broker.addresses), flush=True)
-    await broker.serve()
+    with_password = [url for url, settings in listeners.items() if settings.auth.enabled]
+    print(example_command(broker.addresses, with_password), flush=True)
+    reloading = asyncio.create_task(_reload_on_request(broker, reload_requested))
+    systemd.notify("READY=1")
+    try:
+        await broker.serve()
+    finally:
+        reloading.cancel()
 
 
 def _create_store_folder(path: str) -> None:
@@ -92,8 +104,14 @@ def _create_store_folder(path: str) -> None:
         ) from None
 
 
-def _ignore_reload(number: signal.Signals) -> None:
-    log.warning("%s ignored: restart the broker to apply new settings", number.name)
+async def _reload_on_request(broker: Broker, requested: asyncio.Event) -> None:
+    while await requested.wait():
+        requested.clear()
+        try:
+            await broker.reload()
+        except Exception as error:
+            is_bug = not isinstance(error, BrokerError)
+            log.error("reload failed, so the previous rules stay in force: %s", error, exc_info=is_bug)
 
 
 def _stop_on_signal(broker: Broker) -> None:
@@ -103,6 +121,7 @@ def _stop_on_signal(broker: Broker) -> None:
             system.remove_signal_handler(each)
             signal.signal(each, lambda second, frame: os._exit(128 + second))
         log.info("%s: stopping; a second signal exits immediately", number.name)
+        systemd.notify("STOPPING=1")
         broker.request_stop()
 
     for number in system.stop_signals():

@@ -19,8 +19,8 @@ _MOSQUITTO_OPTION = re.compile(
 )
 
 
-def read_toml(path: str) -> dict[str, Any]:
-    """Return the document in *path*. Raises ConfigError."""
+def read_text(path: str) -> str:
+    """Return the text in *path*, whatever its Unicode encoding and line endings. Raises ConfigError."""
     try:
         with open(path, "rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
@@ -28,7 +28,12 @@ def read_toml(path: str) -> dict[str, Any]:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
     if len(data) > MAX_FILE_BYTES:
         raise ConfigError(f"{path}: too large for a configuration file (over {MAX_FILE_BYTES >> 20} MiB)")
-    text = _decode(data, path).replace("\r\n", "\n").replace("\r", "\n")
+    return _decode(data, path).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def read_toml(path: str) -> dict[str, Any]:
+    """Return the document in *path*. Raises ConfigError."""
+    text = read_text(path)
     try:
         return tomllib.loads(text, parse_float=_parse_float)
     except (ValueError, RecursionError) as error:

@@ -70,6 +70,11 @@ class Limits(Section):
     """User Properties in one packet."""
     maximum_filters: Annotated[int, Between(1, 10_000)] = 1000
     """Filters in one SUBSCRIBE or UNSUBSCRIBE."""
+    maximum_message_rate: Annotated[float, Between(0)] = 0.0
+    """Messages a second that one connection may send. A faster client is read more slowly. 0 means no limit.
+    See [security.md](security.md#rate-limits)."""
+    maximum_byte_rate: Annotated[int, Between(0), BYTES] = 0
+    """Like `maximum_message_rate`, but in bytes a second."""
     maximum_takeovers: Count = 15
     """How often a client ID may be taken over within `takeover_period`. Further connections are refused with
     0x9F. 0 means no limit."""
@@ -101,7 +106,7 @@ class Limits(Section):
     connect_timeout: Timeout = 10.0
     """Time that a new connection has to send CONNECT."""
     authentication_timeout: Timeout = 30.0
-    """Time that a new connection has to finish enhanced authentication."""
+    """Time that a new connection has to finish enhanced authentication, or may wait for its login."""
     partial_packet_timeout: Timeout = 30.0
     """Time that a client has to send each further KiB of an unfinished packet."""
     send_timeout: Timeout = 30.0

@@ -32,6 +32,7 @@ _SYNONYMS = {
     "persistence": "store.path",
     "certfile": "tls.certificate",
     "keyfile": "tls.key",
+    "crlfile": "tls.crl",
     "cafile": "tls.client_ca",
 }
 
@@ -136,8 +137,8 @@ def _from_environ(environ: Mapping[str, str], from_file: Mapping[str, Given]) ->
 
 def _cleared_by_empty_variable(setting: Setting) -> bool:
     """Return True if "" is a value of *setting*. Otherwise an empty variable counts as unset."""
-    if setting.key == "hooks":  # an unfilled template must not switch authentication off
-        return False
+    if setting.key.startswith(("hooks", "auth.", "acl.", "tls.crl")):
+        return False  # an unfilled template must not switch access control off
     try:
         setting.accept(setting.parse(""))
     except BadSetting:
@@ -177,11 +178,17 @@ def _from_sets(sets: Iterable[str]) -> dict[str, Given]:
 
 def _build(section: type[SectionT], prefix: str, given: Mapping[str, Given], source: str) -> SectionT:
     """Construct *section* from the values below *prefix*. Errors about absent values name *source*."""
-    arguments = {}
+    arguments: dict[str, Any] = {}
     for name, setting in settings_of(section).items():
         key = prefix + name
-        if issubclass(setting.type, Section):
+        if setting.default is None:
+            if _is_section(key, given):  # the keys that it leaves out come from the top-level section
+                inherited = {prefix + each: given[each] for each in given if each.startswith(f"{name}.")}
+                arguments[name] = _build(setting.type, f"{key}.", {**inherited, **given}, source)
+        elif issubclass(setting.type, Section):
             arguments[name] = _build(setting.type, f"{key}.", given, source)
+        elif key in given and setting.table:
+            arguments[name] = tuple(_build_tables(setting.table, key, given))
         elif key in given:
             arguments[name] = _accept(setting, key, given[key])
         elif setting.default is MISSING:
@@ -194,17 +201,20 @@ def _build(section: type[SectionT], prefix: str, given: Mapping[str, Given], sou
         raise BadSetting(key, error.value, error.allowed, source) from None
 
 
-def _accept(setting: Setting, key: str, given: Given) -> Any:
-    value = given.value
-    if setting.table:
-        if not isinstance(value, list) or not all(isinstance(entry, Mapping) for entry in value):
-            raise ConfigError(f"{given.source}: {key} must be a list of tables: write [[{key}]] above each")
-        return tuple(
-            from_table(setting.table, entry, given.source, given.folder, f"{key}[{index}].")
-            for index, entry in enumerate(value)
+def _build_tables(section: type[SectionT], key: str, given: Mapping[str, Given]) -> Iterator[SectionT]:
+    tables, source, folder = given[key]
+    if not isinstance(tables, list) or not all(isinstance(table, Mapping) for table in tables):
+        raise ConfigError(f"{source}: {key} must be a list of tables: write [[{key}]] above each")
+    for index, table in enumerate(tables):
+        prefix = f"{key}[{index}]."
+        yield _build(
+            section, prefix, {**given, **_read_table(section, table, source, folder, prefix)}, source
         )
+
+
+def _accept(setting: Setting, key: str, given: Given) -> Any:
     try:
-        return setting.accept(value, given.folder)
+        return setting.accept(given.value, given.folder)
     except BadSetting as error:
         raise BadSetting(key, error.value, error.allowed, given.source) from None
 
@@ -227,6 +237,8 @@ def _unknown_key(key: str, keys: Collection[str], source: str) -> ConfigError:
 def _nearest(name: str, keys: Collection[str]) -> str:
     """Suggest a key: a synonym, the same name in another section, or the closest spelling."""
     leaf = name.rpartition(".")[2]
+    if name == "auth.allow_anonymous":
+        return "auth.anonymous"
     if _SYNONYMS.get(leaf, "") in keys:
         return _SYNONYMS[leaf]
     same_leaf = [key for key in keys if key.rpartition(".")[2] == leaf]

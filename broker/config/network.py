@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import re
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal, NamedTuple
 
+from broker.config.auth import Auth
 from broker.config.paths import resolve_path
-from broker.config.schema import BYTES, MIB, Between, FilePath, Like, Resolver, Section, Timeout
+from broker.config.schema import BYTES, MIB, BadSetting, Between, FilePath, Like, Resolver, Section, Timeout
 from broker.errors import ConfigError
 from broker.transport.listen import parse_address
 
@@ -29,6 +31,14 @@ def _resolve_address(url: str, folder: str) -> str:
         raise ValueError(f"an address like tcp://host:port ({error})") from None
 
 
+def _validated_network(text: str, folder: str) -> str:
+    try:
+        return text if text == "unix" else str(ipaddress.ip_network(text))
+    except ValueError as error:
+        raise ValueError(f'a network like "10.0.0.0/8", an IP address or "unix" ({error})') from None
+
+
+Networks = Annotated[tuple[str, ...], Like(".+", 'networks like "10.0.0.0/8"'), Resolver(_validated_network)]
 Listen = Annotated[
     tuple[str, ...],
     Like(_FULL_ADDRESS, 'addresses like "tcp://host:port", "wss://host:port/path" or "unix:/path"'),
@@ -58,6 +68,8 @@ class Tls(Section):
     """PEM file with the private key. If empty, the key is read from the certificate file."""
     client_ca: FilePath = ""
     """PEM file with the authorities that sign client certificates."""
+    crl: FilePath = ""
+    """PEM file with a current revocation list of each authority that signs client certificates."""
     client_certificates: Literal["none", "optional", "required"] = "none"
     """Whether clients must present a certificate."""
     user_name: Literal["connect", "common_name", "san"] = "connect"
@@ -81,3 +93,51 @@ class WebSocket(Section):
     """Refuse clients that offer neither the `mqtt` nor the `mqttv3.1` subprotocol."""
     maximum_header_size: Annotated[int, Between(256, MIB), BYTES] = 16384
     """Maximum size of the HTTP request line and headers."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Proxy(Section):
+    """Reverse proxies that report the addresses of their clients. See
+    [transports.md](transports.md#behind-a-proxy)."""
+
+    networks: Networks = ()
+    """Where the proxies connect from. `unix` stands for Unix sockets."""
+    protocol: bool = False
+    """Require a PROXY protocol header (version 1 or 2), and refuse connections from other networks."""
+    header: Literal["none", "x-forwarded-for", "x-real-ip", "forwarded"] = "none"
+    """The HTTP header in which the proxies put the client's address."""
+
+    @property
+    def enabled(self) -> bool:
+        return self.protocol or self.header != "none"
+
+    def validate(self) -> None:
+        if self.enabled and not self.networks:
+            raise BadSetting("proxy.networks", (), 'the addresses of your proxies, such as ["127.0.0.1"]')
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Listener(Section):
+    """A listener with its own `auth`, `tls` or `proxy` settings. See
+    [transports.md](transports.md#settings-for-one-listener)."""
+
+    NAME: ClassVar[str] = "listeners"
+
+    address: Annotated[str, Like(_FULL_ADDRESS, "an address as in listen"), Resolver(_resolve_address)]
+    """The address to listen on, in addition to those in `listen`."""
+    auth: Auth | None = None
+    tls: Tls | None = None
+    proxy: Proxy | None = None
+
+
+class ListenerSettings(NamedTuple):
+    """The settings in force on one address."""
+
+    address: str
+    auth: Auth
+    tls: Tls
+    proxy: Proxy
+
+    @property
+    def encrypted(self) -> bool:
+        return self.address.startswith(("tls:", "wss:"))

@@ -49,6 +49,8 @@ def describe(section: type[Section] = Config, header: str = "") -> Iterator[Grou
         key = prefix + name
         if setting.table:
             children += describe(setting.table, f"[[{key}]]")
+        elif setting.default is None:
+            continue  # it repeats a top-level section
         elif issubclass(setting.type, Section):
             children += describe(setting.type, f"[{key}]")
         else:

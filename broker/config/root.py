@@ -13,6 +13,9 @@ from operator import attrgetter
 from typing import Annotated, Any, ClassVar
 
 from broker.config.acl import Acl as Acl
+from broker.config.auth import Auth as Auth
+from broker.config.auth import HttpAuth as HttpAuth
+from broker.config.auth import JwtAuth as JwtAuth
 from broker.config.broadcast import Broadcast as Broadcast
 from broker.config.cable import Cable as Cable
 from broker.config.channels import Channels as Channels
@@ -22,6 +25,9 @@ from broker.config.limits import Limits as Limits
 from broker.config.log import Log as Log
 from broker.config.message_log import MessageLog as MessageLog
 from broker.config.network import Listen as Listen
+from broker.config.network import Listener as Listener
+from broker.config.network import ListenerSettings as ListenerSettings
+from broker.config.network import Proxy as Proxy
 from broker.config.network import Tls as Tls
 from broker.config.network import Transport as Transport
 from broker.config.network import WebSocket as WebSocket
@@ -30,6 +36,8 @@ from broker.config.queues import Queues as Queues
 from broker.config.queues import Streams as Streams
 from broker.config.schema import BadSetting, Like, Resolver, Section, Setting, settings_below, settings_of
 from broker.config.store import Store as Store
+
+_DEFAULT_LISTEN = ("tcp://127.0.0.1:1883",)
 
 
 def _resolve_hook(reference: str, folder: str) -> str:
@@ -52,8 +60,8 @@ class Config(Section):
 
     NAME: ClassVar[str] = ""
 
-    listen: Listen = ("tcp://127.0.0.1:1883",)
-    """Addresses to listen on. See [transports.md](transports.md)."""
+    listen: Listen = _DEFAULT_LISTEN
+    """Addresses to listen on. Empty by default with `[[listeners]]`. See [transports.md](transports.md)."""
     hooks: HookReferences = ()
     """Hooks to load, in the order in which they are called. See [hooks.md](hooks.md)."""
     uvloop: bool = False
@@ -63,6 +71,9 @@ class Config(Section):
     capacity: Capacity = field(default_factory=Capacity)
     protocol: Protocol = field(default_factory=Protocol)
     transport: Transport = field(default_factory=Transport)
+    listeners: tuple[Listener, ...] = ()
+    auth: Auth = field(default_factory=Auth)
+    proxy: Proxy = field(default_factory=Proxy)
     tls: Tls = field(default_factory=Tls)
     websocket: WebSocket = field(default_factory=WebSocket)
     acl: Acl = field(default_factory=Acl)
@@ -76,12 +87,42 @@ class Config(Section):
     message_log: MessageLog = field(default_factory=MessageLog)
     log: Log = field(default_factory=Log)
 
+    def __post_init__(self) -> None:
+        if self.listeners and self.listen is _DEFAULT_LISTEN:
+            object.__setattr__(self, "listen", ())
+        Section.__post_init__(self)
+
+    @property
+    def listener_settings(self) -> tuple[ListenerSettings, ...]:
+        """The settings of each address in `listen`, then of each entry of `listeners`."""
+        shared = (ListenerSettings(url, self.auth, self.tls, self.proxy) for url in self.listen)
+        own = (
+            ListenerSettings(
+                each.address, each.auth or self.auth, each.tls or self.tls, each.proxy or self.proxy
+            )
+            for each in self.listeners
+        )
+        return (*shared, *own)
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Every address to listen on."""
+        return tuple(each.address for each in self.listener_settings)
+
     def validate(self) -> None:
-        if any(url.startswith(("tls:", "wss:")) for url in self.listen) and not self.tls.certificate:
-            raise BadSetting("listen", self.listen, "unencrypted, or tls.certificate must be set")
-        if self.tls.client_certificates != "none" and not self.tls.client_ca:
-            value = self.tls.client_certificates
-            raise BadSetting("tls.client_certificates", value, '"none", or tls.client_ca must be set')
+        for each in self.listener_settings:
+            if each.encrypted and not each.tls.certificate:
+                key, value = (
+                    ("listen", self.listen) if each.address in self.listen else ("listeners", each.address)
+                )
+                raise BadSetting(key, value, "unencrypted, or tls.certificate must be set")
+        for tls in (self.tls, *(each.tls for each in self.listener_settings)):
+            if tls.client_certificates != "none" and not tls.client_ca:
+                raise BadSetting(
+                    "tls.client_certificates", tls.client_certificates, '"none", or tls.client_ca must be set'
+                )
+            if tls.crl and not tls.client_ca:
+                raise BadSetting("tls.crl", tls.crl, "empty, or tls.client_ca must be set")
         if not (self.protocol.mqtt_3_1 or self.protocol.mqtt_3_1_1 or self.protocol.mqtt_5):
             raise BadSetting("protocol.mqtt_5", False, "true when the other MQTT versions are disabled")
 
@@ -100,6 +141,6 @@ def every_setting() -> dict[str, Setting]:
 
 def changed_settings(config: Config) -> dict[str, Any]:
     """Return the values in *config* that differ from the defaults, by dotted key."""
-    default = Config()
+    default = Config(listen=()) if config.listeners else Config()
     values = {key: attrgetter(key)(config) for key in every_setting()}
     return {key: value for key, value in values.items() if value != attrgetter(key)(default)}

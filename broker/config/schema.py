@@ -4,6 +4,7 @@ A section is a frozen dataclass derived from `Section`. Each field is a setting:
 
 - Its type is bool, int, float, str, a Literal of strings, a tuple of strings, another section, or a
   tuple of sections (a list of tables in TOML, whose fields may lack defaults).
+- In a list of tables, a section with the default None overrides the top-level section of the same name.
 - `Annotated` adds a rule (`Between`, `Like`), a unit (`BYTES`, `SECONDS`) or a `Resolver`.
 - The docstring below the field is its description in the reference.
 - `field(repr=False)` marks a secret, which errors and `pybroker check` do not print.
@@ -19,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import MISSING, Field, fields
 from functools import cache
 from math import inf
+from types import UnionType
 from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin, get_type_hints
 
 from broker.config.paths import prefer_existing, resolve_path
@@ -188,6 +190,8 @@ class Setting(NamedTuple):
             raise self.error(value, str(error)) from None
 
     def _allows(self, value: Any) -> bool:
+        if value is None:
+            return self.default is None
         if isinstance(value, bool) and self.type is not bool:
             return False
         if self.table:
@@ -286,6 +290,8 @@ def settings_below(section: Any, prefix: str = "") -> dict[str, Setting]:
 
 def _define(prefix: str, field: Field[Any], hint: Any) -> Setting:
     hint, *markers = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+    if get_origin(hint) is UnionType and field.default is None and issubclass(get_args(hint)[0], Section):
+        hint = get_args(hint)[0]
     by_type = {type(marker): marker for marker in markers}
     rule = by_type.get(Between) or by_type.get(Like)
     is_list = get_origin(hint) is tuple
@@ -318,7 +324,9 @@ def to_toml(value: Any) -> str:
     if isinstance(value, Section):
         section = type(value)
         pairs = (
-            f"{name} = {each.format(getattr(value, name))}" for name, each in settings_of(section).items()
+            f"{name} = {each.format(getattr(value, name))}"
+            for name, each in settings_of(section).items()
+            if getattr(value, name) is not None
         )
         return "{" + ", ".join(pairs) + "}"
     if isinstance(value, tuple):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from math import inf
 from typing import Any, Protocol
 
 from broker.config import Config
+from broker.core.listener_policy import ListenerPolicy
 from broker.core.permissions import PermissionCache
 from broker.core.rate_limits import RateLimiter
 from broker.core.source import Source
@@ -21,6 +25,7 @@ from broker.errors import (
 )
 from broker.hook.base import ClientInfo, Origin
 from broker.hook.hooks import Hooks
+from broker.hook.login import CertificateLogin
 from broker.log_limiter import LogLimiter, quote
 from broker.packet.packets import Connect
 from broker.packet.wire import string_bytes
@@ -96,6 +101,7 @@ class Access:
         stats: Stats,
         clock: Callable[[], float],
         mqtt_clients: Mapping[str, ConnectedClient],
+        wall: Callable[[], float] = time.time,
     ) -> None:
         self._config = config
         self._capacity = config.capacity
@@ -104,8 +110,18 @@ class Access:
         self._clock = clock
         self._mqtt_clients = mqtt_clients  # maintained by the MQTT front end
         self._gateway_clients: dict[str, GatewayClient] = {}
+        self._wall = wall
+        self._next_expiry = inf  # no connected client's login expires earlier
+        self.policies: dict[str, ListenerPolicy] = {}  # by bound URL; these two are set by `Listeners`
+        self.default_policy = ListenerPolicy(config, config.tls, config.auth)
+        listeners = config.listener_settings or (config,)
+        self.verifies_names = any(each.auth.enabled or each.tls.user_name != "connect" for each in listeners)
+        # If true, having been admitted once, or on one listener, does not mean that a client would be again.
+        self.has_login_rules = bool(
+            self.verifies_names or config.listeners or config.tls.crl or config.auth.anonymous != "auto"
+        )
         # Whether a ClientID belongs to its user. Unverified names protect nothing.
-        verifies_users = hooks.verifies_users or config.tls.user_name != "connect"
+        verifies_users = hooks.verifies_users or self.verifies_names
         self.protects_client_ids = verifies_users and config.protocol.takeover == "same_user"
         self._connect_rate = RateLimiter(config.capacity.maximum_connect_rate)
         self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
@@ -148,6 +164,7 @@ class Access:
             if connect.client_id in self._mqtt_clients:
                 raise ClientIdentifierNotValid("the ClientID is in use by an MQTT client")
             self.check_quota(connect.client_id, client.user_name)
+            self.check_login(client)
         except MqttError as refusal:
             self._stats.connections_refused += 1
             self.log_refusal(peer, client.client_id, refusal.reason, str(refusal))
@@ -180,49 +197,112 @@ class Access:
 
     # ---- authentication
 
+    def _policy(self, peer: Peer) -> ListenerPolicy:
+        return self.policies.get(peer.listener, self.default_policy)
+
     def apply_certificate_name(self, peer: Peer, connect: Connect) -> None:
-        """Replace the User Name with the one in the client's certificate, if `tls.user_name` says so."""
-        field = self._config.tls.user_name
-        if field != "connect":
-            connect.user_name = user_name_from_certificate(peer.certificate or {}, field)
+        """Replace the User Name with the one in the client's certificate, if `tls.user_name` says so.
+
+        Remove a name that nothing will verify, so that it cannot borrow the rights of a verified user.
+        """
+        if not self.verifies_names:
+            return
+        policy = self._policy(peer)
+        if policy.name_source != "connect" and (peer.certificate or not policy.authenticator):
+            connect.user_name = user_name_from_certificate(peer.certificate or {}, policy.name_source)
+        elif not (
+            policy.authenticator or self._hooks.authenticates or "authentication_method" in connect.properties
+        ):
+            connect.user_name = None
 
     def authenticate(self, client: ConnectedClient, connect: Connect) -> Awaitable[None] | None:
-        """Run `on_connect` and apply `protocol.anonymous`. Return an awaitable only if there are hooks."""
-        if self._hooks.authenticates:
-            return self._authenticate_with_hooks(client, connect)
-        self._check_identity(client, connect)
+        """Check the certificate and the credentials, then run `on_connect`. Await any result."""
+        peer = client.peer
+        policy = self._policy(peer)
+        if peer.certificate is not None:
+            self.check_login(client)
+            if policy.name_source != "connect":
+                name = user_name_from_certificate(peer.certificate, policy.name_source)
+                if not name or name.isspace():
+                    raise NotAuthorized(
+                        f'the certificate has no name (tls.user_name = "{policy.name_source}")'
+                    )
+                client.info.login = CertificateLogin(name)
+        if policy.authenticator or self._hooks.authenticates:
+            return self._authenticate_later(client, connect, policy)
+        self._check_identity(client, connect, policy)
         return None
 
-    async def _authenticate_with_hooks(self, client: ConnectedClient, connect: Connect) -> None:
+    async def _authenticate_later(
+        self, client: ConnectedClient, connect: Connect, policy: ListenerPolicy
+    ) -> None:
+        if policy.authenticator:
+            if self._hooks.outside_task:
+                await asyncio.sleep(0)  # makes the caller create a task, which timeouts need
+            await policy.authenticator.on_connect(client.info, connect)
         await self._hooks.on_connect(client.info, connect)
-        self._check_identity(client, connect)
+        self._check_identity(client, connect, policy)
+        self.check_login(client)
 
-    def _check_identity(self, client: ConnectedClient, connect: Connect) -> None:
+    def _check_identity(self, client: ConnectedClient, connect: Connect, policy: ListenerPolicy) -> None:
         check_user_name(client.user_name)
-        if "authentication_method" in connect.properties or self._trusts(client.peer):
+        if (
+            policy.authenticator
+            or "authentication_method" in connect.properties
+            or policy.trusts(client.peer)
+        ):
             return
-        policy = self._config.protocol.anonymous
+        anonymous = policy.anonymous
+        setting = f'{policy.anonymous_setting} = "{anonymous}"'
         if self._hooks.authenticates:
-            if policy == "never" and not (client.user_name or connect.user_name or client.info.password):
-                raise NotAuthorized('the client sent no credentials (protocol.anonymous = "never")')
+            is_strict = anonymous == "never" or policy.anonymous_setting == "auth.anonymous"
+            if is_strict and not (client.user_name or connect.user_name or client.info.password):
+                raise NotAuthorized(f"the client sent no credentials ({setting})")
             return
         cause = "anonymous clients are not accepted"
-        if policy == "loopback":
+        if anonymous == "loopback":
             cause += " unless they are local"
         if client.user_name:
-            cause += ", and there is no on_connect hook to verify the User Name"
-        if policy == "loopback" and client.peer.remote_reason:
+            cause += ", and there is no on_connect hook or auth.password_file to verify the User Name"
+        if anonymous == "loopback" and client.peer.remote_reason:
             cause += f"; this client is not local because {client.peer.remote_reason}"
-        raise NotAuthorized(f'{cause} (protocol.anonymous = "{policy}")')
+        raise NotAuthorized(f"{cause} ({setting})")
 
-    def _trusts(self, peer: Peer) -> bool:
-        """Return True if the peer needs no credentials."""
-        policy = self._config.protocol.anonymous
-        return policy == "everywhere" or (policy == "loopback" and peer.local) or peer.certificate is not None
+    def check_login(self, client: ConnectedClient) -> None:
+        """Refuse credentials that have expired or been withdrawn since they were verified.
+
+        Call this after the last `await` before admitting a client, or a reload could miss it.
+        """
+        if not (self.has_login_rules or self._hooks.authenticates):
+            return
+        peer = client.peer
+        if peer.certificate is not None and peer.certificate in self._policy(peer).revoked:
+            raise NotAuthorized("the certificate was revoked (tls.crl)")
+        login = client.info.login
+        if login is not None:
+            login.check()
+            if login.expires_at <= self._wall():
+                error = ReasonCode.MAXIMUM_CONNECT_TIME if client.info.authenticated else None
+                raise NotAuthorized("the token has expired", error)
+            self._next_expiry = min(self._next_expiry, login.expires_at)
+
+    def end_invalid_logins(self) -> None:
+        """Disconnect every client that fails `check_login`."""
+        self._next_expiry = inf
+        clients: list[ConnectedClient] = [*self._mqtt_clients.values(), *self._gateway_clients.values()]
+        for client in clients:
+            try:
+                self.check_login(client)
+            except MqttError as error:
+                client.end(error.with_traceback(None))
+
+    def end_expired_logins(self) -> None:
+        if self._next_expiry <= self._wall():
+            self.end_invalid_logins()
 
     def admits_anonymous(self, client_id: str, peer: Peer) -> bool:
         """Return True if a client without credentials passes every check. It then counts toward the rate."""
-        if self._hooks.authenticates or not self._trusts(peer):
+        if self._hooks.authenticates or self.has_login_rules or not self.default_policy.trusts(peer):
             return False
         try:
             self.check_quota(client_id, None)

@@ -50,6 +50,7 @@ class Housekeeping(Service):
 def begin_sweep(core: Core) -> list[asyncio.Task[None]]:
     """Act on every deadline that has passed. Return the tasks of the work that may have to wait."""
     now = core.clock()
+    core.access.end_expired_logins()
     core.flow.sweep()
     core.retained.clean_expired(now)
     core.sessions.drop_expired_messages(now)

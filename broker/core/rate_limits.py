@@ -1,9 +1,12 @@
-"""Rate limits for connections and session takeovers."""
+"""Rate limits for connections, their input and session takeovers."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from dataclasses import dataclass
+from math import inf
+
+from broker.config import Limits
 
 MAX_TRACKED_CLIENT_IDS = 10_000
 
@@ -29,6 +32,34 @@ class RateLimiter:
             return False
         self._tokens -= 1.0
         return True
+
+
+class InputRate:
+    """Paces the messages and bytes of one connection, allowing a burst of one second's worth."""
+
+    __slots__ = ("_bytes_due_at", "_counted_bytes", "_limits", "_messages_due_at")
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self._counted_bytes = 0
+        # When the input so far would have arrived at exactly the permitted rate.
+        self._messages_due_at = -inf
+        self._bytes_due_at = -inf
+
+    def delay(self, now: float, messages: int, total_bytes: int) -> float:
+        """Count new input and return the seconds that it must wait. *total_bytes* is a running total."""
+        if rate := self._limits.maximum_message_rate:
+            burst_seconds = max(1.0, 1 / rate)
+            self._messages_due_at = max(self._messages_due_at, now - burst_seconds) + messages / rate
+        if rate := self._limits.maximum_byte_rate:
+            self._bytes_due_at = max(self._bytes_due_at, now - 1) + (total_bytes - self._counted_bytes) / rate
+            self._counted_bytes = total_bytes
+        return max(self._messages_due_at, self._bytes_due_at, now) - now
+
+
+def limits_input(limits: Limits) -> bool:
+    """Return True if each connection needs an InputRate."""
+    return bool(limits.maximum_message_rate or limits.maximum_byte_rate)
 
 
 @dataclass(slots=True)

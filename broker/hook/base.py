@@ -9,6 +9,7 @@ from typing import Any, Literal, Protocol
 
 from broker.errors import StoreError
 from broker.hook.context import ContextOwner
+from broker.hook.login import Login
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, Properties, SubscribeRequest
@@ -40,6 +41,7 @@ class ClientInfo(ContextOwner):
     dropped: int = 0  # messages to or from this connection that have been dropped so far
     protocol: str = "mqtt"  # the front end that the client uses
     restored: bool = False  # rebuilt for a will after a restart; only the names and version are known
+    login: Login | None = field(default=None, init=False, repr=False)  # set by built-in authentication
     _user_properties: list[tuple[str, str]] | None = field(default=None, init=False, repr=False)
     _attributes: dict[str, Any] | None = field(default=None, init=False, repr=False)
 

@@ -120,6 +120,10 @@ class Hooks:
         self.may_publish = lists["may_publish"]  # called through the core's PermissionCache
         self._set_flags(lists)
 
+    @property
+    def all(self) -> tuple[HookBase, ...]:
+        return self._hooks
+
     def _set_flags(self, lists: dict[str, tuple[HookMethod, ...]]) -> None:
         """Compute the flags that let hot paths skip events without handlers."""
         self.has_async_hooks = any(inspect.iscoroutinefunction(each.call) for each in chain(*lists.values()))

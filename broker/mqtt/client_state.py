@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
+from broker.core.rate_limits import InputRate
 from broker.errors import MqttError
 from broker.packet.message import Message
 from broker.session.alias import InboundAliases, OutboundAliases
@@ -46,8 +47,8 @@ class OptionalClientState:
 
     __slots__ = (
         "auth_exchange", "connect_hooks_task", "detach_task", "dropped", "inbound_aliases",
-        "inbound_qos2_ids", "outbound_aliases", "partial_reserved_bytes", "partial_since", "prechecked",
-        "write_task",
+        "inbound_qos2_ids", "input_rate", "outbound_aliases", "partial_reserved_bytes", "partial_since",
+        "prechecked", "write_task",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -57,6 +58,7 @@ class OptionalClientState:
         self.auth_exchange: object = None  # owned by the AUTH handler
         self.partial_since: float | None = None  # when the timeout of an incomplete packet started
         self.partial_reserved_bytes = 0  # that packet's share of the memory budget
+        self.input_rate: InputRate | None = None
         self.inbound_aliases: InboundAliases | None = None
         self.outbound_aliases: OutboundAliases | None = None
         self.dropped: Counter[str] | None = None  # dropped messages, by reason

@@ -68,6 +68,8 @@ def check_first_bytes(data: bytes) -> None:
     """Raise UnknownProtocol if a new connection was meant for another kind of listener."""
     if data.startswith(b"\x16\x03"):
         raise UnknownProtocol("the client speaks TLS on a plain listener: add a tls:// address to listen")
+    if data.startswith((b"PROXY ", b"\r\n\r\n\0")):
+        raise UnknownProtocol("the peer speaks the PROXY protocol: set proxy.protocol and proxy.networks")
     if data.startswith((b"GET ", b"HEAD ", b"POST ")):
         raise UnknownProtocol("the client speaks HTTP on an MQTT listener: add a ws:// address to listen")
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any
 
+from broker.core.rate_limits import limits_input
 from broker.core.service import Service
 from broker.errors import QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
@@ -22,6 +23,7 @@ from broker.mqtt.handlers.disconnect import handle_empty_disconnect, serve_clien
 from broker.mqtt.handlers.dispatch import make_dispatcher
 from broker.mqtt.handlers.publish import handle_publish, reject_unstored_publish
 from broker.mqtt.output import Flusher
+from broker.mqtt.pacing import paced
 from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_tasks
 from broker.mqtt.state import MqttState
 from broker.packet.reader import Readers, TopicNames
@@ -273,6 +275,10 @@ def build_client_context(
 ) -> ClientContext:
     connect_path = ConnectPath(core, handle_disconnect)
     use_fast_lane = core.config.capacity.fast_lane
+    dispatch = make_dispatcher(core)
+    if limits_input(core.config.limits):
+        dispatch = paced(dispatch, core.config.limits)
+        use_fast_lane = False
     lane_skips_publish = core.hooks.inspects_publish and not lane.precheck.enabled
     return ClientContext(
         limits=core.config.limits,
@@ -283,7 +289,7 @@ def build_client_context(
         journal=core.journal,
         readers=Readers(core.config.limits.maximum_packet_size, names, PUBLISH if lane_skips_publish else -1),
         dropped=core.dropped,
-        dispatch=make_dispatcher(core),
+        dispatch=dispatch,
         serve=serve,
         fast_lane=lane.consume if lane.enabled and use_fast_lane else no_fast_lane,
         retry_fast_lane_in_task=lane.precheck.enabled and core.hooks.has_async_hooks,

@@ -44,6 +44,11 @@ def host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def host_of(address: str) -> str:
+    """Return the IP address in a Peer's address, or "" if it has none."""
+    return "" if address.startswith("unix:") else address.rpartition(":")[0].strip("[]")
+
+
 def unpacked_address(number: int) -> str:
     """What Peers have noted, as text."""
     return host_port(socket.inet_ntoa((number >> 16).to_bytes(4, "big")), number & 0xFFFF)
@@ -319,11 +324,12 @@ class Listener(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportOptions:
-    """What the listeners of one broker share."""
+    """The settings of a listener."""
 
     engine: Literal["auto", "epoll", "asyncio"] = "auto"  # what moves the bytes of sockets; auto: epoll
     turn: LoopIteration = field(default_factory=LoopIteration)
-    ssl_context: ssl.SSLContext | None = None
+    # A function is called for each connection, so that a reload can replace the context.
+    ssl_context: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None
     backlog: int = 1024
     handshake_timeout: float = 10.0  # seconds for TLS, and again for the HTTP upgrade
     maximum_handshakes: int = 10_000  # TLS and HTTP upgrades under way at once, per listener

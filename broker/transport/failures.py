@@ -41,7 +41,9 @@ def wrong_protocol(prefix: bytes, scheme: str, *, expects_tls: bool) -> Handshak
     elif prefix.startswith(b"\x16\x03") and not expects_tls:
         spoken, needed = "TLS", "a wss:// or tls:// address"
     elif prefix.startswith((b"PROXY ", b"\r\n\r\n\0\r\nQ")):
-        return HandshakeError("PROXY", "the PROXY protocol is not supported; turn it off in the proxy")
+        return HandshakeError(
+            "PROXY", "the peer speaks the PROXY protocol: set proxy.protocol and proxy.networks"
+        )
     else:
         return None
     return HandshakeError(spoken, f"the client speaks {spoken}, which needs {needed} (setting listen)")
@@ -54,6 +56,8 @@ def tls_failure(error: ssl.SSLError) -> HandshakeError:
     if isinstance(error, ssl.SSLCertVerificationError):
         text += f": {error.verify_message}"
     advice = next((advice for key, advice in _TLS_ADVICE.items() if key in reason), None)
+    if "CRL" in text or "revoked" in text:
+        advice = "see tls.crl, which needs a current list from each authority"
     return HandshakeError(reason, f"{text} ({advice})" if advice else text)
 
 

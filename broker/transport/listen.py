@@ -35,6 +35,7 @@ from broker.transport.base import (
 from broker.transport.epoll import Poll
 from broker.transport.failures import HandshakeError, SilentPeerError
 from broker.transport.memory import MemoryListener
+from broker.transport.proxy import TrustedProxies
 from broker.transport.tcp import AcceptedSocket, ProactorConnection, TcpConnection
 from broker.transport.websocket import Door, Handler
 
@@ -161,7 +162,11 @@ def _bad(url: str, why: str) -> ConfigError:
 
 
 def listen(
-    url: str, options: TransportOptions, accept: Accept, routes: Mapping[str, Handler] | None = None
+    url: str,
+    options: TransportOptions,
+    accept: Accept,
+    routes: Mapping[str, Handler] | None = None,
+    proxies: TrustedProxies | None = None,
 ) -> Listener:
     """A Listener for *url*, not started. *accept* gets each connection when it can be used.
 
@@ -170,11 +175,14 @@ def listen(
     if url == MemoryListener.url:
         return MemoryListener(options, accept)
     address = parse_address(url)
-    return SocketListener(address, options, accept, _prepare(address, options, routes))
+    return SocketListener(address, options, accept, _prepare(address, options, routes, proxies))
 
 
 def _prepare(
-    address: Address, options: TransportOptions, routes: Mapping[str, Handler] | None
+    address: Address,
+    options: TransportOptions,
+    routes: Mapping[str, Handler] | None,
+    proxies: TrustedProxies | None,
 ) -> Prepare | None:
     """What a connection goes through first; None when a plain socket is all."""
     context = options.ssl_context if address.encrypted else None
@@ -183,14 +191,19 @@ def _prepare(
             f"listen address {str(address)!r} needs TLS: set a certificate and its key, or use "
             f"{'ws' if address.websocket else 'tcp'}://"
         )
-    if not address.encrypted and not address.websocket:
+    if not (address.encrypted or address.websocket or (proxies and proxies.protocol)):
         return None
-    door = Door(options, options.websocket_path or address.path, routes) if address.websocket else None
+    door = (
+        Door(options, options.websocket_path or address.path, routes, proxies) if address.websocket else None
+    )
 
     async def prepare(raw: RawConnection) -> Connection | None:
         connection = raw
+        if proxies and proxies.protocol:
+            connection = await proxies.read_header(raw, options.handshake_timeout)
         if context is not None:
-            connection = await tls.handshake(raw, context, options.handshake_timeout)
+            current = context() if callable(context) else context
+            connection = await tls.handshake(connection, current, options.handshake_timeout)
         return connection if door is None else await door.admit(connection)
 
     return prepare

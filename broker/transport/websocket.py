@@ -28,6 +28,7 @@ from broker.transport.frames import (
 )
 from broker.transport.http11 import HeadReader, HttpError, Request, response
 from broker.transport.origin import is_allowed_origin, request_peer
+from broker.transport.proxy import TrustedProxies
 
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # [4.2.2]
 SUBPROTOCOLS = ("mqtt", "mqttv3.1")  # the first one that a client offers is chosen
@@ -52,13 +53,18 @@ class Door:
     """The HTTP side of one ws:// or wss:// listener: a head, then the handler of its path."""
 
     def __init__(
-        self, options: TransportOptions, path: str = "", routes: Mapping[str, Handler] | None = None
+        self,
+        options: TransportOptions,
+        path: str = "",
+        routes: Mapping[str, Handler] | None = None,
+        proxies: TrustedProxies | None = None,
     ) -> None:
         """MQTT is served at *path*, or everywhere if that is empty or `/`.
 
         *routes* take precedence. A route that ends in `/*` serves every path below it.
         """
         self._options = options
+        self._proxies = proxies
         self._path = "" if path == "/" else path
         self._routes = dict(routes or {})
 
@@ -68,7 +74,8 @@ class Door:
         while True:
             request, rest = await read_head(raw, self._options, rest)
             try:
-                result = await self._find_handler(request.path)(request, raw, rest)
+                client = raw if self._proxies is None else self._proxies.forwarded(raw, request)
+                result = await self._find_handler(request.path)(request, client, rest)
             except HttpError as error:
                 refuse(raw, error, head_only=request.method == "HEAD")
                 raise _http_failure(error) from None

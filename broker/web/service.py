@@ -35,7 +35,7 @@ class WebService(SocketGroup, Service):
 
     def require_listener(self) -> None:
         """Raise ConfigError if clients would have no address to connect to."""
-        if not any(url.lower().startswith(("ws:", "wss:")) for url in self.core.config.listen):
+        if not any(url.lower().startswith(("ws:", "wss:")) for url in self.core.config.addresses):
             raise ConfigError(
                 f"{self.protocol}.enabled needs a WebSocket listener, such as --listen ws://127.0.0.1:8080"
             )

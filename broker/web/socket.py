@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any, ClassVar
 
 from broker.core.access import GatewayClient
+from broker.core.rate_limits import InputRate, limits_input
 from broker.core.state import Core
 from broker.errors import MqttError, ReasonCode
 from broker.log_limiter import LogLimiter, quote
@@ -94,8 +95,8 @@ class WebSocket:
 
     __slots__ = (
         "_accepted", "_batch", "_batch_bytes", "_bytes_received", "_bytes_sent", "_ending", "_events",
-        "_frames", "_group", "_partial", "_paused", "_raw", "_received_at", "_sent_at", "_unsent_bytes",
-        "client", "closed", "heard", "is_blocked", "peer", "read_state",
+        "_frames", "_group", "_partial", "_paused", "_rate", "_raw", "_received_at", "_sent_at",
+        "_unsent_bytes", "client", "closed", "heard", "is_blocked", "peer", "read_state",
     )  # fmt: skip
 
     accepts_binary: ClassVar[bool] = False  # read binary messages as UTF-8 text instead of closing
@@ -109,6 +110,8 @@ class WebSocket:
         self.read_state = True  # the handshake or a handler is running, so the transport keeps new input
         self._group = group
         self._raw = raw
+        limits = group.core.config.limits
+        self._rate = InputRate(limits) if limits_input(limits) else None
         self._accepted = False
         self._ending = ("", 0, "")  # `ended_by`, reason and text for `on_disconnect`
         self._frames = FrameReader(group.maximum_message_size)
@@ -278,6 +281,8 @@ class WebSocket:
                     except UnicodeDecodeError:
                         self.close(CloseCode.INVALID_PAYLOAD, "the message is not UTF-8")
                         break
+                    if self._rate and (delay := self._rate.delay(monotonic(), 1, self._bytes_received)):
+                        return self._handle_later(text, monotonic() + delay)
                     waiting = self.on_message(text)
                     if waiting is not None:
                         return waiting
@@ -286,6 +291,14 @@ class WebSocket:
         except Exception:
             self._fail()
         return None
+
+    async def _handle_later(self, text: str, due_at: float) -> None:
+        """Hold a message that exceeds the rate limits. Short sleeps let a closed socket clean up promptly."""
+        while not self.closed and (remaining := due_at - monotonic()) > 0:
+            self.heard = True  # answers to pings are waiting behind this message
+            await asyncio.sleep(min(remaining, CLOSE_TIMEOUT_SECONDS))
+        if not self.closed and (waiting := self.on_message(text)) is not None:
+            await waiting
 
     async def _pause(self) -> None:
         self._paused = True

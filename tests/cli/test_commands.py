@@ -166,7 +166,7 @@ def test_check_loads_certificates_beside_the_file(run):
         'listen = "mqtts://127.0.0.1"\n'
         'tls = {certificate = "s.pem", client_ca = "s.pem", client_certificates = "required"}'
     )
-    assert f"tls://127.0.0.1:8883 for {LOCAL}, with a client certificate" in run("check etc/b.toml")[1]
+    assert "tls://127.0.0.1:8883 for clients with a client certificate" in run("check etc/b.toml")[1]
     assert "none-such" in run("check etc/b.toml --set tls.ciphers=none-such")[2]
 
 

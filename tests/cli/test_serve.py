@@ -24,7 +24,7 @@ def test_documented_hook_authenticates_before_and_after_sighup(tmp_path, flags):
             with pytest.raises(MQTTException, match="Bad user name or password"):
                 publish.single("a", auth={"username": "u", "password": "wrong"}, **target)
             pybroker.process.send_signal(signal.SIGHUP)
-            pybroker.until(pybroker.err, "SIGHUP ignored")
+            pybroker.until(pybroker.err, "reloaded")
         pybroker.process.terminate()
         assert pybroker.end()[0] == 0
     assert stat.S_IMODE((tmp_path / "state").stat().st_mode) == 0o700

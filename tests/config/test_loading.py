@@ -165,7 +165,7 @@ def test_a_file(tmp_path: Path) -> None:
         ("[limit]\nreceive_maximum = 1", "unknown setting limit; did you mean limits"),
         ("receive_maximum = 1", "unknown setting receive_maximum; did you mean limits.receive_maximum"),
         ("[capacity]\nmaximum_qos = 1", "unknown setting capacity.maximum_qos; .* limits.maximum_qos"),
-        ("listeners = []", "unknown setting listeners; did you mean listen"),
+        ("listens = []", "unknown setting listens; did you mean listen"),
         ("[limits.receive]\nmaximum = 1", "unknown setting limits.receive; .* limits.receive_maximum"),
         ("limits = 1", r"limits is a section: write \[limits\]"),
         ("[listen]\nport = 1883", "listen = .*must be a list of addresses"),

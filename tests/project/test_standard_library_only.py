@@ -10,6 +10,8 @@ import pytest
 
 BROKER = Path(__file__).parents[2] / "broker"
 OPTIONAL = {
+    "auth/hashes.py": {"argon2"},
+    "auth/tokens.py": {"cryptography", "jwt"},
     "cable/redis_consumer.py": {"redis"},
     "cable/rpc.py": {"aiohttp"},
     "cable/tokens.py": {"jwt"},

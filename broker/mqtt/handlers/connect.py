@@ -293,6 +293,7 @@ def _resume_or_create(
     core: MqttState, client: Client, packet: Connect, session: Session | None
 ) -> tuple[Session, bool]:
     """Return *session* or a new one, and the Session Present flag."""
+    core.access.check_login(client)
     sessions = core.sessions
     if session is not None:
         check_session_owner(core, session.user_name, client)

@@ -1,0 +1,5 @@
+"""Built-in authentication: password files, JSON Web Tokens and an HTTP callback. See docs/security.md."""
+
+from broker.auth.authenticator import Authenticator
+
+__all__ = ["Authenticator"]

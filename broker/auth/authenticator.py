@@ -1,0 +1,94 @@
+"""Choose the method that decides a login."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from broker.auth.callback import HttpCallback
+from broker.auth.passwords import Passwords
+from broker.auth.throttle import LoginThrottle
+from broker.auth.workers import Workers
+from broker.config import Auth, JwtAuth
+from broker.core.reload import prepare_all
+from broker.errors import ConfigError, NotAuthorized
+from broker.hook.base import ClientInfo, HookBase
+from broker.hook.login import CertificateLogin, Login
+from broker.packet.packets import Connect
+
+if TYPE_CHECKING:
+    from broker.auth.tokens import Tokens
+
+TOKEN = re.compile(rb"e[wy][\w-]{15,}+\.[\w-]++\.[\w-]*+")  # the header is a JSON object in base64
+
+
+class Authenticator(HookBase):
+    """Admits the clients that *settings* allow. The `[auth]` section creates one. It also works as a hook.
+
+    The constructor reads the files and raises ConfigError. A login may take up to *timeout* seconds.
+    """
+
+    def __init__(
+        self, settings: Auth, *, timeout: float = 30.0, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        if not settings.enabled:
+            raise ConfigError("Authenticator needs a password file, a JWT key or an HTTP callback")
+        self.settings = settings
+        self._workers = Workers("auth", settings.hash_threads or min((os.cpu_count() or 1) // 2 or 1, 4))
+        self._make_throttle = partial(LoginThrottle, settings.failure_delay, timeout, clock)
+        self._throttle = self._make_throttle()
+        self._passwords = Passwords(settings.password_file, self._workers) if settings.password_file else None
+        self._tokens = _load_tokens(settings.jwt) if settings.jwt.enabled else None
+        self._callback = HttpCallback(settings.http, clock) if settings.http.url else None
+
+    @property
+    def user_names(self) -> frozenset[str]:
+        """The users in the password file."""
+        return frozenset(self._passwords.hashes if self._passwords else ())
+
+    def prepare_reload(self) -> Callable[[], None]:
+        return prepare_all((self._passwords, self._tokens, self._callback))
+
+    async def stop(self) -> None:
+        self._throttle = self._make_throttle()  # the next start may use another event loop
+        self._workers.stop()
+        if self._callback:
+            self._callback.workers.stop()
+
+    async def on_connect(self, client: ClientInfo, packet: Connect) -> None:
+        """Set `client.user_name` to a verified name, or to None for an anonymous client. Raise MqttError."""
+        if isinstance(client.login, CertificateLogin) or client.authentication_method is not None:
+            return  # the TLS handshake or an on_auth hook has verified the client
+        if packet.user_name or packet.password:
+            verify = partial(self._verify, client, packet.user_name or "", packet.password or b"")
+            client.login = await self._throttle.run(client.address, verify)
+            client.user_name = packet.user_name = client.login.user_name
+            return
+        anonymous = self.settings.anonymous
+        if anonymous != "everywhere" and not (anonymous == "loopback" and client.local):
+            raise NotAuthorized(f'the client sent no credentials (auth.anonymous = "{anonymous}")')
+        client.user_name = packet.user_name = None
+
+    async def _verify(self, client: ClientInfo, user_name: str, password: bytes) -> Login:
+        if not password:
+            raise NotAuthorized("the client sent a user name without a password")
+        if self._tokens and TOKEN.fullmatch(password):
+            login, client.attributes["claims"] = await self._workers.run(self._tokens.verify, password)
+            return login
+        if self._passwords and (not self._callback or user_name in self._passwords.hashes):
+            return await self._passwords.verify(user_name, password)
+        if not self._callback:
+            raise NotAuthorized("the password is not a JSON Web Token (auth.jwt)")
+        if not user_name:
+            raise NotAuthorized("the client sent a password without a user name")
+        return await self._callback.verify(client, user_name, password)
+
+
+def _load_tokens(settings: JwtAuth) -> Tokens:
+    from broker.auth.tokens import Tokens
+
+    return Tokens(settings)

@@ -1,0 +1,106 @@
+"""What connected clients may do, and warnings about unsafe settings."""
+
+from __future__ import annotations
+
+import logging
+import os
+import stat
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import Any
+from urllib.parse import urlsplit
+
+from broker import Broker, Config
+from broker.auth import Authenticator
+from broker.cli.banner import is_local
+from broker.config import CONFIG_VARIABLE, ListenerSettings, every_setting
+from broker.config.file import read_text
+from broker.core.listener_policy import ListenerPolicy
+from broker.listeners import Listeners
+from broker.transport.listen import Address, parse_address
+
+log = logging.getLogger("broker")
+
+TOPIC_EVENTS = frozenset(("may_publish", "on_publish", "on_subscribe", "can_read", "user_may_receive"))
+
+
+def _parts_with(broker: Broker, method: str) -> list[Any]:
+    return [part for part in (*broker._core.hooks.all, *broker._core.services) if hasattr(part, method)]
+
+
+def describe_permissions(broker: Broker) -> list[str]:
+    """Return lines that say which topics the admitted clients may use."""
+    described = _parts_with(broker, "describe_access")
+    lines = [line for part in described for line in part.describe_access()]
+    for hook in broker._core.hooks.all:
+        if hook not in described and hook.provides & TOPIC_EVENTS:
+            lines.append(f"the hook {hook.id or type(hook).__name__} may refuse topics")
+    if not lines and not described:
+        return ["connected clients may publish and subscribe to every topic"]
+    return ["permissions on every listener:", *(f"  {line}" for line in lines)]
+
+
+def log_warnings(broker: Broker, config_file: str | None) -> None:
+    """Log each setting and file that gives more access than its operator probably intends."""
+    listeners = broker.config.listener_settings
+    warnings = [text for each in listeners for text in _listener_warnings(broker, each)]
+    warnings += _user_warnings(broker)
+    path = os.path.expanduser(config_file or os.environ.get(CONFIG_VARIABLE, ""))
+    if _others_may(path, stat.S_IROTH) and _has_secret(read_text(path), broker.config):
+        warnings.append(f"every user of this machine can read the secrets in {path}; run chmod o= on it")
+    for text in dict.fromkeys(warnings):
+        log.warning("%s", text)
+
+
+def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[str]:
+    url, auth, tls, proxy = settings
+    address = parse_address(url)
+    needs_certificate = address.encrypted and tls.client_certificates == "required"
+    hooks_decide = broker._core.hooks.authenticates and not auth.enabled
+    is_open = ListenerPolicy(broker.config, tls, auth).anonymous == "everywhere"
+    if is_open and (proxy.enabled or not is_local(address)) and not (needs_certificate or hooks_decide):
+        yield f"{url} admits anonymous clients from other machines"
+    if auth.enabled and not (address.encrypted or is_local(address) or proxy.enabled):
+        yield f"{url} receives passwords without encryption; use tls:// or wss://"
+    callback = urlsplit(auth.http.url)
+    if callback.scheme == "http" and not is_local(Address(scheme="tcp", host=callback.hostname or "")):
+        yield "auth.http.url sends passwords to another machine without encryption; use https://"
+    if proxy.enabled and any(network.endswith("/0") for network in proxy.networks):
+        yield "proxy.networks includes every address, so any client can forge its own"
+    for path in (auth.password_file, tls.key or tls.certificate):
+        if _others_may(path, stat.S_IROTH):
+            yield f"every user of this machine can read {path}; run chmod o= on it"
+    for path in (auth.password_file, auth.jwt.key_file, tls.client_ca, tls.crl, broker.config.acl.file):
+        if _others_may(path, stat.S_IWOTH):
+            yield f"every user of this machine can change {path}; run chmod o-w on it"
+
+
+def _user_warnings(broker: Broker) -> Iterator[str]:
+    core = broker._core
+    if broker.config.acl.file and not (core.access.verifies_names or core.hooks.authenticates):
+        yield "nothing verifies user names, so a client can claim any in acl.file; set auth.password_file"
+    users: frozenset[str] = frozenset()
+    for auth, authenticator in broker._service(Listeners).authenticators.items():
+        assert isinstance(authenticator, Authenticator)
+        users |= authenticator.user_names
+        if auth.password_file and not authenticator.user_names:
+            yield f"{auth.password_file} has no users; add one with `pybroker passwd`"
+    has_other_users = core.hooks.verifies_users or any(
+        each.auth.jwt.enabled or each.auth.http.url or each.tls.user_name != "connect"
+        for each in broker.config.listener_settings
+    )
+    for part in _parts_with(broker, "access_warnings"):
+        yield from part.access_warnings(None if has_other_users or not users else users)
+
+
+def _has_secret(text: str, config: Config) -> bool:
+    keys = [key for key, setting in every_setting().items() if setting.secret and not key.endswith("url")]
+    secrets = [attrgetter(key)(config) for key in keys]
+    for each in config.listener_settings:
+        secrets += [each.auth.jwt.secret, each.auth.http.authorization]
+    return any(secret and str(secret) in text for secret in secrets)
+
+
+def _others_may(path: str, permission: int) -> bool:
+    has_modes = hasattr(os, "geteuid")  # Windows reports every file as open to all
+    return has_modes and os.path.isfile(path) and bool(os.stat(path).st_mode & permission)

@@ -1,0 +1,75 @@
+"""Add, change or remove a user in a password file.
+
+The password is read from a prompt, or from standard input if that is not a
+terminal. The file is created if necessary. Send SIGHUP to a running broker
+to apply the change.
+
+examples:
+  pybroker passwd passwords ann
+  pybroker passwd --delete passwords ann
+"""
+
+from __future__ import annotations
+
+import argparse
+import codecs
+import getpass
+import sys
+
+from broker.auth.hashes import DEFAULT_ITERATIONS, hash_argon2, hash_pbkdf2
+from broker.auth.password_file import check_user_name, update_user
+from broker.errors import BrokerError, ConfigError
+
+MAX_PASSWORD_BYTES = 65535  # [MQTT5 3.1.3.6]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("file", metavar="FILE", help="the file named by auth.password_file")
+    parser.add_argument("user", metavar="USER", help="the user name")
+    parser.add_argument("password", nargs="*", help=argparse.SUPPRESS)  # argparse's error would print it
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("-D", "--delete", action="store_true", help="remove the user")
+    add("--argon2", action="store_true", help="use Argon2id instead of PBKDF2; needs the extra `auth`")
+    add(
+        "--iterations",
+        metavar="N",
+        type=int,
+        default=DEFAULT_ITERATIONS,
+        help="cost of the PBKDF2 hash (default: %(default)s)",
+    )
+
+
+def run(args: argparse.Namespace) -> int:
+    if args.password:
+        raise ConfigError("give the password at the prompt or on standard input; arguments are not private")
+    check_user_name(args.user)
+    encoded_hash = None if args.delete else _hash(_read_password(), args)
+    try:
+        existed = update_user(args.file, args.user, encoded_hash)
+    except OSError as error:
+        raise BrokerError(f"cannot write {args.file}: {error.strerror}") from None
+    action = "removed" if args.delete else "changed the password of" if existed else "added"
+    print(f"{args.file}: {action} {args.user}")
+    return 0
+
+
+def _hash(password: bytes, args: argparse.Namespace) -> str:
+    if not 0 < len(password) <= MAX_PASSWORD_BYTES:
+        raise ConfigError(f"the password must have 1 to {MAX_PASSWORD_BYTES} bytes")
+    try:
+        return hash_argon2(password) if args.argon2 else hash_pbkdf2(password, args.iterations)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+
+
+def _read_password() -> bytes:
+    if not sys.stdin.isatty():
+        line = sys.stdin.buffer.readline(2 * MAX_PASSWORD_BYTES)
+        return line.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n")
+    try:
+        password = getpass.getpass("Password: ")
+        if password != getpass.getpass("Repeat the password: "):
+            raise ConfigError("the passwords do not match")
+    except EOFError:
+        return b""
+    return password.encode(errors="surrogateescape")

@@ -1,0 +1,86 @@
+"""The [auth] section."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, ClassVar, Literal
+
+from broker.config.schema import HIDDEN, BadSetting, Between, FilePath, Interval, Like, Section, Timeout
+
+MIN_JWT_SECRET_BYTES = 32  # [RFC 7518 3.2]
+
+CallbackUrl = Annotated[
+    str, Like(r"(https?://[^\s/?@#]+([/?][!-~]*)?)?", "an http:// or https:// URL without a user name")
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JwtAuth(Section):
+    """Accept a JSON Web Token as the password. Needs the extra `auth`."""
+
+    NAME: ClassVar[str] = "auth.jwt"
+
+    secret: str = field(default="", repr=False)
+    """Shared secret for HS256, HS384 and HS512, of at least 32 bytes."""
+    key_file: FilePath = ""
+    """The issuer's public keys, as PEM or as a JSON Web Key Set."""
+    issuer: str = ""
+    """Required value of the `iss` claim. Empty accepts any."""
+    audience: str = ""
+    """Required value of the `aud` claim. If empty, tokens with that claim are refused."""
+    user_claim: str = "sub"
+    """The claim that holds the user name."""
+    leeway: Interval = 0
+    """Allowed difference between the clocks of the issuer and the broker."""
+
+    @property
+    def enabled(self) -> bool:
+        return bool(self.secret or self.key_file)
+
+    def validate(self) -> None:
+        if self.secret and len(self.secret.encode()) < MIN_JWT_SECRET_BYTES:
+            raise BadSetting("auth.jwt.secret", HIDDEN, f"at least {MIN_JWT_SECRET_BYTES} bytes long")
+        if "-----BEGIN" in self.secret:
+            raise BadSetting("auth.jwt.secret", HIDDEN, "a shared secret; put a key in auth.jwt.key_file")
+        if (self.issuer or self.audience) and not self.enabled:
+            raise BadSetting(
+                "auth.jwt.key_file", "", "set, or auth.jwt.secret, to check an issuer or audience"
+            )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HttpAuth(Section):
+    """Ask a web service whether a client may log in."""
+
+    NAME: ClassVar[str] = "auth.http"
+
+    url: CallbackUrl = field(default="", repr=False)
+    """Receives each login as a POST request with a JSON body."""
+    authorization: Annotated[str, Like("[ -~]*", "printable ASCII")] = field(default="", repr=False)
+    """Value of the request's `Authorization` header."""
+    timeout: Timeout = 5.0
+    """Time to wait for the answer before refusing the client."""
+    cache_time: Interval = 60.0
+    """How long an accepted login is remembered. 0 asks every time."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Auth(Section):
+    """Who may connect. See [security.md](security.md)."""
+
+    password_file: FilePath = ""
+    """File written by `pybroker passwd` or `mosquitto_passwd`."""
+    anonymous: Literal["auto", "never", "loopback", "everywhere"] = "auto"
+    """Where clients without credentials may connect from. `auto` means `never` if there is a password file,
+    a JWT key or an HTTP callback, and otherwise follows `protocol.anonymous`."""
+    failure_delay: Interval = 2.0
+    """Longest delay of a refusal after repeated failed logins from one address. 0 never delays."""
+    hash_threads: Annotated[int, Between(0, 256)] = 0
+    """Threads that verify passwords and tokens. 0 uses half of the cores, and at most 4."""
+    jwt: JwtAuth = field(default_factory=JwtAuth)
+    http: HttpAuth = field(default_factory=HttpAuth)
+
+    @property
+    def enabled(self) -> bool:
+        """True if there is a way to verify credentials."""
+        return bool(self.password_file or self.jwt.enabled or self.http.url)

@@ -1,0 +1,38 @@
+"""Applies `limits.maximum_message_rate` and `limits.maximum_byte_rate` to MQTT clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from time import monotonic
+
+from broker.config import Limits
+from broker.core.rate_limits import InputRate
+from broker.mqtt.client import Client
+from broker.mqtt.client_state import Phase
+from broker.mqtt.session_lifecycle import maybe_await
+from broker.packet.packets import Packet, Publish, Subscribe, Unsubscribe
+
+Dispatch = Callable[[Client, Packet], Awaitable[None] | None]
+
+
+def paced(dispatch: Dispatch, limits: Limits) -> Dispatch:
+    """Delay the packets of a client that is too fast. Its read loop waits, so TCP slows the sender."""
+
+    async def dispatch_later(delay: float, client: Client, packet: Packet) -> None:
+        await asyncio.sleep(delay)
+        if not client.is_closing:
+            await maybe_await(dispatch(client, packet))
+
+    def dispatch_paced(client: Client, packet: Packet) -> Awaitable[None] | None:
+        total_bytes = client.info.bytes_received  # the first use of `info` starts the count
+        if client.phase is not Phase.CONNECTED:
+            return dispatch(client, packet)
+        optional = client.ensure_optional()
+        if optional.input_rate is None:
+            optional.input_rate = InputRate(limits)
+        is_message = isinstance(packet, Publish | Subscribe | Unsubscribe)
+        delay = optional.input_rate.delay(monotonic(), int(is_message), total_bytes)
+        return dispatch_later(delay, client, packet) if delay else dispatch(client, packet)
+
+    return dispatch_paced

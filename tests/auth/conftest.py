@@ -1,0 +1,11 @@
+import pytest
+
+from tests.auth.support import write_users
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    """Run in a scratch folder that has the file `passwords`."""
+    monkeypatch.chdir(tmp_path)
+    write_users("ann", "bob")
+    return tmp_path

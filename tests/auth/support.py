@@ -1,0 +1,84 @@
+"""Brokers from TOML text, and a client for their socket listeners."""
+
+import asyncio
+import contextlib
+from functools import cache
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from broker import Broker, Connect, Version
+from broker.auth.hashes import hash_pbkdf2
+from broker.packet.codec import encode
+
+PASSWORDS = 'auth.password_file = "passwords"\n'
+REFUSED = 0x87
+
+
+@cache
+def entry(user):
+    """Return the line for a user whose password is "<user>-secret"."""
+    return f"{user}:{hash_pbkdf2(f'{user}-secret'.encode(), 101)}\n"
+
+
+def write_users(*users):
+    Path("passwords").write_text("".join(map(entry, users)), encoding="utf-8")
+    Path("passwords").chmod(0o600)
+
+
+def make_broker(settings=PASSWORDS, listen="127.0.0.1:0", **options):
+    Path("broker.toml").write_text(settings)
+    return Broker("broker.toml", listen=listen, **options)
+
+
+def port(broker, listener=0):
+    return urlsplit(broker.addresses[listener]).port
+
+
+class Client:
+    """`result` is the user name that the broker gave it, or the Reason Code of the refusal, or "closed"."""
+
+    def __init__(self, reader, writer):
+        self.reader = reader
+        self.writer = writer
+        self.result = "closed"
+
+    async def receive(self):
+        async with asyncio.timeout(30):
+            head = await self.reader.readexactly(2)
+            return head + await self.reader.readexactly(head[1])
+
+    async def ping(self):
+        """Return "alive", or the Reason Code of a DISCONNECT."""
+        self.writer.write(b"\xc0\0")
+        packet = await self.receive()
+        return "alive" if packet == b"\xd0\0" else packet[2]
+
+
+@contextlib.asynccontextmanager
+async def connected(broker, user=None, password=None, *, listener=0, tls=None, prefix=b"", **fields):
+    client = Client(*await asyncio.open_connection("127.0.0.1", port(broker, listener), ssl=tls))
+    client_id = fields.pop("client_id", f"c{client.writer.get_extra_info('sockname')[1]}")
+    packet = Connect(client_id, user_name=user, password=password and password.encode(), **fields)
+    try:
+        with contextlib.suppress(OSError, EOFError):
+            client.writer.write(prefix + encode(packet, Version.MQTT_5))
+            client.result = (await client.receive())[3]
+        if client.result == 0:
+            client.info = broker.clients[client_id].info
+            client.result = client.info.user_name
+        yield client
+    finally:
+        client.writer.transport.abort()
+
+
+async def login(*args, **options):
+    async with connected(*args, **options) as client:
+        return client.result
+
+
+async def run_program(*command):
+    """Return the exit status and the output."""
+    pipes = {"stdout": asyncio.subprocess.PIPE, "stderr": asyncio.subprocess.STDOUT}
+    process = await asyncio.create_subprocess_exec(*map(str, command), **pipes)
+    output, _ = await process.communicate()
+    return process.returncode, output.decode()

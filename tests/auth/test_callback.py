@@ -1,0 +1,95 @@
+"""The HTTP callback."""
+
+import json
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+import trustme
+
+from tests.auth.support import PASSWORDS, REFUSED, login, make_broker
+from tests.support.peer import Clock, run_async
+
+UNAVAILABLE = 0x88
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.requests.append((self.path, self.headers["Authorization"], body))
+        status, text = self.server.answer
+        if status == "hang":
+            self.rfile.read()
+        elif status != "close":
+            self.send_response(status)
+            self.send_header("Location", "/elsewhere")
+            self.end_headers()
+            self.wfile.write(text.encode())
+
+
+@pytest.fixture
+def service():
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.requests = []
+        server.answer = (204, "")
+        server.settings = f'[auth.http]\nurl = "http://127.0.0.1:{server.server_port}/in?a=1"\n'
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "expected"),
+    [
+        (204, "", "cy"),
+        (200, '{"result": "allow"}', "cy"),
+        (200, '{"result": "deny"}', REFUSED),
+        (403, "", REFUSED),
+        (200, "<html>", UNAVAILABLE),
+        (307, "", UNAVAILABLE),
+        (500, '{"result": "allow"}', UNAVAILABLE),
+        ("close", "", UNAVAILABLE),
+        ("hang", "", UNAVAILABLE),
+    ],
+)
+@run_async
+async def test_only_explicit_approval_admits(service, status, body, expected):
+    service.answer = (status, body)
+    async with make_broker(service.settings + ("timeout = 0.1" if status == "hang" else "")) as broker:
+        assert await login(broker, "cy", "x") == expected
+    assert len(service.requests) <= 1
+
+
+@pytest.mark.parametrize("forget", ["time", "reload"])
+@run_async
+async def test_request_order_and_cache(service, forget):
+    clock = Clock()
+    async with make_broker(
+        PASSWORDS + service.settings + 'authorization = "Bearer k"', clock=clock
+    ) as broker:
+        assert await login(broker, "ann", "wrong") == REFUSED
+        assert await login(broker, 'Z"ë', "x", client_id="c") == 'Z"ë'
+        body = {"username": 'Z"ë', "password": "x", "client_id": "c", "host": "127.0.0.1", "protocol": "mqtt"}
+        assert service.requests == [("/in?a=1", "Bearer k", body | {"listener": broker.addresses[0]})]
+        service.answer = (401, "")
+        assert await login(broker, 'Z"ë', "x", client_id="c") == 'Z"ë'
+        assert await login(broker, 'Z"ë', "y", client_id="c") == REFUSED
+        if forget == "time":
+            clock.now += 60
+        else:
+            await broker.reload()
+        assert await login(broker, 'Z"ë', "x", client_id="c") == REFUSED
+
+
+@run_async
+async def test_https_verifies_the_server(service, monkeypatch):
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path("ca.pem")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(context)
+    service.get_request = lambda: (context.wrap_socket(service.socket.accept()[0], server_side=True), ("", 0))
+    for expected in (UNAVAILABLE, "cy"):
+        async with make_broker(service.settings.replace("http:", "https:")) as broker:
+            assert await login(broker, "cy", "x") == expected
+        monkeypatch.setenv("SSL_CERT_FILE", "ca.pem")

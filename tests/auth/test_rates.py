@@ -1,0 +1,74 @@
+"""Slowed logins and input. Times are only lower bounds, which hold on a busy machine too."""
+
+import asyncio
+import json
+import time
+
+import pytest
+
+from broker import Version
+from broker.auth.throttle import FORGET_AFTER_SECONDS, FREE_FAILURES, SLOTS_PER_ADDRESS
+from broker.packet.codec import encode
+from broker.packet.packets import Publish
+from broker.web.client import ClientSocket
+from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
+from tests.support.peer import Clock, run_async
+
+BUSY = 0x89
+LIMITS = ["limits.maximum_message_rate = 100", "limits.maximum_byte_rate = 100_000"]
+
+
+@run_async
+async def test_repeated_failures_hold_up_only_their_own_network():
+    settings = """
+        auth.failure_delay = "1h"
+        limits.authentication_timeout = 1
+        proxy = {networks = ["127.0.0.1"], protocol = true}
+    """
+
+    def attempt(password, host="2001:db8::1"):
+        return login(broker, "ann", password, prefix=f"PROXY TCP6 {host} ::1 1 1\r\n".encode())
+
+    clock = Clock()
+    async with make_broker(PASSWORDS + settings, clock=clock) as broker:
+        for _ in range(2):
+            clock.now += FORGET_AFTER_SECONDS
+            assert {await attempt("wrong") for _ in range(FREE_FAILURES)} == {REFUSED}
+        assert await attempt("ann-secret") == "ann"
+        assert set(await asyncio.gather(*(attempt("wrong") for _ in range(SLOTS_PER_ADDRESS)))) == {BUSY}
+        assert await attempt("ann-secret", "2001:db8::2") == BUSY
+        assert await attempt("ann-secret", "2001:db8:1::1") == "ann"
+
+
+@run_async
+async def test_parallel_failures_share_the_delay_and_free_their_slots():
+    async with make_broker(PASSWORDS + "auth.failure_delay = 0.1") as broker:
+        started = time.monotonic()
+        assert set(await asyncio.gather(*(login(broker, "ann", "wrong") for _ in range(40)))) == {REFUSED}
+        assert time.monotonic() - started > 0.35
+        assert set(await asyncio.gather(*(login(broker, "ann", "ann-secret") for _ in range(40)))) == {"ann"}
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+@run_async
+async def test_fast_mqtt_client_is_slowed_and_loses_nothing(limit):
+    payloads = [bytes([number]) * 1000 for number in range(140)]
+    async with make_broker(limit) as broker, connected(broker) as client:
+        messages = broker.subscribe("a")
+        started = time.monotonic()
+        client.writer.writelines(encode(Publish("a", each), Version.MQTT_5) for each in payloads)
+        assert [(await anext(messages)).payload for _ in payloads] == payloads
+        assert time.monotonic() - started > 0.35
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+@run_async
+async def test_fast_websocket_client_is_slowed_and_loses_nothing(limit):
+    async with make_broker(f"channels.enabled = true\n{limit}", "ws://127.0.0.1:0") as broker:
+        client = await ClientSocket.connect(f"{broker.addresses[0]}/channels")
+        started = time.monotonic()
+        for number in range(140):
+            client.send(json.dumps({"type": "register", "id": number, "role": "a"}).ljust(1000))
+        assert [json.loads(await client.receive())["replyTo"] for _ in range(140)] == list(range(140))
+        assert time.monotonic() - started > 0.35
+        client.abort()

@@ -1,0 +1,95 @@
+"""JSON Web Tokens as passwords."""
+
+import json
+import sys
+import time
+from pathlib import Path
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from broker import ConfigError
+from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
+from tests.support.peer import Clock, run_async
+
+SECRET = "s" * 32
+SETTINGS = f'auth.failure_delay = 0\nauth.jwt = {{secret = "{SECRET}", audience = "mqtt", issuer = "us"}}\n'
+KEY_FILE = 'auth.jwt = {key_file = "keys", audience = "mqtt"}'
+
+
+def token(key=SECRET, algorithm="HS256", **changes):
+    claims = {"sub": "cy", "exp": time.time() + 600, "aud": "mqtt", "iss": "us"} | changes
+    return jwt.encode({name: value for name, value in claims.items() if value is not None}, key, algorithm)
+
+
+@run_async
+async def test_token_names_the_user_and_invalid_ones_are_refused():
+    invalid = [token("x" * 32), token(None, "none"), token()[:-3], "eyJ" + "a" * 60_000 + ".a.a"]
+    wrong_claims = {
+        "exp": [1, None, float("nan"), [], 10**400],
+        "sub": ["", None, 5],
+        "aud": ["web", None],
+        "iss": ["u"],
+        "nbf": [time.time() + 500],
+    }
+    invalid += [token(**{name: value}) for name, values in wrong_claims.items() for value in values]
+    async with make_broker(SETTINGS + PASSWORDS) as broker:
+        assert await login(broker, "ann", token()) == await login(broker, None, token()) == "cy"
+        assert await login(broker, "ann", "ann-secret") == "ann"
+        assert [await login(broker, "cy", each) for each in invalid] == [REFUSED] * len(invalid)
+
+
+@run_async
+async def test_expiry_ends_the_connection():
+    wall = Clock(time.time())
+    async with (
+        make_broker(SETTINGS, wall=wall) as broker,
+        connected(broker, None, token(exp=wall.now + 100)) as first,
+        connected(broker, None, token(exp=wall.now + 200, role="admin")) as second,
+    ):
+        assert second.info.attributes["claims"]["role"] == "admin"
+        for client in (first, second):
+            assert await client.ping() == "alive"
+            wall.now += 101
+            await broker.sweep()
+            assert await client.ping() == 0xA0
+
+
+@run_async
+async def test_keys_rotate_from_pem_to_a_key_set():
+    keys = {
+        "ES384": ec.generate_private_key(ec.SECP384R1()),
+        "ES256": ec.generate_private_key(ec.SECP256R1()),
+        "EdDSA": ed25519.Ed25519PrivateKey.generate(),
+        "RS256": rsa.generate_private_key(65537, 2048),
+    }
+    form = (Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    Path("keys").write_bytes(b"".join(key.public_key().public_bytes(*form) for key in keys.values()))
+    tokens = {name: token(key, name) for name, key in keys.items()}
+    async with make_broker(KEY_FILE) as broker:
+        assert {await login(broker, None, each) for each in tokens.values()} == {"cy"}
+        assert await login(broker, None, token()) == await login(broker, "cy", "text") == REFUSED
+        async with (
+            connected(broker, None, tokens["RS256"]) as kept,
+            connected(broker, None, tokens["EdDSA"]) as gone,
+        ):
+            key = jwt.algorithms.RSAAlgorithm.to_jwk(keys["RS256"].public_key(), as_dict=True)
+            Path("keys").write_text(json.dumps({"keys": [key]}))
+            await broker.reload()
+            assert (await kept.ping(), await gone.ping()) == ("alive", REFUSED)
+
+
+@pytest.mark.parametrize("text", ["", "{", "{}", '{"keys": [1]}', '{"kty": "oct", "k": "YQ"}', "-----BEGIN"])
+def test_broken_key_file(text):
+    Path("keys").write_text(text)
+    with pytest.raises(ConfigError, match=r"keys(: expected only|, line 1)"):
+        make_broker(KEY_FILE)
+
+
+def test_missing_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "jwt", None)
+    monkeypatch.delitem(sys.modules, "broker.auth.tokens", raising=False)
+    with pytest.raises(ConfigError, match="needs the extra `auth`"):
+        make_broker(SETTINGS)
