@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import argparse
 import datetime as dt
-import fcntl
 import json
 import re
 import shutil
@@ -32,6 +31,7 @@ from typing import Any, NamedTuple
 from pyspark.sql import DataFrame, SparkSession
 
 from spark.session import DONE, LOSS, UNREADABLE, Refused, build, carried_out, crash_point, pairs
+from spark.storage import Location, exclusive, hadoop_path, locate
 from spark.tables import (
     BATCH_FOLDER,
     DeltaLakeTable,
@@ -59,7 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(prog="spark.compact", description="Small files of a table -> large ones.")
     add = made.add_argument
-    add("--out", type=Path, required=True, help="folder of the tables")
+    add("--out", type=locate, required=True, help="folder or URL of the tables")
     add("--after", default="2h", metavar="TIME", help="leave hours alone until then; 90s, 30m, 2h, 1d")
     add("--dry-run", action="store_true", help="say what would be done")
     add("--master", help="default: local[2]")
@@ -73,11 +73,7 @@ def run(chosen: argparse.Namespace) -> int:
         raise Refused(f"--out {chosen.out}: there is no such folder; spark.ingest makes it", UNREADABLE)
     if chosen.dry_run:
         return go(chosen, ended_before)
-    with (chosen.out / "_compact.lock").open("a") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise Refused(f"--out {chosen.out}: another spark.compact is at work") from None
+    with exclusive(chosen.out / "_compact.lock", f"--out {chosen.out}: another spark.compact is at work"):
         return go(chosen, ended_before)
 
 
@@ -94,6 +90,8 @@ def go(chosen: argparse.Namespace, ended_before: dt.datetime) -> int:
                 session = session or build("spark.compact", chosen.master, pairs(chosen.conf))
             if not compact(session, table, work):
                 code = LOSS
+        if isinstance(table, DeltaLakeTable) and not chosen.dry_run:
+            table.tidy({})
     if session is not None:
         session.stop()
     return code
@@ -125,7 +123,7 @@ class Work(NamedTuple):
         return max(1, round(self.size / TARGET))
 
 
-def tables_below(out: Path) -> Iterator[Table]:
+def tables_below(out: Location) -> Iterator[Table]:
     """Every table in either layout that is partitioned by hour, in the order of their names."""
     marks = {"_progress": ParquetTable, "_delta_log": DeltaLakeTable}
     found = [(mark.parent, kind) for name, kind in marks.items() for mark in out.glob(f"**/{name}")]
@@ -218,8 +216,8 @@ def rewrite(session: SparkSession, work: Work) -> Path:
     hour = work.folders[0].parent
     stage = hidden(hour / f"batch=c{first}~{last}.{uuid.uuid4().hex[:8]}")
     crash_point("before write")
-    rows = session.read.option("mergeSchema", "true").parquet(*map(str, work.folders))
-    arranged(rows, work.wanted).write.parquet(str(stage))
+    rows = session.read.option("mergeSchema", "true").parquet(*map(hadoop_path, work.folders))
+    arranged(rows, work.wanted).write.parquet(hadoop_path(stage))
     return stage
 
 

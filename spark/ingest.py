@@ -15,8 +15,8 @@ import datetime as dt
 import json
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +26,14 @@ from pyspark.sql import Column as Expression
 from pyspark.sql import DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import StreamingQuery
-from pyspark.sql.types import StructType
 
+from spark.checkpoint import WritableCheckpoint
+from spark.interval import trigger_seconds
 from spark.log.consumers import tell, write_whole
 from spark.log.listing import VERSION, Log, LogUnreadable
 from spark.log.plan import as_offset, of_offset
-from spark.log.workers import tell_workers
+from spark.log.rows import Lost
+from spark.s3 import S3Path
 from spark.schema import (
     BINARY,
     DATA_LOSS,
@@ -42,14 +44,13 @@ from spark.schema import (
     QUARANTINE_LINES,
     Column,
     bronze_columns,
-    ddl,
     log_columns,
 )
 from spark.session import (
     DONE,
+    ENDED_TOO,
     LOSS,
     UNREADABLE,
-    Checkpoint,
     Ending,
     Refused,
     age_of,
@@ -59,9 +60,17 @@ from spark.session import (
     carried_out,
     crash_point,
     pairs,
+    uses_connect,
     watch,
+    why,
 )
-from spark.tables import LAYOUTS, Batch, Hour, Staged, open_table
+from spark.source import Options, StreamReader
+from spark.storage import hadoop_path, locate
+from spark.tables import LAYOUTS, Batch, Hour, Staged, open_table, schema_json
+from spark.tasks import run_tasks
+
+MAX_TASKS = 1000  # per batch; a larger backlog puts several segments into each task
+IDLE_SECONDS = 0.05  # the shortest pause after finding nothing new
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -72,8 +81,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(prog="spark.ingest", description="The message log -> bronze tables.")
     add = made.add_argument
-    add("--log", type=Path, required=True, help="folder of the message log")
-    add("--out", type=Path, required=True, help="folder of the tables")
+    add("--log", type=locate, required=True, help="folder or URL of the message log")
+    add("--out", type=locate, required=True, help="folder or URL of the tables")
     add("--kind", choices=[*KINDS, "both"], default="both")
     add(
         "--source", choices=["mqttlog", "files"], default="mqttlog", help="files: closed segments, no pyarrow"
@@ -85,7 +94,7 @@ def parser() -> argparse.ArgumentParser:
     add("--max-records", type=int, metavar="N", help="in a batch at most; --source files: 100 segments")
     add("--from", dest="start", default="earliest", metavar="WHERE", help="earliest, latest, JSON or @TIME")
     add("--until", metavar="TIME", help="with --once: only what was received before")
-    add("--table", choices=LAYOUTS, help="default: what is there, or parquet")
+    add("--table", choices=LAYOUTS, help="default: what is there, or parquet; delta on S3")
     add("--consumer", metavar="NAME", help="retention of the log waits for it: consumers/NAME-<kind>.json")
     add("--resume-from-table", action="store_true", help="a new checkpoint begins where the table ends")
     add("--allow-loss", action="store_true", help="go on where the log has lost records; log_gaps says which")
@@ -96,6 +105,32 @@ def parser() -> argparse.ArgumentParser:
 
 def run(chosen: argparse.Namespace, given: SparkSession | None = None) -> int:
     """The whole job; in a session of its own unless one is *given*. Raises Refused."""
+    with prepared(chosen) as jobs:
+        session = given or build("spark.ingest", chosen.master, pairs(chosen.conf))
+        ending = Ending()
+        if given is None:
+            ending.listen()
+        if chosen.source == "files":
+            failed = watch([job.start(session, ending) for job in jobs], ending)
+        else:
+            failed = follow(chosen, jobs, session, ending)
+        if given is None:
+            with suppress(Py4JError, OSError):  # there may be no JVM any more
+                session.stop()
+    return report(failed)
+
+
+def run_local(chosen: argparse.Namespace) -> int:
+    """Run the job in this process, without a JVM. Raises Refused."""
+    if chosen.source == "files":
+        raise Refused("--source files needs a Spark session")
+    with prepared(chosen) as jobs:
+        return report(follow(chosen, jobs, None, Ending()))
+
+
+@contextmanager
+def prepared(chosen: argparse.Namespace) -> Iterator[list[Job]]:
+    """Check the arguments, and yield a job for each kind with its checkpoint locked."""
     check(chosen)
     kinds = list(KINDS) if chosen.kind == "both" else [chosen.kind]
     jobs = [Job(chosen, kind) for kind in kinds]
@@ -103,18 +138,33 @@ def run(chosen: argparse.Namespace, given: SparkSession | None = None) -> int:
         for job in jobs:
             locks.enter_context(alone(job.checkpoint.path))
             job.prepare()
-        session = given or build("spark.ingest", chosen.master, pairs(chosen.conf))
-        ending = Ending()
-        if given is None:
-            ending.listen()
-        queries = [job.start(session, ending) for job in jobs]
-        failed = watch(queries, ending)
+        yield jobs
+
+
+def follow(
+    chosen: argparse.Namespace, jobs: list[Job], session: SparkSession | None, ending: Ending
+) -> list[str]:
+    """Run a batch of each job in turn until the work or the process ends. Return the errors."""
+    interval = trigger_seconds(chosen.trigger)
+    try:
         for job in jobs:
-            job.tell()
-        if given is None:
-            with suppress(Py4JError, OSError):  # there may be no JVM any more
-                session.stop()
-    return report(failed)
+            job.open(ending)
+        while not ending:
+            due = time.monotonic() + interval
+            busy = [job for job in jobs if not ending and job.advance(session)]
+            if not chosen.once:
+                ending.wait(max(due - time.monotonic(), 0 if busy else IDLE_SECONDS))
+            elif not busy:
+                break
+    except Refused:
+        raise
+    except (Py4JError, ConnectionError) as error:
+        return [ENDED_TOO if ending.heard else why(error)]
+    except Lost as error:
+        return [str(error).replace("failOnDataLoss=false", "--allow-loss")]
+    except Exception as error:  # an uncaught one would exit with 1, which means data loss
+        return [f"{type(error).__name__}: {error}"]
+    return []
 
 
 def check(chosen: argparse.Namespace) -> None:
@@ -123,13 +173,17 @@ def check(chosen: argparse.Namespace) -> None:
         raise Refused("--max-records wants a number above 0")
     if chosen.until and not chosen.once:
         raise Refused("--until has an end: give --once too")
+    trigger_seconds(chosen.trigger)
+    remote = uses_connect(pairs(chosen.conf))
+    if remote and chosen.master:
+        raise Refused("--master cannot be combined with Spark Connect")
+    if chosen.source == "files" and (remote or S3Path in (type(chosen.log), type(chosen.out))):
+        raise Refused("--source files supports neither s3:// nor Spark Connect: use the default source")
     try:
-        log = Log(str(chosen.log), "messages")
+        log = Log(chosen.log, "messages")
         log.check()
     except (LogUnreadable, OSError) as error:
         raise Refused(str(error), UNREADABLE) from error
-    if not (chosen.log / VERSION).is_dir():
-        raise Refused(f"{chosen.log} is no message log: it has no folder {VERSION}", UNREADABLE)
     if chosen.source == "files" and (
         chosen.tail or chosen.consumer or chosen.until or chosen.start != "earliest"
     ):
@@ -153,14 +207,16 @@ class Job:
 
     def __init__(self, chosen: argparse.Namespace, kind: str) -> None:
         self.chosen, self.kind = chosen, kind
-        self.checkpoint = Checkpoint(chosen.out / "_checkpoints" / f"ingest-{kind}")
+        self.checkpoint = WritableCheckpoint(chosen.out / "_checkpoints" / f"ingest-{kind}")
         self.bronze = open_table(chosen.out, f"bronze/{kind}", chosen.table)
         self.lines = open_table(chosen.out, "quarantine/lines", chosen.table)
         self.gaps = open_table(chosen.out, "log_gaps", chosen.table, partitions=())
         self.beginning = chosen.start
         self.ending = Ending()
         self.first: dict[str, Any] | None = None  # where a new checkpoint begins
-        self.schema = ""  # of bronze, as Spark has it, JSON
+        self.number = 0  # of the next batch
+        self.position: dict[str, Any] = {}  # where it begins
+        self.planned: dict[str, Any] | None = None  # where it ends, if an earlier run planned it
 
     def prepare(self) -> None:
         """All that can be refused before a JVM starts. Raises Refused."""
@@ -206,6 +262,10 @@ class Job:
         for kept in self.bronze.progress():
             for node, at in of_offset(kept["end"]).items():
                 reached[node] = max(at, reached.get(node, at))
+        if not reached and self.bronze.layout == "delta" and self.bronze.files():
+            raise Refused(
+                f"the history of {self.bronze.path} has no offsets to resume from: choose a new --out"
+            )
         self.bronze.tidy(done)
         for table in (self.lines, self.gaps):
             table.tidy(done, beyond(self.kind, reached))
@@ -214,33 +274,61 @@ class Job:
 
     def _begin(self) -> None:
         """Where the first batch begins, kept in the checkpoint: also if that batch is done again."""
-        from spark.source import MqttLog
-
-        reader = MqttLog(self.options()).streamReader(StructType())
+        self.reader = StreamReader(Options(self.options()))
         kept = self.checkpoint.path / "first.json"
         if self.checkpoint.exists() and kept.is_file():
             self.first = json.loads(kept.read_text())
         else:
-            self.first = reader.initialOffset()
+            self.first = self.reader.initialOffset()
             write_whole(kept, json.dumps(self.first))
         self.beginning = json.dumps(self.first)
         if self.consumer and not self.checkpoint.exists():
             tell(self.chosen.log, self.consumer, self.kind, of_offset(self.first))
 
-    def start(self, session: SparkSession, ending: Ending) -> StreamingQuery:
+    def open(self, ending: Ending) -> None:
+        """Find the next batch in the checkpoint."""
         self.ending = ending
-        if self.chosen.source == "files":
-            reader = read_files(session, self.chosen.log, self.kind, bounded=bool(self.chosen.max_records))
-        else:
-            from spark.source import register
+        self.checkpoint.create()
+        self.bronze.incoming.mkdir(parents=True, exist_ok=True)
+        done = self.checkpoint.done()
+        self.number = 0 if done is None else done + 1
+        self.position = self.first if done is None else self._committed_end(done)
+        self.planned = self.checkpoint.end(self.number)
+        if not all(isinstance(at, dict) for at in (self.planned or self.position).values()):
+            raise Refused(f"{self.checkpoint.path} was written with --source files: give that option again")
+        self.tell()
+        if self.chosen.once:
+            self.reader.prepareForTriggerAvailableNow()
 
-            register(session)
-            self.schema = session.createDataFrame([], ddl(bronze_columns(self.kind))).schema.json()
-            self.bronze.incoming.mkdir(parents=True, exist_ok=True)
-            reader = session.readStream.format("mqttlog-files").options(**self.options())
-            reader = reader.option("into", str(self.bronze.incoming.absolute())).load()
+    def _committed_end(self, number: int) -> dict[str, Any]:
+        return self.bronze.end_of(Batch(self.checkpoint.query, number)) or self.checkpoint.end(number)
+
+    def advance(self, session: SparkSession | None) -> bool:
+        """Run the next batch, or return False if the log has nothing new. Batch 0 always runs."""
+        end = self.planned
+        if end is None:
+            end = self.reader.next_end(self.position, self.chosen.max_records)
+            if end == self.position and self.number:
+                return False
+            self.checkpoint.plan(self.number, end)
+        batch = Batch(self.checkpoint.query, self.number, end)
+        if self.bronze.is_done(batch):
+            end = self._committed_end(self.number)
+        else:
+            self._by_workers(session, batch)
+        self.checkpoint.finish(self.number)
+        self.reader.commit(end)
+        self.number += 1
+        self.position = end
+        self.planned = None
+        return True
+
+    def start(self, session: SparkSession, ending: Ending) -> StreamingQuery:
+        """Start the streaming query of `--source files`."""
+        self.ending = ending
+        reader = read_files(session, self.chosen.log, self.kind, bounded=bool(self.chosen.max_records))
         writer = reader.writeStream.foreachBatch(self.batch).queryName(f"ingest {self.kind}")
-        writer = writer.option("checkpointLocation", str(self.checkpoint.path))
+        writer = writer.option("checkpointLocation", hadoop_path(self.checkpoint.path))
         if self.chosen.once:
             return writer.trigger(availableNow=True).start()
         try:
@@ -279,35 +367,42 @@ class Job:
             return
         crash_point("before write")
         ingested = self.checkpoint.planned_at(number)
-        if self.chosen.source == "files":
-            staged, found = self._by_spark(rows, batch, ingested)
-        else:
-            staged, found = self._by_workers(rows, batch, ingested)
+        staged, found = self._by_spark(rows, batch, ingested)
         crash_point("after staging")
         if found["bad"] or found["gaps"]:
             self._quarantine(rows, batch, ingested)
+        self._commit(staged, batch, found, began)
+
+    def _commit(self, staged: Staged, batch: Batch, found: dict[str, Any], began: float) -> None:
         self.bronze.commit(staged, batch, {name: found[name] for name in ("rows", "bad", "gaps")})
         crash_point("after table commit")
         self._announce(batch, found, time.monotonic() - began)
 
-    def _by_workers(
-        self, rows: DataFrame, batch: Batch, ingested: dt.datetime
-    ) -> tuple[Staged, dict[str, Any]]:
+    def _by_workers(self, session: SparkSession | None, batch: Batch) -> None:
         """The tasks write the files of bronze: a row does not travel through the JVM."""
-        tell_workers(rows.sparkSession, round(ingested.timestamp() * 1e6))
-        parts = rows.where("rows is not null").collect()
-        files: dict[Hour, list[str]] = {}
-        for part in parts:
-            if part.file:
-                files.setdefault((part.date.isoformat(), part.hour), []).append(part.file)
-        newest = [part.newest for part in parts if part.newest is not None]
-        found = {
-            "rows": sum(part.rows for part in parts),
-            "bad": sum(part.bad_lines for part in parts),
-            "gaps": sum(part.gaps for part in parts),
-            "newest": max(newest, default=None),
-        }
-        return self.bronze.adopt(files, batch, self.schema), found
+        from spark.log.convert import ConvertTask
+
+        began = time.monotonic()
+        crash_point("before write")
+        ingested = round(self.checkpoint.planned_at(batch.number).timestamp() * 1e6)
+        steps = [part.step for part in self.reader.partitions(self.position, batch.end)]
+        incoming = self.bronze.incoming.absolute()
+        count = min(len(steps), MAX_TASKS)
+        tasks = [ConvertTask(self.reader.rows, steps[n::count], incoming, ingested) for n in range(count)]
+        outputs = [file for result in run_tasks(session, tasks) for file in result]
+        files: dict[str, dict[Hour | None, list[str]]] = {"rows": {}, "bad": {}, "gaps": {}}
+        found: dict[str, Any] = dict.fromkeys(files, 0)
+        for file in outputs:
+            files[file.content].setdefault(file.hour, []).append(file.name)
+            found[file.content] += file.rows
+        found["newest"] = max((file.newest for file in outputs if file.newest is not None), default=None)
+        for content, table, columns in (("bad", self.lines, QUARANTINE_LINES), ("gaps", self.gaps, LOG_GAPS)):
+            if files[content] and not table.is_done(batch):
+                paths = {hour: [incoming / name for name in each] for hour, each in files[content].items()}
+                table.commit(table.move_in(paths, batch, schema_json(columns)), batch)
+        staged = self.bronze.adopt(files["rows"], batch, schema_json(bronze_columns(self.kind)))
+        crash_point("after staging")
+        self._commit(staged, batch, found, began)
 
     def _by_spark(
         self, rows: DataFrame, batch: Batch, ingested: dt.datetime
@@ -320,7 +415,6 @@ class Job:
 
     def _quarantine(self, rows: DataFrame, batch: Batch, ingested: dt.datetime) -> None:
         """Reads the batch again: that is rare, and keeps nothing in memory."""
-        tell_workers(rows.sparkSession, None)
         made = {"kind": F.lit(self.kind), "ingested_at": constant(ingested)}
         bad = rows.where("bad is not null").withColumns(made)
         self.lines.write(bad.where(~is_gap()).select(*names(QUARANTINE_LINES)), batch)
@@ -341,7 +435,7 @@ class Job:
         announce(said, *([f"{found['gaps']} gaps in the log"] if found["gaps"] else []))
 
     def tell(self) -> None:
-        """The source tells of a batch when the next one is planned: the last one is ours to tell."""
+        """Report the last finished batch to the log's retention; a killed run may not have."""
         done = self.checkpoint.done()
         if self.consumer and done is not None and (end := self.checkpoint.end(done)) is not None:
             tell(self.chosen.log, self.consumer, self.kind, of_offset(end))
@@ -413,7 +507,7 @@ def read_files(session: SparkSession, log: Path, kind: str, *, bounded: bool) ->
     )  # or what is a week older than the newest is left out, unsaid
     if bounded:
         reader = reader.option("maxFilesPerTrigger", 100)
-    found = reader.json(str(log / VERSION / "closed" / f"kind={kind}"))
+    found = reader.json(hadoop_path(log / VERSION / "closed" / f"kind={kind}"))
     made = {
         "node": F.split("_metadata.file_name", r"\.")[0],
         "epoch": F.split("_metadata.file_name", r"\.")[1].cast("bigint"),

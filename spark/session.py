@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from py4j.protocol import Py4JError, Py4JNetworkError
+from pyspark import SparkConf, SparkContext
 from pyspark.errors import PySparkException, StreamingQueryException
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming import StreamingQuery
@@ -35,40 +36,81 @@ ROOT = Path(__file__).parent.parent
 
 MASTER = "local[2]"
 SETTINGS: Mapping[str, str] = {
-    "spark.ui.enabled": "false",
     "spark.ui.showConsoleProgress": "false",
     "spark.driver.memory": "1g",
-    "spark.sql.catalogImplementation": "in-memory",
     "spark.sql.session.timeZone": "UTC",
-    "spark.sql.shuffle.partitions": "2",
     # The default, INT96, makes readers of Delta tables refuse the file.
     "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
     "spark.sql.parquet.compression.codec": "zstd",
     "spark.sql.sources.partitionOverwriteMode": "dynamic",
-    "spark.sql.python.filterPushdown.enabled": "true",
 }
 # Where the executors are on this machine too. On a cluster they must find the driver by its name.
-LOCAL: Mapping[str, str] = {"spark.driver.host": "127.0.0.1", "spark.driver.bindAddress": "127.0.0.1"}
+LOCAL: Mapping[str, str] = {
+    "spark.driver.host": "127.0.0.1",
+    "spark.driver.bindAddress": "127.0.0.1",
+    "spark.ui.enabled": "false",
+    "spark.sql.shuffle.partitions": "2",
+}
 
 
 def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = None) -> SparkSession:
-    """A session, or the one that this process has. *conf*, then spark-defaults.conf, win over SETTINGS.
+    """Return a new session, or the one that this process has. Raise Refused if Java is missing.
 
-    Takes 3 to 20 s: it starts a JVM. Raises Refused where there is no Java.
+    *master* and *conf* take precedence, then spark-submit and spark-defaults.conf, then SETTINGS and LOCAL.
     """
+    conf = conf or {}
+    if uses_connect(conf):
+        return connect(master, conf)
     needs_java()
     prepare_workers()
-    builder = SparkSession.builder.appName(app)
-    for key, value in settings(master, conf or {}).items():
+    theirs = submitted(master, conf)
+    builder = SparkSession.builder
+    if theirs.get("spark.app.name", "pyspark-shell") == "pyspark-shell":
+        builder = builder.appName(app)
+    for key, value in settings(master, conf, theirs).items():
         builder = builder.config(key, value)
     session = builder.getOrCreate()
-    session.sparkContext.setLogLevel("ERROR")
+    if "spark.log.level" not in {**theirs, **conf}:
+        session.sparkContext.setLogLevel("ERROR")
     return session
 
 
-def settings(master: str | None, conf: Mapping[str, str]) -> dict[str, str]:
-    """What a session is made with, besides what stands in spark-defaults.conf."""
-    theirs = defaults()
+def submitted(master: str | None, conf: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings of the running session or JVM. Start the JVM unless spark-submit has."""
+    if active := SparkSession.getActiveSession():
+        return dict(active.conf.getAll)
+    # LOCAL has to wait, because PYSPARK_SUBMIT_ARGS may name another master.
+    launch = {key: value for key, value in settings(master, conf).items() if key not in LOCAL}
+    SparkContext._ensure_initialized(conf=SparkConf(loadDefaults=False).setAll(list(launch.items())))
+    return dict(SparkConf().getAll())
+
+
+def uses_connect(conf: Mapping[str, str]) -> bool:
+    """Return True if sessions of this process use Spark Connect."""
+    variables = ("SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED")
+    return "spark.remote" in conf or any(map(os.environ.get, variables))
+
+
+def connect(master: str | None, conf: Mapping[str, str]) -> SparkSession:
+    """Return a Spark Connect session, with those SETTINGS that the server leaves open."""
+    if master or "spark.master" in conf:
+        raise Refused("--master cannot be combined with Spark Connect (SPARK_REMOTE or spark.remote)")
+    try:
+        session = SparkSession.builder.config(map=dict(conf)).getOrCreate()
+    except ImportError as error:
+        raise Refused(f"Spark Connect needs pip install 'pyspark[connect]': {error}") from error
+    theirs = session.conf.getAll
+    for key, value in SETTINGS.items():
+        if key not in theirs and session.conf.isModifiable(key):
+            session.conf.set(key, value)
+    return session
+
+
+def settings(
+    master: str | None, conf: Mapping[str, str], theirs: Mapping[str, str] | None = None
+) -> dict[str, str]:
+    """Return the settings to add to *theirs*, which default to those in spark-defaults.conf."""
+    theirs = defaults() if theirs is None else theirs
     where = master or conf.get("spark.master") or theirs.get("spark.master", MASTER)
     ours = {**SETTINGS, **(LOCAL if where.startswith("local") else {})}
     return (
@@ -207,7 +249,8 @@ class Ending:
     def check(self, session: SparkSession) -> None:
         """The first thing a batch does. Raises Asked: the batch is planned, and the next run does it."""
         if self:
-            session.sparkContext.setLogLevel("OFF")  # no stack trace for what we wanted
+            if not uses_connect({}):
+                session.sparkContext.setLogLevel("OFF")  # no stack trace for what we wanted
             raise Asked
 
 
@@ -218,7 +261,7 @@ class Asked(Exception):
 class Checkpoint:
     """What Spark keeps of one streaming query, read from its files."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Location) -> None:
         self.path = path
 
     def exists(self) -> bool:

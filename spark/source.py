@@ -15,39 +15,30 @@ from __future__ import annotations
 import datetime as dt
 import difflib
 import json
-import operator
 import re
-from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from collections.abc import Iterator, MutableMapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from pyspark.sql.datasource import (
     DataSource,
     DataSourceReader,
     DataSourceStreamReader,
-    EqualTo,
-    Filter,
-    GreaterThan,
-    GreaterThanOrEqual,
-    In,
     InputPartition,
-    IsNotNull,
-    LessThan,
-    LessThanOrEqual,
 )
-from pyspark.sql.streaming.datasource import (
+
+from spark.compat import (
     ReadAllAvailable,
     ReadLimit,
     ReadMaxRows,
     SupportsTriggerAvailableNow,
+    require_spark,
 )
-
 from spark.log.consumers import tell, told
-from spark.log.files import FOUND, written
 from spark.log.listing import Log, Positions, Segment
 from spark.log.moments import position_at
 from spark.log.plan import Hole, Step, as_offset, ends, limited, of_offset, starts, steps
 from spark.log.rows import Lost, Rows, columns_of
-from spark.log.workers import ingested_at, settle_in
+from spark.log.workers import settle_in
 from spark.schema import DATA_LOSS, KINDS, ddl
 
 if TYPE_CHECKING:
@@ -147,6 +138,7 @@ class MqttLog(DataSource):
         return BatchReader(self.chosen)
 
     def streamReader(self, schema: StructType) -> StreamReader:
+        require_spark(4, 2, 'readStream.format("mqttlog")')
         return StreamReader(self.chosen)
 
 
@@ -202,36 +194,14 @@ class Reading:
 
 
 class BatchReader(Reading, DataSourceReader):
-    def __init__(self, chosen: Options) -> None:
-        super().__init__(chosen)
-        self.filters: list[tuple[str, Operator, Any]] = []  # column, operator, value
-
-    def pushFilters(self, filters: list[Filter]) -> Iterator[Filter]:
-        """Takes what a segment's name can answer; gives back the rest."""
-        for each in filters:
-            found = simple(each)
-            if found is None:
-                yield each
-            else:
-                self.filters.append(found)
+    """Has no `pushFilters`: Spark would apply the filters of one query to others on the same DataFrame."""
 
     def partitions(self) -> Sequence[Part]:
         segments, first = self.log.segments(), self.beginning()
         last = self.end(segments)
         if self.chosen.ending != "latest":
             last |= positions("endingOffsets", self.chosen.ending)
-        found = (step for step in steps(segments, first, last) if self._wanted(step))
-        return self.parts(found)
-
-    def _wanted(self, step: Step) -> bool:
-        place: dict[str, Any]
-        if isinstance(step, Hole):
-            place = {"node": step.node, "epoch": step.epoch, "date": None, "hour": None}
-        else:
-            segment, (date, hour) = step.segment, step.segment.hour
-            place = {"node": segment.node, "epoch": segment.epoch}
-            place |= {"date": dt.date.fromisoformat(date), "hour": hour}
-        return all(holds(place[column], is_true, value) for column, is_true, value in self.filters)
+        return self.parts(steps(segments, first, last))
 
 
 class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow):
@@ -251,6 +221,9 @@ class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow)
         self.target = self.end(self.log.segments())
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:
+        return self.next_end(start, limit.max_rows if isinstance(limit, ReadMaxRows) else None)
+
+    def next_end(self, start: dict[str, Any], max_rows: int | None) -> dict[str, Any]:
         """Where the next batch ends. Raises Lost where the log has lost what comes next."""
         first = of_offset(start)
         segments = self.log.segments(first)
@@ -260,8 +233,8 @@ class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow)
         if self.chosen.fail_on_data_loss:
             self._check_end(segments, first)
         found = [part.step for part in self.parts(self._steps(segments, first, goal))]
-        if isinstance(limit, ReadMaxRows):
-            goal = limited(found, first, limit.max_rows)
+        if max_rows is not None:
+            goal = limited(found, first, max_rows)
         return as_offset(goal | new)
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[Part]:
@@ -288,75 +261,6 @@ class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow)
                 )
 
 
-class MqttLogFiles(DataSource):
-    """`mqttlog-files`, for `spark.ingest`: tasks write files of bronze and say what they wrote.
-
-    Its columns are `FOUND` of `spark.log.files`; its options those of `mqttlog`, and `into`, a folder that
-    is there. Who starts a job over it tells the workers first, by `tell_workers`.
-    """
-
-    def __init__(self, options: MutableMapping[str, str]) -> None:
-        super().__init__(options)
-        self.into, self.chosen = options["into"], Options(options, "into")
-
-    @classmethod
-    def name(cls) -> str:
-        return "mqttlog-files"
-
-    def schema(self) -> str:
-        return ddl(FOUND)
-
-    def streamReader(self, schema: StructType) -> FilesReader:
-        return FilesReader(self.chosen, self.into)
-
-
-class FilesReader(StreamReader):
-    def __init__(self, chosen: Options, into: str) -> None:
-        super().__init__(chosen)
-        self.into = into
-
-    def read(self, partition: Part) -> Iterator[pa.RecordBatch]:
-        rows = super().read(partition)
-        yield from written(rows, self.chosen.kind, self.into, ingested_at())
-
-
-Operator = Callable[[Any, Any], bool]
-
-
-def among(value: Any, values: tuple[Any, ...]) -> bool:
-    return value in values
-
-
-def known(value: Any, _: Any) -> bool:
-    return value is not None
-
-
-OPERATORS: dict[type[Filter], Operator] = {
-    EqualTo: operator.eq,
-    GreaterThan: operator.gt,
-    GreaterThanOrEqual: operator.ge,
-    LessThan: operator.lt,
-    LessThanOrEqual: operator.le,
-    In: among,
-    IsNotNull: known,
-}
-IN_THE_NAME = {("date",), ("hour",), ("node",), ("epoch",)}
-
-
-def simple(given: Filter) -> tuple[str, Operator, Any] | None:
-    """(column, operator, value) of a filter that the name of a segment can answer; None: it cannot."""
-    attribute, is_true = getattr(given, "attribute", None), OPERATORS.get(type(given))
-    if attribute not in IN_THE_NAME or is_true is None:
-        return None
-    return attribute[0], is_true, getattr(given, "value", None)
-
-
-def holds(known: Any, is_true: Operator, value: Any) -> bool:
-    """As SQL has it: nothing holds for null."""
-    return known is not None and is_true(known, value)
-
-
 def register(session: SparkSession) -> None:
     """Makes `.format("mqttlog")` known to *session*."""
-    for source in (MqttLog, MqttLogFiles):
-        session.dataSource.register(source)
+    session.dataSource.register(MqttLog)

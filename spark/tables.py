@@ -38,8 +38,10 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from urllib.parse import unquote
 
 from pyspark.sql import functions as F
+from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
+from spark.log.rows import arrow_schema
 from spark.s3 import S3Path
 from spark.schema import LOG_GAPS, PARTITIONS, QUARANTINE_LINES, Column, bronze_columns, ddl
 from spark.session import Refused, crash_point
@@ -284,6 +286,7 @@ class ParquetTable(Table):
     ) -> None:
         self._progress.mkdir(parents=True, exist_ok=True)
         write_whole(self._progress / f"{staged.place}.json", kept_of(batch, said))
+        sync(self._progress)
         (self._progress / f"{batch.query[:8]}-{batch.number - KEPT}.json").unlink(missing_ok=True)
 
     def progress(self) -> Iterator[dict[str, Any]]:
@@ -520,6 +523,11 @@ def hour_in(path: Location) -> Hour:
     """Date and hour of a path with `date=` and `hour=` in it."""
     parts = dict(part.split("=", 1) for part in path.parts if "=" in part)
     return parts["date"], int(parts["hour"])
+
+
+def schema_json(columns: Iterable[Column]) -> str:
+    """Return the Spark schema of log columns as JSON, without a session."""
+    return from_arrow_schema(arrow_schema(columns)).json()
 
 
 def nullable(schema: str) -> str:

@@ -6,14 +6,13 @@ what it wrote instead: see `FOUND`.
 
 from __future__ import annotations
 
-import os
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from spark.log.rows import arrow_schema
 from spark.schema import DATA_LOSS, GAP, PARTITIONS, QUARANTINE_LINES, Column, bronze_columns
+from spark.storage import Location, locate, sync
 
 if TYPE_CHECKING:  # workers import it where they write
     import pyarrow as pa
@@ -33,7 +32,7 @@ RISING = ("offset", "received_at")  # differences of neighbours take less room t
 
 
 def written(
-    batches: Iterable[pa.RecordBatch], kind: str, folder: str, ingested_at: int | None
+    batches: Iterable[pa.RecordBatch], kind: str, folder: str | Location, ingested_at: int | None
 ) -> Iterator[pa.RecordBatch]:
     """One piece of the log, as `FOUND` has it; *ingested_at*, microseconds since 1970.
 
@@ -60,7 +59,7 @@ def written(
         table = pa.Table.from_batches(good)
         said |= {name: good[0].column(name)[0].as_py() for name in PARTITIONS}
         said |= {"rows": table.num_rows, "newest": compute.max(table.column("received_at")).value}
-        said["file"] = write(to_bronze(table, kind, ingested_at), Path(folder))
+        said["file"] = write(to_bronze(table, kind, ingested_at), locate(folder))
     yield found(1, {name: [value] for name, value in said.items()})
 
 
@@ -92,13 +91,13 @@ def to_bronze(rows: pa.Table, kind: str, ingested_at: int) -> pa.Table:
     return rows.append_column("ingested_at", now).select([column.name for column in columns])
 
 
-def write(table: pa.Table, folder: Path) -> str:
+def write(table: pa.Table, folder: Location) -> str:
     """The name of the new file in *folder*."""
     from pyarrow import parquet
 
     name = f"part-{uuid.uuid4()}.parquet"
     few = [column for column in table.schema.names if column not in RISING]
-    with open(folder / name, "xb") as file:
+    with (folder / name).open("wb") as file:
         parquet.write_table(
             table,
             file,
@@ -109,6 +108,5 @@ def write(table: pa.Table, folder: Path) -> str:
             write_page_index=True,
             store_schema=False,
         )
-        file.flush()
-        os.fsync(file.fileno())
+    sync(folder / name)
     return name

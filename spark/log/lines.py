@@ -8,6 +8,9 @@ import zlib
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from spark.s3 import S3Path
+from spark.storage import open_binary
+
 OPENING = re.compile(rb'\{"o":(0|[1-9]\d{0,19}),')
 CLOSING = re.compile(rb',"k":"([0-9a-f]{8})"\}')
 STAMP = re.compile(rb'\{"o":\d+,"ts":(\d+)')
@@ -103,11 +106,11 @@ def first_sound(block: bytes) -> tuple[int, int] | None:
     return None
 
 
-def inflate(path: str) -> tuple[bytes, str]:
+def inflate(path: str | S3Path) -> tuple[bytes, str]:
     """What can be read of a gzip file, and why there is no more; "" where it is whole."""
     parts: list[bytes] = []
     stream = zlib.decompressobj(16 + zlib.MAX_WBITS)
-    with open(path, "rb") as file:
+    with open_binary(path) as file:
         try:
             while block := file.read(1 << 18):
                 parts.append(stream.decompress(block))

@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spark.log.lines import last_offset, stamp_of
+from spark.s3 import S3Path
+from spark.storage import Location, locate
 
 VERSION = "v1"
 NODE = r"[A-Za-z0-9_-]{1,64}"
@@ -37,7 +39,7 @@ class Segment(NamedTuple):
     epoch: int
     first: int  # offset of its first record
     last: int  # offset of its last record
-    path: str
+    path: str | S3Path
     hour: tuple[str, int]  # date and hour, UTC, in which all its records were received
     crc: int | None = None  # of its bytes before compression; None: the file is open
 
@@ -48,14 +50,14 @@ class Segment(NamedTuple):
 
     @property
     def gz(self) -> bool:
-        return self.path.endswith(".gz")
+        return str(self.path).endswith(".gz")
 
 
 class Log:
     """One kind of records in one log. Folders that did not change are not listed again."""
 
-    def __init__(self, path: str, kind: str, *, nodes: Iterable[str] = ()) -> None:
-        self.root, self.kind, self.nodes = Path(path), kind, frozenset(nodes)
+    def __init__(self, path: str | Location, kind: str, *, nodes: Iterable[str] = ()) -> None:
+        self.root, self.kind, self.nodes = locate(path), kind, frozenset(nodes)
         self._seen: dict[str, tuple[int, tuple[Segment, ...]]] = {}  # folder -> when it changed, what it has
 
     def __getstate__(self) -> dict[str, object]:
@@ -69,6 +71,8 @@ class Log:
         unknown = {name for name in names if re.fullmatch(r"v\d+", name)} - {VERSION}
         if unknown:
             raise LogUnreadable(f"{self.root}/{min(unknown)}: a layout newer than {VERSION}, all we can read")
+        if not (self.root / VERSION).is_dir():
+            raise LogUnreadable(f"{self.root} is no message log: it has no folder {VERSION}")
 
     def segments(self, after: Mapping[str, Position] | None = None) -> list[Segment]:
         """Every segment, in order: node, epoch, first. Those before *after* may be missing.
@@ -90,6 +94,11 @@ class Log:
 
     def _list(self, after: Mapping[str, Position]) -> Iterator[Segment]:
         self.check()
+        if isinstance(self.root, S3Path):  # a bucket has only closed segments
+            hours = "date=????-??-??/hour=[0-9][0-9]"
+            for path in self.root.glob(f"{VERSION}/closed/kind={self.kind}/{hours}/*"):
+                yield from self._closed(str(path.parent), [(path.name, path)])
+            return
         yield from self._open()  # before what is closed: a segment that moves meanwhile is seen at least once
         folders = list(self._hours())
         for folder in folders:
@@ -128,8 +137,11 @@ class Log:
         return known[1]
 
     def _list_folder(self, folder: str) -> Iterator[Segment]:
+        return self._closed(folder, entries(folder))
+
+    def _closed(self, folder: str, files: Iterable[tuple[str, str | S3Path]]) -> Iterator[Segment]:
         date, hour = (part.partition("=")[2] for part in Path(folder).parts[-2:])
-        for name, path in entries(folder):
+        for name, path in files:
             found = CLOSED.fullmatch(name)
             if found is None or not self._wanted(found[1]):
                 continue

@@ -10,6 +10,7 @@ from itertools import groupby
 from spark.log.lines import inflate, offset_of, stamp_of
 from spark.log.listing import Positions, Segment
 from spark.log.plan import ends
+from spark.storage import open_binary
 
 
 def position_at(segments: Iterable[Segment], moment: int, *, tail: bool) -> Positions:
@@ -34,7 +35,7 @@ def first_since(segment: Segment, moment: int) -> int | None:
         if segment.gz:
             lines: Iterable[bytes] = inflate(segment.path)[0].split(b"\n")
         else:
-            with open(segment.path, "rb") as file:
+            with open_binary(segment.path) as file:
                 lines = file.read().split(b"\n")
         for line in lines:
             stamp = stamp_of(line)

@@ -13,7 +13,9 @@ from spark.log.json_lines import MAX_ARROW_BYTES, parse_lines
 from spark.log.lines import Bad, inflate, lines_from, shown, sift
 from spark.log.listing import Log, Segment
 from spark.log.plan import Hole, Piece, steps
+from spark.s3 import S3Path
 from spark.schema import BINARY, DATA_LOSS, KINDS, ORIGIN, PLACE, Column
+from spark.storage import open_binary
 
 if TYPE_CHECKING:  # workers import it where they read, so that planning needs no 30 MB of it
     import pyarrow as pa
@@ -82,8 +84,8 @@ class Rows:
         segment, trouble = piece.segment, ""
         if segment.gz:
             data, trouble = inflate(segment.path)
-        elif piece.whole:
-            with open(segment.path, "rb") as file:
+        elif piece.whole or isinstance(segment.path, S3Path):
+            with open_binary(segment.path) as file:
                 data = file.read()
         else:
             good, bad = sift(lines_from(segment.path, piece.low), piece.low, piece.high, False)
@@ -251,6 +253,7 @@ def arrow_type(name: str) -> pa.DataType:
         "binary": pa.binary(),
         "date": pa.date32(),
         "timestamp": pa.timestamp("us", "UTC"),
+        "array<string>": pa.list_(pa.string()),
         "array<struct<key:string,value:string>>": pa.list_(
             pa.struct([("key", pa.string()), ("value", pa.string())])
         ),

@@ -17,7 +17,6 @@ from spark.log.files import FOUND, to_bronze, written
 from spark.log.listing import Log
 from spark.log.plan import Hole, Piece
 from spark.log.rows import Rows, arrow_schema, columns_of
-from spark.log.workers import ingested_at
 from spark.schema import DATA_LOSS, KINDS, bronze_columns
 from tests.hook.log.files import write_segments
 from tests.hook.log.golden import GOLDEN
@@ -120,11 +119,6 @@ def test_a_second_try_writes_a_file_of_its_own(tmp_path: Path) -> None:
     assert first["file"] != second["file"]
     assert {path.name for path in into.iterdir()} == {first["file"], second["file"]}
     assert of_files([first], into) == of_files([second], into)
-
-
-def test_a_task_that_was_told_nothing_refuses() -> None:
-    with pytest.raises(RuntimeError, match=r"mqttlog-files is read by spark\.ingest alone"):
-        ingested_at()
 
 
 TOPICS = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=8)

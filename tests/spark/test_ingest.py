@@ -263,15 +263,15 @@ def failing(self: object, rows: object, number: int) -> None:
 @pytest.mark.full
 def test_a_first_batch_that_is_done_again_begins_where_it_did(job: Ingest, monkeypatch) -> None:
     closed(job.log, 0, 10)
-    start = ingest.Job.start
+    start = ingest.Job.open
 
     def while_something_comes(self: ingest.Job, *about):
         closed(job.log, 10, 10)
         return start(self, *about)
 
     with monkeypatch.context() as patch:
-        patch.setattr(ingest.Job, "start", while_something_comes)
-        patch.setattr(ingest.Job, "batch", failing)
+        patch.setattr(ingest.Job, "open", while_something_comes)
+        patch.setattr(ingest.Job, "_by_workers", failing)
         assert job.run("--from", "latest", "--consumer", "lake") == 3
     said = job.log / "v1" / "consumers" / "lake-messages.json"
     assert json.loads(said.read_text())["offsets"] == at(10), "retention waits from the start"

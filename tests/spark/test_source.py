@@ -1,4 +1,4 @@
-"""`mqttlog` in Spark: the same rows as every other reader has, filters by name, workers anywhere."""
+"""`mqttlog` in Spark: the same rows as every other reader has, filters, workers anywhere."""
 
 from __future__ import annotations
 
@@ -92,26 +92,25 @@ def test_source_matches_files(spark: SparkSession, tmp_path: Path) -> None:
         assert rows(found) == rows(wanted)
 
 
-FILTERS = [
-    ("date = DATE'2023-11-14' and hour = 23", {23}),
-    ("hour in (22, 24)", {22}),
-    ("hour > 22", {23}),
-    ("hour <= 22 and node = 'n1'", {22}),
-    ("date < '2023-11-14'", set()),
-    (f"epoch = {EPOCH} and hour is not null", {22, 23}),
-    ("node = 'other'", set()),
-]
+def test_a_filter_does_not_affect_other_queries(spark: SparkSession, tmp_path: Path) -> None:
+    for n in range(3):
+        closed(tmp_path, n * 10, 10, at=AT + (n - 1) * 3_600_000_000)
+    found = load(spark, tmp_path.as_uri())
+    assert (found.where("hour = 22").count(), found.count()) == (10, 30)
+    assert found.where("hour = 21").union(found.where("hour > 21")).count() == 30
+    found.createOrReplaceTempView("log")
+    assert [spark.sql(f"select * from log {where}").count() for where in ("where hour = 22", "")] == [10, 30]
 
 
-@pytest.mark.parametrize(("condition", "hours"), FILTERS)
-def test_filters_drop_segments_by_name(spark: SparkSession, tmp_path: Path, condition: str, hours) -> None:
-    closed(tmp_path, 0, 10)
-    unread = closed(tmp_path, 10, 10, at=AT + 3_600_000_000)
-    if 23 not in hours:
-        unread.write_bytes(b"")  # reading it would give a bad row
-    found = load(spark, tmp_path).where(condition).select("offset", "hour", "bad").collect()
-    assert {row.hour for row in found} == hours and not any(row.bad for row in found)
-    assert len(found) == 10 * len(hours)
+def test_options_skip_segments(spark: SparkSession, tmp_path: Path) -> None:
+    closed(tmp_path, 0, 10).write_bytes(b"")  # reading these two would give bad rows
+    closed(tmp_path, 0, 10, node="other", at=AT + 3_600_000_000).write_bytes(b"")
+    closed(tmp_path, 10, 10, at=AT + 3_600_000_000)
+    closed(tmp_path, 20, 10, at=AT + 7_200_000_000)
+    found = load(
+        spark, tmp_path, node=NODE, startingTimestamp="2023-11-14T23:00", endingTimestamp="2023-11-15"
+    )
+    assert found.select("offset", "bad").collect() == [(n, None) for n in range(10, 20)]
 
 
 def test_a_filter_on_something_else_is_left_to_spark(spark: SparkSession, tmp_path: Path) -> None:
@@ -148,6 +147,8 @@ def test_an_empty_log_has_no_rows(spark: SparkSession, tmp_path: Path) -> None:
 def test_what_cannot_be_read_is_said(spark: SparkSession, tmp_path: Path) -> None:
     with pytest.raises(PySparkException, match="there is no message log at"):
         load(spark, tmp_path / "none").count()
+    with pytest.raises(PySparkException, match="it has no folder v1"):
+        load(spark, tmp_path).count()
     with pytest.raises(PySparkException, match="option kind is 'letters'"):
         load(spark, tmp_path, kind="letters")
 
