@@ -35,6 +35,7 @@ class Member:
     cursor: Cursor | None = None  # the last one used; a stream's position exists only here
     window: int = 0
     is_draining: bool = False  # unsubscribed, but acknowledgements may still arrive
+    mark: int | None = None  # if this offset is skipped, the subscriber is told
     assigned: dict[int, Assignment] = field(default_factory=dict)
 
 
@@ -157,6 +158,9 @@ class Consumer:
             message = core.router.apply_delivery_hooks(member.client_id, built)
         else:
             message = built
+        if message is None and offset == member.mark:
+            pairs = [("offset", str(offset)), ("epoch", self.log.epoch), ("skipped", "true")]
+            message = Message(self.log.name, b"", member.qos, False, {"user_property": pairs})
         if message is None:
             self.cursor.ack(self.lease, offset)
             return None

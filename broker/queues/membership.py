@@ -59,6 +59,7 @@ class Membership:
             self._feeds.setdefault(cursor.log.name, {})[member] = feed
             self._waiting.pop(member, None)
             member.in_flight = options.in_flight
+            member.mark = options.mark
             consumer.add(member)
             seek = options.seek or (options.start if member.target.is_stream else None)
             if seek is not None:

@@ -65,6 +65,7 @@ class ReadOptions:
     seek: Start | None = None
     epoch: str | None = None
     in_flight: int | None = None
+    mark: int | None = None
 
 
 def refusal(kind: type[MqttError], text: str) -> MqttError:
@@ -178,7 +179,14 @@ def parse_options(properties: Properties, target: Target, filter_start: Start | 
         start = _parse_stream_offset(given["stream-offset"])
     seek = parse_start("seek", given.get("seek"))
     in_flight = parse_in_flight(given.get("in-flight"))
-    return ReadOptions(filter_start or start, seek, given.get("epoch"), in_flight)
+    mark = _parse_mark(given["mark"]) if target.is_stream and "mark" in given else None
+    return ReadOptions(filter_start or start, seek, given.get("epoch"), in_flight, mark)
+
+
+def _parse_mark(text: str) -> int:
+    if not INTEGER.fullmatch(text):
+        raise bad_option("mark", text, "an offset")
+    return int(text)
 
 
 def _parse_stream_offset(text: str) -> Start:
