@@ -13,15 +13,16 @@ import sys
 
 from pyspark.sql import functions as F
 
-from spark import live, source
+from spark.live import register as register_mqtt
 from spark.session import Ending, build
+from spark.source import register as register_log
 
 LOG, PORT, CHECKPOINT = sys.argv[1:4]
 HOT = 100  # degrees
 
 session = build("alarms")
-source.register(session)
-live.register(session)
+register_log(session)
+register_mqtt(session)
 
 messages = session.readStream.format("mqttlog").option("path", LOG).option("tail", "true").load()
 temperature = F.get_json_object(F.col("payload").cast("string"), "$.temperature").try_cast("double")

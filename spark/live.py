@@ -1,4 +1,4 @@
-"""The `mqtt` sink: rows of a query, streaming or not, as messages to a broker.
+"""The `mqtt` format, and its sink: rows of a query as messages. The source is in `spark.mqtt.source`.
 
     df.writeStream.format("mqtt").option("host", "broker.example").option("checkpointLocation", DIR).start()
 
@@ -33,7 +33,6 @@ from pyspark import TaskContext
 from pyspark.sql.datasource import (
     DataSource,
     DataSourceArrowWriter,
-    DataSourceStreamArrowWriter,
     WriterCommitMessage,
 )
 from pyspark.sql.types import (
@@ -47,9 +46,11 @@ from pyspark.sql.types import (
     StructType,
 )
 
+from spark.compat import DataSourceStreamArrowWriter, require_spark
 from spark.mqtt.line import Line, Window
 from spark.mqtt.options import Address, between, read_options
-from spark.schema import MESSAGES, ORIGIN, PLACE
+from spark.mqtt.source import COLUMNS, MqttBatchReader, MqttStreamReader
+from spark.schema import MESSAGES, ORIGIN, PLACE, ddl
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -74,7 +75,11 @@ TYPES: Mapping[str, tuple[type[DataType], str]] = {
     "correlation_data": (BinaryType, "binary"),
     "message_expiry": (IntegralType, "bigint"),
 }
-NOT_SENT = {column.name for column in (*PLACE, *MESSAGES, *ORIGIN)} | {"levels", "size", "ingested_at"}
+NOT_SENT = {column.name for column in (*PLACE, *MESSAGES, *ORIGIN, *COLUMNS)} | {
+    "levels",
+    "size",
+    "ingested_at",
+}
 PRODUCER = "producer"
 
 
@@ -90,10 +95,21 @@ class MqttDataSource(DataSource):
     def name(cls) -> str:
         return "mqtt"
 
+    def schema(self) -> str:
+        return ddl(COLUMNS)
+
+    def reader(self, schema: StructType) -> MqttBatchReader:
+        return MqttBatchReader(self.options)
+
+    def streamReader(self, schema: StructType) -> MqttStreamReader:
+        require_spark(4, 2, 'readStream.format("mqtt")')
+        return MqttStreamReader(self.options)
+
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceArrowWriter:
         return MqttWriter(settings_of(self.options, schema))
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamArrowWriter:
+        require_spark(4, 1, 'writeStream.format("mqtt")')
         return MqttStreamWriter(settings_of(self.options, schema))
 
 

@@ -32,6 +32,7 @@ missing_packages() {
 }
 
 needs_consul() { ! has consul && [ ! -x ../build/consul/bin/consul ]; }
+needs_minio() { ! has minio && [ ! -x ../build/minio/bin/minio ]; }
 needs_wine() { [ "$full" = --full ] && [ "$(uname -m)" = x86_64 ]; }
 
 apt_get() {
@@ -61,7 +62,11 @@ if needs_consul && has micromamba; then
     micromamba create -qy -p "${PWD%/*}/build/consul" --override-channels -c conda-forge consul=1.7.3 ||
         advice+=" Put consul on the PATH (micromamba could not install it)."
 fi
-if { needs_consul || needs_wine; } && ! has micromamba; then
+if needs_minio && has micromamba; then
+    micromamba create -qy -p "${PWD%/*}/build/minio" --override-channels -c conda-forge minio-server=2025.01.20 ||
+        advice+=" Put minio on the PATH (micromamba could not install it)."
+fi
+if { needs_consul || needs_minio || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
 fi
 if [ -n "$advice" ]; then

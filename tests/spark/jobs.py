@@ -21,14 +21,16 @@ PATIENCE = 180  # seconds that anything may take: a JVM starts in three, or in t
 class Program:
     """`python -m ...`; its output goes to files. Killed as a group at the end of the `with`, JVM and all."""
 
-    def __init__(self, folder: Path, *arguments: str, **environment: str) -> None:
+    def __init__(
+        self, folder: Path, *arguments: str, executable: str = sys.executable, **environment: str
+    ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         name = f"{len(list(folder.iterdir())):03}"
         self.out, self.errors = folder / f"{name}.out", folder / f"{name}.err"
         given = {**os.environ, "PYTHONPATH": str(ROOT), **environment}
         with open(self.out, "wb") as out, open(self.errors, "wb") as errors:
             self.process = subprocess.Popen(
-                [sys.executable, *arguments],
+                [executable, *arguments],
                 cwd=folder,
                 env=given,
                 stdout=out,

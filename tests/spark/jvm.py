@@ -61,13 +61,14 @@ def environment(folder: Path) -> dict[str, str]:
     return {
         "PYSPARK_SUBMIT_ARGS": f"--driver-java-options '{' '.join(FLAGS)}' pyspark-shell",
         "PYSPARK_PYTHON": str(worker_python(folder / "worker")),
+        "SPARK_LOCAL_IP": "127.0.0.1",
         "AWS_EC2_METADATA_DISABLED": "true",
         "AWS_CONFIG_FILE": os.devnull,
         "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
     }
 
 
-def worker_python(folder: Path) -> Path:
+def worker_python(folder: Path, spark_home: Path | None = None) -> Path:
     """Return a launcher that makes Python workers import the installed PySpark, which has bytecode.
 
     Spark puts zip files of source code first on a worker's path, so each worker compiles PySpark again.
@@ -76,8 +77,8 @@ def worker_python(folder: Path) -> Path:
     launcher = folder / "python"
     if not launcher.exists():
         folder.mkdir(parents=True)
-        for package in ("pyspark", "py4j"):
-            (folder / package).symlink_to(Path(find_spec(package).origin).parent)
+        (folder / "pyspark").symlink_to(spark_home or Path(find_spec("pyspark").origin).parent)
+        (folder / "py4j").symlink_to(Path(find_spec("py4j").origin).parent)
         path = f'{shlex.quote(str(folder))}:"$PYTHONPATH"'
         launcher.write_text(f'#!/bin/sh\nPYTHONPATH={path} exec {shlex.quote(sys.executable)} "$@"\n')
         launcher.chmod(0o755)
