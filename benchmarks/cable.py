@@ -91,17 +91,17 @@ def measure(server: Server, clients: list[socket.socket], batch: int, messages: 
 
 
 @contextmanager
-def pybroker() -> Iterator[Server]:
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        start([*PYBROKER, f"--set=store.path={folder}/db"], "cable") as server,
-    ):
-        yield server
+def pybroker(durable: bool = True) -> Iterator[Server]:
+    with tempfile.TemporaryDirectory() as folder:
+        store = f"{folder}/db" if durable else ":memory:"
+        with start([*PYBROKER, f"--set=store.path={store}"], "cable") as server:
+            yield server
 
 
-def compare(count: int, rounds: int, messages: int) -> None:
+def compare(count: int, rounds: int, messages: int, durable: bool) -> None:
+    print("history in a store file" if durable else "history in memory")
     with (
-        pybroker() as ours,
+        pybroker(durable) as ours,
         start(NODE, "cable") as theirs,
         subscribers(ours, ["news"] * count) as our_clients,
         subscribers(theirs, ["news"] * count) as their_clients,
@@ -113,7 +113,7 @@ def compare(count: int, rounds: int, messages: int) -> None:
             ]
             rate, cpu, node_rate, node_cpu = map(median, zip(*runs[1:], strict=True))  # after a warm-up
             print(
-                f"{count:,} clients, {batch} per request: pybroker {rate:,.0f}/s ({cpu:.1f} us CPU), "
+                f"  {count:,} clients, {batch} per request: pybroker {rate:,.0f}/s ({cpu:.1f} us CPU), "
                 f"Node {node_rate:,.0f}/s ({node_cpu:.1f} us CPU), ratio {rate / node_rate:.2f} (goal >= 1)"
             )
 
@@ -123,20 +123,21 @@ def measure_idle(count: int, streams: int) -> None:
         before = server.resident_bytes()
         with subscribers(server, (f"user/{number % streams}" for number in range(count))):
             each = (server.resident_bytes() - before) / count
-    print(f"{count:,} idle clients, streams: {streams:,}: {each:,.0f} bytes each (goal <= 10,000)")
+    print(f"{count:,} idle clients on {streams:,} stream(s): {each:,.0f} bytes each (goal <= 10,000)")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clients", type=int, default=1000, help="subscribers of the fan-out; 0 skips it")
     parser.add_argument("--rounds", type=int, default=5, help="runs of each scenario on each server")
-    parser.add_argument("--messages", type=int, default=60, help="broadcasts in each run")
+    parser.add_argument("--messages", type=int, default=40, help="broadcasts in each run")
     parser.add_argument("--idle", type=int, default=10_000, help="idle clients; 0 skips this part")
     args = parser.parse_args()
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     if args.clients:
-        compare(args.clients, args.rounds, args.messages)
+        for durable in (False, True):
+            compare(args.clients, args.rounds, args.messages, durable)
     if args.idle:
         measure_idle(args.idle, 1)
         measure_idle(args.idle, args.idle)

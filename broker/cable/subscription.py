@@ -65,8 +65,8 @@ class Subscription:
     """The connection runs one command of a subscription at a time, but may close it during any wait."""
 
     __slots__ = (
-        "_controller", "_hub", "_size", "_socket", "accepted", "closed", "feeds", "identifier", "is_held",
-        "state", "task",
+        "_controller", "_hub", "_restored_from", "_size", "_socket", "accepted", "closed", "feeds",
+        "identifier", "is_held", "state", "task",
     )  # fmt: skip
 
     def __init__(self, socket: Subscriber, identifier: str, state: dict[str, Any]) -> None:
@@ -83,6 +83,7 @@ class Subscription:
         self.accepted = False
         self.closed = False
         self.is_held = False  # restored, and waiting for the client's `history` command
+        self._restored_from = 0  # hash of the history request that ended the hold
         self.task: asyncio.Task[None] | None = None  # asks the controller or replays history
         self._controller = PUBSUB if self._channel().name == PUBSUB_CHANNEL else hub.controller
 
@@ -103,7 +104,11 @@ class Subscription:
         elif not await self._ask(channel):
             return
         request = parse_history(command.get("history"))
-        if request is not None:
+        if request is not None and hash(command["history"]) == self._restored_from:
+            # A client that missed its confirmation sends both `history` and `subscribe` after a restore.
+            self._restored_from = 0
+            self._reply("confirm_history")
+        elif request is not None:
             await self._replay(request)
         elif not self.is_held:
             self.release()
@@ -193,13 +198,16 @@ class Subscription:
     async def history(self, command: Command) -> None:
         request = parse_history(command.get("history"))
         if request is not None:
-            await self._replay(request)
+            was_held = self.is_held
+            if await self._replay(request) and was_held:
+                self._restored_from = hash(command["history"])
         elif self.is_held:  # @anycable/core sends this after a restore if it has no position yet
             self.release()
         else:
             raise CommandError('"history" needs "since" or "streams"')
 
-    async def _replay(self, request: HistoryRequest) -> None:
+    async def _replay(self, request: HistoryRequest) -> bool:
+        """Answer a request for history and go live. Return False if it was rejected."""
         self.is_held = False
         feeds = list(self.feeds.values())
         for feed in feeds:
@@ -208,7 +216,8 @@ class Subscription:
             ranges = [await feed.find_history(request) for feed in feeds]
         except StoreUnavailable:
             ranges = [None]
-        if None in ranges or not self._hub.settings.history:
+        is_available = None not in ranges and self._hub.settings.history
+        if not is_available:
             self._reply("reject_history")
             for feed in feeds:
                 feed.skip_gap()
@@ -218,6 +227,7 @@ class Subscription:
                 await feed.replay(offsets)
             self._reply("confirm_history")
         self.release()
+        return is_available
 
     def release(self) -> None:
         """Let the feeds catch up and go live."""

@@ -97,7 +97,7 @@ class Server:
     def __init__(self, broker, http):
         self.broker = broker
         self.broadcast = broker.cable.broadcast
-        self.port = urlsplit(broker.addresses[1]).port
+        self.port = urlsplit(broker.addresses[-1]).port
         self.url = f"ws://127.0.0.1:{self.port}/cable"
         self.http = http
         self.sockets = []

@@ -7,8 +7,8 @@ import pytest
 
 from broker import Limits
 from broker.config import Streams
-from broker.packet.packets import Publish
-from tests.cable.support import PROXIED, pubsub, serve, summary
+from broker.packet.packets import Puback, Publish
+from tests.cable.support import PROXIED, pubsub, serve, summary, until
 from tests.support.durable import broken_disk, recovered, slow_disk
 from tests.support.peer import run_async
 
@@ -124,3 +124,22 @@ async def test_no_offset_is_shown_before_its_commit(tmp_path):
         await sending
         assert [(frame["message"], frame["offset"]) for frame in await client.drain()] == [("kept", 1)]
         assert (await mqtt.expect(Publish)).payload == b"kept"
+
+
+@run_async
+async def test_broadcasts_wait_for_a_slow_mqtt_subscriber():
+    async with serve(sections={"limits": Limits(maximum_queued_bytes=20_000)}) as server:
+        mqtt = await server.mqtt("s")
+
+        async def send():
+            for number in range(100):
+                assert await server.post({"stream": "s", "data": f"{number:5000}"}) == 201
+
+        sending = asyncio.create_task(send())
+        await until(lambda: server.broker._core.flow.congested)
+        assert not sending.done()
+        for number in range(100):
+            packet = await mqtt.expect(Publish)
+            assert int(packet.payload) == number
+            mqtt.send(Puback(packet.packet_id))
+        await sending

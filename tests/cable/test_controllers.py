@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -10,7 +11,7 @@ from aiohttp.test_utils import RawTestServer
 
 from broker import HookBase, NotAuthorized
 from broker.cable import Controller
-from tests.cable.support import PROXIED, goodbye, serve, summary, until
+from tests.cable.support import PROXIED, Server, goodbye, serve, summary, until
 from tests.support.peer import run_async
 
 WELCOME = {"status": 1, "transmissions": ['{"type":"welcome"}'], "env": None}
@@ -42,6 +43,20 @@ async def test_channel_streams(identifier, stream):
         if stream:
             await server.broadcast(stream, "x")
             assert await client.take(1) == ["x"]
+
+
+@run_async
+async def test_controller_in_the_documentation():
+    page = (Path(__file__).parents[2] / "docs" / "cable.md").read_text()
+    source = page.partition("```python\n")[2].partition("asyncio.run")[0]
+    names = {}
+    exec(source.replace(":8080", ":0"), names)
+    async with names["broker"] as broker:
+        identifier = '{"channel":"Chat","room":1}'
+        client = await Server(broker, None).subscriber(identifier)
+        client.send("message", identifier, data='{"action":"speak","text":"hi"}')
+        assert await client.take(1) == [{"text": "hi"}]
+        await client.close()
 
 
 class Rooms(Controller):

@@ -10,6 +10,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from broker import HookBase
 from tests.cable.support import SECRET, WAIT, Proxy, pubsub, serve, until
 from tests.end_to_end.process import daemon
 from tests.support.peer import run_async
@@ -96,6 +97,30 @@ async def test_catching_up_presence_and_whispers(library):
         await server.broadcast("s", 5)
         assert await client.wait("message", 5) == [1, 2, 3, 4, 5]
         assert await watcher.take(7) == ["presence", "psst", 1, 2, 3, 4, 5]
+
+
+@run_async
+async def test_cut_before_the_first_confirmation_repeats_nothing():
+    subscribed = []
+
+    class Cut(HookBase):
+        def on_subscribed(self, client, request, reason, identifier):
+            if not subscribed:
+                proxy.cut(None)
+            subscribed.append(request)
+
+    async with (
+        serve(Cut()) as server,
+        Proxy(server.port) as proxy,
+        node("cable_client.mjs", "extended", proxy.url, pubsub()) as client,
+    ):
+        await client.wait("disconnect")
+        await server.broadcast("s", 1)
+        proxy.target = server.port
+        await client.wait("subscribed")
+        await server.broadcast("s", 2)
+        assert await client.wait("message", 2) == [1, 2]
+        assert client.events["connect"] == [False, True]
 
 
 @pytest.mark.parametrize(("seed", "lives"), [(1, 2), pytest.param(2, 8, marks=pytest.mark.full)])

@@ -19,7 +19,7 @@ async function rails() {
 }
 
 async function anycable() {
-  const { createCable } = await import("@anycable/core");
+  const { ActionCableProtocol, createCable } = await import("@anycable/core");
   const cable = createCable(url, {
     websocketImplementation: WebSocket,
     websocketOptions: { headers: { cookie: "user=ada" } },
@@ -27,6 +27,12 @@ async function anycable() {
     protocolOptions: { pongs: true, disableSessionRecovery: library === "forgetful" },
     reconnectStrategy: () => 30,
   });
+  // Version 1.1.7 gives up a channel if the socket is cut during its subscribe; see docs/cable.md.
+  const reset = cable.protocol.reset;
+  cable.protocol.reset = function (error) {
+    ActionCableProtocol.prototype.reset.call(this, error);
+    reset.call(this, error);
+  };
   cable.on("connect", (event) => print("connect", Boolean(event.restored)));
   cable.on("disconnect", () => print("disconnect"));
   const { channel: name, ...rest } = params;
