@@ -131,7 +131,7 @@ async def test_no_loss_repeat_or_reordering_with_cuts_and_kills(seed, lives, tmp
         "serve",
         "--listen",
         "ws://127.0.0.1:0",
-        "--set=cable.enabled=true",
+        "--cable",
         f"--set=store.path={tmp_path / 'db'}",
     )
     sent = []
