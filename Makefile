@@ -1,4 +1,5 @@
 # make run           start a broker on tcp://127.0.0.1:1883; pass flags with ARGS="--listen ..."
+#                    its dashboard is on port 9883; HTTP=PORT moves it, and HTTP= leaves it to your settings
 # make check         run ruff, mypy and the import contracts
 # make test          run the checks and the short tests of every feature, installing what they need
 # make test-full     run everything; docs/testing.md lists its parts
@@ -7,6 +8,7 @@
 # make clean         remove what the other targets created
 
 PYTHON ?= python3
+HTTP ?= 9883
 TESTS ?= tests
 # Three processes suit two cores, because many tests wait. loadgroup keeps the Spark tests on one JVM.
 PYTEST_ARGS ?= -n 3 --dist loadgroup
@@ -21,6 +23,8 @@ pinned = PIP_CONSTRAINT=$(1) PIP_BUILD_CONSTRAINT=$(1)
 PINNED := $(call pinned,constraints.txt)
 RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group build \
 	--no-annotate --no-emit-package pybroker
+# Empty if ARGS names another command, which may not take --http.
+SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
 FULL := check test-matrix test-long test-compiled test-readable test-lowest
 
 .PHONY: run test test-full $(FULL) test-env compiled constraints wheel clean
@@ -28,7 +32,7 @@ FULL := check test-matrix test-long test-compiled test-readable test-lowest
 .NOTPARALLEL:
 
 run: $(VENV)/.run
-	@exec $(BIN)/pybroker $(ARGS)
+	@exec $(BIN)/pybroker $(if $(SERVES),$(HTTP:%=--http %)) $(ARGS)
 
 check: $(VENV)/.test
 	$(BIN)/ruff check .

@@ -18,7 +18,7 @@ from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
 from broker.core.rate_limits import TakeoverLimiter
 from broker.core.read_permissions import ReadPermissions
-from broker.core.router import Router
+from broker.core.router import DropCallback, Router
 from broker.core.service import Service
 from broker.core.state import Core
 from broker.core.subscriptions import Subscriptions
@@ -103,6 +103,7 @@ def build_core(
     )
     flow = FlowControl(budget, clock, limits.maximum_queued_bytes, limits.stall_timeout)
     drop_log = DropLog(config, clock)
+    drop_observers: list[DropCallback] = [hooks.on_dropped]
 
     def dropped(client_id: str, message: Message | None, reason: str) -> None:
         drop_log.dropped(client_id, message, reason)
@@ -110,7 +111,8 @@ def build_core(
         client = access.find(client_id)
         if client is not None:
             client.count_drop(reason)
-        hooks.on_dropped(client_id, message, reason)
+        for observer in drop_observers:
+            observer(client_id, message, reason)
 
     context = SessionContext(
         flow=flow,
@@ -158,6 +160,7 @@ def build_core(
         flow=flow,
         users=access.users,
         dropped=dropped,
+        drop_observers=drop_observers,
         flush_pending=flush_pending,
         loop_iteration=LoopIteration(Awake(capacity.stay_awake)),
         clients=clients,

@@ -91,6 +91,12 @@ class Broker:
         config = make_config(config, listen, store)
         self.config = config
         self._core = build_core(config, make_hooks(hooks, config), clock, wall)
+        self._admin = None
+        if config.http.listen:
+            from broker.admin.service import AdminService  # only brokers that use it pay for the import
+
+            self._admin = AdminService(self._core, self)
+            self._core.services.append(self._admin)
         self._core.services.extend(build_services(self._core))
         self.queues = Queues(self._service(QueueService))
         self.streams = Streams(self._service(QueueService))
@@ -116,6 +122,11 @@ class Broker:
     def addresses(self) -> list[str]:
         """The URLs that the broker listens on, with the bound ports. Empty before `start`."""
         return [listener.url for listener in self._listeners]
+
+    @property
+    def http_address(self) -> str | None:
+        """The URL of the dashboard and admin API. None unless the broker runs with `http.listen`."""
+        return None if self._admin is None else self._admin.url
 
     @property
     def listeners(self) -> Sequence[Listener]:

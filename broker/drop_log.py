@@ -20,7 +20,9 @@ REFUSAL_REASONS: Final = frozenset({"refused", "will_refused"})
 LOCAL_QUEUE_FULL: Final = "the program is not reading fast enough (the maximum argument of Broker.subscribe)"
 
 
-def _explanations(config: Config) -> dict[str, str]:
+def drop_explanations(config: Config) -> dict[str, str]:
+    """Return the cause of each drop reason, with the settings that control it."""
+
     def settings(section: str, *names: str) -> str:
         values = {name: getattr(getattr(config, section), name) for name in names}
         return ", ".join(f"{section}.{name} = {value}" for name, value in values.items() if value)
@@ -49,7 +51,7 @@ class DropLog:
     """Writes rate-limited lines that name the client, the cause and the setting."""
 
     def __init__(self, config: Config, clock: Callable[[], float]) -> None:
-        self._explanations = _explanations(config)
+        self._explanations = drop_explanations(config)
         self._limiter = LogLimiter(log, clock)
 
     def dropped(self, client_id: str, message: Message | None, reason: str) -> None:

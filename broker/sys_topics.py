@@ -12,6 +12,15 @@ from broker.stats import sys_values
 from broker.topic.match import match
 
 
+def current_values(core: Core) -> dict[str, str]:
+    """Return every statistic by its topic. This is the one source of `$SYS`, `/metrics` and the dashboard."""
+    gauges: dict[str, int | str] = {"version": f"pybroker {VERSION}"}
+    for service in core.services:
+        gauges.update(service.gauges())
+    gauges.update(core.hooks.sys_values())
+    return sys_values(core.stats, gauges, core.clock())
+
+
 class SysTopics(Service, FilterProvider):
     """Sends the current values to each new subscriber, and to all every `capacity.sys_interval` seconds."""
 
@@ -30,12 +39,7 @@ class SysTopics(Service, FilterProvider):
         }
 
     def initial_messages(self, topic_filter: str) -> list[Message]:
-        core = self._core
-        gauges: dict[str, int | str] = {"version": f"pybroker {VERSION}"}
-        for service in core.services:
-            gauges.update(service.gauges())
-        gauges.update(core.hooks.sys_values())
-        values = sys_values(core.stats, gauges, core.clock())
+        values = current_values(self._core)
         return [Message(name, value.encode()) for name, value in values.items() if match(topic_filter, name)]
 
     def sweep(self, now: float) -> tuple[()]:

@@ -48,6 +48,13 @@ apt_get() {
     fi
 }
 
+# Unpack the package instead of installing it, which would start a server on every interface.
+unpack_prometheus() (
+    mkdir -p ../build/prometheus && cd ../build/prometheus && rm -f ./*.deb &&
+        { apt-get -qq download prometheus || { apt_get update && apt-get -qq download prometheus; }; } &&
+        dpkg-deb --extract prometheus_*.deb .
+)
+
 missing=($(missing_packages))
 if [ "${#missing[@]}" -gt 0 ] && has apt-get; then
     echo "The tests need these system packages: ${missing[*]}"
@@ -68,6 +75,10 @@ if needs_minio && has micromamba; then
 fi
 if { needs_consul || needs_minio || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
+fi
+if ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-deb; then
+    unpack_prometheus && [ -x ../build/prometheus/usr/bin/promtool ] ||
+        advice+=" Put prometheus and promtool on the PATH."
 fi
 if [ -n "$advice" ]; then
     case ${CI:-} in

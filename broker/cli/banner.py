@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from broker import Broker, Config
 from broker.config import Auth, ListenerSettings
+from broker.config.http import parse_http_address
 from broker.config.paths import IN_MEMORY
 from broker.core.listener_policy import ListenerPolicy
 from broker.transport.base import is_loopback
@@ -82,6 +83,21 @@ def describe_front_ends(urls: Sequence[str], config: Config) -> list[str]:
         paths.append(("channels", config.channels.path))
     addresses = [address for address in map(parse_address, urls) if address.websocket]
     return [f"{name} at {replace(address, path=path)}" for address in addresses for name, path in paths]
+
+
+def describe_http(url: str, config: Config) -> str:
+    """Return the dashboard's address and the people who can use it."""
+    address = parse_http_address(url)
+    users = {
+        "every user of this machine": config.http.trust_loopback,
+        "holders of http.token": config.http.token,
+    }
+    text = f"dashboard at {url}/ with full access for {' and '.join(name for name in users if users[name])}"
+    if is_local(address):
+        return text
+    if not config.http.token:
+        return f"{text}; only requests to localhost are served until http.token is set"
+    return text if config.http.encrypted else f"{text}, which is sent unencrypted"
 
 
 def describe_store(config: Config) -> str:

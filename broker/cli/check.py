@@ -17,7 +17,7 @@ import asyncio
 import os
 
 from broker.cli.audit import describe_permissions, log_warnings
-from broker.cli.banner import describe_front_ends, describe_listener, describe_store
+from broker.cli.banner import describe_front_ends, describe_http, describe_listener, describe_store
 from broker.cli.options import add_config_options, default_store_path, load_config
 from broker.cli.preflight import check_environment
 from broker.cli.serve import create_broker, loop_factory
@@ -46,6 +46,8 @@ def run(args: argparse.Namespace) -> int:
         print("would listen on", describe_listener(settings.address, broker, settings))
     for line in (*describe_front_ends(config.addresses, config), *describe_permissions(broker)):
         print(line)
+    if config.http.listen:
+        print(describe_http(config.http.listen, config))
     print(describe_store(config))
     for key, value in changed_settings(config).items():
         setting = every_setting()[key]

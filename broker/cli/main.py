@@ -20,6 +20,7 @@ COMMANDS = (
     "serve",
     "check",
     "passwd",
+    "ctl",
     "settings",
     "store",
     "bq",
@@ -31,6 +32,7 @@ examples:
   pybroker -p 2883 -v              use another port, with a debug log
   pybroker -c broker.toml          read settings from a file
   pybroker --hook auth:Login       load the class Login from auth.py
+  pybroker --http 9883             also serve the dashboard and metrics
   pybroker check broker.toml       validate a file without starting
   pybroker passwd passwords ann    add a user to a password file
   pybroker settings tls            list the TLS settings

@@ -45,6 +45,15 @@ def add_config_options(parser: argparse.ArgumentParser) -> list[argparse.Action]
             help="short for --listen tcp://127.0.0.1:PORT",
         ),
         add(
+            "--http",
+            metavar="ADDRESS",
+            dest="sets",
+            action="append",
+            default=[],
+            type="http.listen={}".format,
+            help="serve the dashboard, metrics and admin API on this port, HOST:PORT or URL",
+        ),
+        add(
             "--set",
             metavar="KEY=VALUE",
             dest="sets",

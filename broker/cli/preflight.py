@@ -7,6 +7,7 @@ import socket
 from pathlib import Path
 
 from broker import Config, system
+from broker.config.http import parse_http_address
 from broker.config.paths import IN_MEMORY
 from broker.errors import BrokerError, ConfigError, MqttError, StoreError
 from broker.listeners import load_tls
@@ -20,7 +21,13 @@ def check_environment(config: Config) -> None:
     """Raise the kind of BrokerError that `serve` would, so that both exit with the same status."""
     load_tls(config)
     uses_epoll(config.transport.engine)
-    _check_listeners(config.addresses)
+    addresses = [(url, parse_address(url)) for url in config.addresses]
+    if config.http.listen:
+        from broker.admin.service import load_certificate
+
+        load_certificate(config)
+        addresses.append((config.http.listen, parse_http_address(config.http.listen)))
+    _check_listeners(addresses)
     if config.store.path != IN_MEMORY:
         _check_store(config.store.path)
     if config.message_log.path and (problem := _folder_problem(config.message_log.path)):
@@ -32,10 +39,9 @@ def check_environment(config: Config) -> None:
             raise ConfigError(f"store.fsync_for: {rule!r}: {error}") from None
 
 
-def _check_listeners(urls: tuple[str, ...]) -> None:
+def _check_listeners(addresses: list[tuple[str, Address]]) -> None:
     earlier: list[tuple[str, Address, set[str]]] = []
-    for url in urls:
-        address = parse_address(url)
+    for url, address in addresses:
         try:
             places = {_socket_file(address)} if address.scheme == "unix" else _local_hosts(address)
         except (OSError, UnicodeError) as error:

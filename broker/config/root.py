@@ -20,6 +20,7 @@ from broker.config.broadcast import Broadcast as Broadcast
 from broker.config.cable import Cable as Cable
 from broker.config.channels import Channels as Channels
 from broker.config.dedup import Dedup as Dedup
+from broker.config.http import Http as Http
 from broker.config.limits import Capacity as Capacity
 from broker.config.limits import Limits as Limits
 from broker.config.log import Log as Log
@@ -77,6 +78,7 @@ class Config(Section):
     tls: Tls = field(default_factory=Tls)
     websocket: WebSocket = field(default_factory=WebSocket)
     acl: Acl = field(default_factory=Acl)
+    http: Http = field(default_factory=Http)
     store: Store = field(default_factory=Store)
     cable: Cable = field(default_factory=Cable)
     channels: Channels = field(default_factory=Channels)
@@ -123,6 +125,8 @@ class Config(Section):
                 )
             if tls.crl and not tls.client_ca:
                 raise BadSetting("tls.crl", tls.crl, "empty, or tls.client_ca must be set")
+        if self.http.encrypted and not self.tls.certificate:
+            raise BadSetting("http.listen", self.http.listen, "unencrypted, or tls.certificate must be set")
         if not (self.protocol.mqtt_3_1 or self.protocol.mqtt_3_1_1 or self.protocol.mqtt_5):
             raise BadSetting("protocol.mqtt_5", False, "true when the other MQTT versions are disabled")
 

@@ -6,7 +6,8 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import chain
 from math import inf
 from typing import Any, Protocol
 
@@ -132,6 +133,10 @@ class Access:
     def find(self, client_id: str) -> ConnectedClient | None:
         """Return the connected client with this ClientID, whichever front end it uses."""
         return self._mqtt_clients.get(client_id) or self._gateway_clients.get(client_id)
+
+    def client_ids(self) -> Iterable[str]:
+        """Return the ClientIDs of all connected clients. Do not await while iterating."""
+        return chain(self._mqtt_clients, self._gateway_clients)
 
     # ---- front ends other than MQTT
 

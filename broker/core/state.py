@@ -52,7 +52,8 @@ class Core:
     sessions: SessionManager
     flow: FlowControl
     users: Counter[str]  # connections by User Name, counted by `access`
-    dropped: DropCallback  # logs and counts a dropped message, and calls `on_dropped`
+    dropped: DropCallback  # logs and counts a dropped message, and calls the observers
+    drop_observers: list[DropCallback]  # begins with the `on_dropped` hooks
     flush_pending: PendingMessages
     loop_iteration: LoopIteration  # lets front ends write once, after all ready sockets have been read
 

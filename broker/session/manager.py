@@ -73,6 +73,10 @@ class SessionManager:
     def __iter__(self) -> Iterator[Session]:
         return iter(tuple(self._sessions.values()))
 
+    def client_ids(self) -> Collection[str]:
+        """Return a live view of the client IDs, oldest first."""
+        return self._sessions.keys()
+
     def get(self, client_id: str) -> Session | None:
         return self._sessions.get(client_id)
 

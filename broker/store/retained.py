@@ -76,6 +76,16 @@ class MemoryRetainedStore:
     def has_topic(self, topic_name: str) -> bool:
         return topic_name in self._index
 
+    def topic_names(self) -> Iterator[str]:
+        """Iterate over all topics, oldest first. The store must not change meanwhile."""
+        return iter(self._index)
+
+    def get(self, topic_name: str, now: float) -> Message | None:
+        """Return the topic's message, unless it has expired."""
+        retained = self._get(topic_name)
+        message = None if retained is None else as_message(retained)
+        return message if message is not None and _is_live(message, now) else None
+
     def _get(self, topic_name: str) -> Retained | None:
         entry = self._index.get(topic_name)
         return None if entry is None else entry[1]

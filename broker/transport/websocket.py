@@ -119,11 +119,14 @@ class Door:
 
 
 async def read_head(
-    raw: RawConnection, options: TransportOptions, data: bytes = b""
+    raw: RawConnection,
+    options: TransportOptions,
+    data: bytes = b"",
+    send_error: Callable[[RawConnection, HttpError], None] | None = None,
 ) -> tuple[Request, bytes]:
     """Return the request head and the bytes after it, or answer an invalid head with an HTTP error.
 
-    *data* has been read already. Raise HandshakeError or SilentPeerError.
+    *data* has been read already. *send_error* replaces `refuse`. Raise HandshakeError or SilentPeerError.
     """
     reader = HeadReader(options.maximum_header_size)
     prefix = b""
@@ -137,7 +140,7 @@ async def read_head(
                 data = b""
         raise ConnectionError("end of stream")
     except HttpError as error:
-        refuse(raw, error)
+        (send_error or refuse)(raw, error)
         raise wrong_protocol(prefix, raw.peer.transport, expects_tls=False) or _http_failure(error) from None
     except OSError as error:
         raise interrupted("HTTP request", prefix, error, options.handshake_timeout) from None

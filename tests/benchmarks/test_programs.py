@@ -16,7 +16,7 @@ PARTS = {"peers", "quiet", "scenarios", "tables"}  # of run.py and growth.py; ho
 MINUTES = {"spark"}  # its parts are in tests/spark
 OVER_SOCKETS = {"run", "growth", "hooked"}
 # Arguments for a short run, where one round is not short enough.
-FEW = {"tree": ["1", "100"], "message_log": ["1", "3000"]}
+FEW = {"admin": ["1", "2000"], "tree": ["1", "100"], "message_log": ["1", "3000"]}
 MOSQUITTO = shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin:/usr/bin")
 SPEAKS_PLAIN = """
 import socket, subprocess, sys, threading

@@ -1,0 +1,105 @@
+"""Writes the `$SYS/broker/` values in the Prometheus text format."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Iterable, Mapping
+
+from broker.config import VERSION
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+MAX_QUEUE_SERIES = 1000
+LABEL_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+
+# The metric name and help text of each topic. Names that end in _total are counters.
+METRICS = {
+    "uptime": ("uptime_seconds", "Time since the broker started."),
+    "connections/total": ("connections_total", "Connections accepted by the listeners."),
+    "connections/refused": ("connections_refused_total", "Connections refused."),
+    "bytes/received": ("received_bytes_total", "Bytes received from clients."),
+    "bytes/sent": ("sent_bytes_total", "Bytes sent to clients."),
+    "messages/received": ("packets_received_total", "MQTT packets received, of every type."),
+    "messages/sent": ("packets_sent_total", "MQTT packets sent, of every type."),
+    "publish/messages/received": ("messages_received_total", "PUBLISH packets received."),
+    "publish/messages/sent": ("messages_sent_total", "PUBLISH packets sent."),
+    "clients/connected": ("clients_connected", "Connected MQTT clients."),
+    "clients/disconnected": ("sessions_offline", "Sessions without a connection."),
+    "clients/total": ("sessions", "Sessions, connected or not."),
+    "subscriptions/count": ("subscriptions", "Subscriptions to ordinary topics."),
+    "retained messages/count": ("retained_messages", "Retained messages."),
+    "store/messages/bytes": ("memory_used_bytes", "Memory counted against capacity.maximum_bytes."),
+    "store/commits": ("store_commits_total", "Transactions committed to the store."),
+    "store/rows": ("store_rows_total", "Rows written to the store."),
+    "store/failures": ("store_failures_total", "Failed writes to the store."),
+    "store/waiting": ("store_waiting", "Callers that wait for a commit."),
+    "logs/count": ("logs", "Queues and streams."),
+    "logs/bytes": ("logs_stored_bytes", "Size of all queues and streams."),
+    "logs/memory": ("logs_memory_bytes", "Memory used by queues and streams."),
+}
+# The same for the last level of bridges/<name>/...
+BRIDGE_METRICS = {
+    "connected": ("bridge_connected", "Whether a bridge is connected."),
+    "queued": ("bridge_queued_messages", "Messages that wait to be forwarded."),
+    "queued_bytes": ("bridge_queued_bytes", "Size of the messages that wait to be forwarded."),
+    "sent": ("bridge_messages_sent_total", "Messages sent to the remote broker."),
+    "received": ("bridge_messages_received_total", "Messages received from the remote broker."),
+    "connections": ("bridge_connections_total", "Connections made to the remote broker."),
+}
+
+
+def render(
+    values: Mapping[str, float | str],
+    drop_reasons: Iterable[str],
+    lags: Mapping[str, list[int]],
+    memory_limit: int,
+) -> str:
+    """Return the body of /metrics. *values* are keyed by their topic below `$SYS/broker/`."""
+    families = []
+    drops: dict[str, float] = dict.fromkeys(drop_reasons, 0)  # rate() misses a series' first sample
+    states: dict[str, float] = {}
+    others: dict[str, float] = {}
+    bridges: dict[str, dict[str, float]] = {level: {} for level in BRIDGE_METRICS}
+    for topic, value in values.items():
+        parent, _, level = topic.rpartition("/")
+        if isinstance(value, str):
+            if topic in ("store/state", "log/state"):
+                states[parent] = int(value == "ok")
+        elif topic in METRICS:
+            families.append(_single(*METRICS[topic], value))
+        elif topic.startswith("dropped/"):
+            drops[topic.removeprefix("dropped/")] = value
+        elif parent.startswith("bridges/") and level in bridges:
+            bridges[level][parent.removeprefix("bridges/")] = value
+        elif topic != "publish/messages/dropped":
+            others[topic] = value
+    slowest = heapq.nlargest(MAX_QUEUE_SERIES, ((max(each), name) for name, each in lags.items()))
+    queue_lags = {name: lag for lag, name in slowest}
+    families += [_labelled(*BRIDGE_METRICS[level], "bridge", samples) for level, samples in bridges.items()]
+    families += [
+        _single("memory_limit_bytes", "The setting capacity.maximum_bytes.", memory_limit),
+        _single("cpu_seconds_total", "CPU time of the broker's process.", time.process_time()),
+        _labelled("build_info", "The broker's version.", "version", {VERSION: 1}),
+        _labelled("messages_dropped_total", "Messages dropped or refused.", "reason", drops),
+        _labelled("writable", "Whether the store or the message log can be written.", "part", states),
+        _labelled("queue_lag_messages", "Backlog of a queue's slowest consumer.", "queue", queue_lags),
+        _labelled("sys_value", "Other numbers below $SYS/broker/, such as those of hooks.", "topic", others),
+    ]
+    return "".join(families)
+
+
+def _header(name: str, description: str) -> str:
+    kind = "counter" if name.endswith("_total") else "gauge"
+    return f"# HELP pybroker_{name} {description}\n# TYPE pybroker_{name} {kind}\n"
+
+
+def _single(name: str, description: str, value: float) -> str:
+    return f"{_header(name, description)}pybroker_{name} {value}\n"
+
+
+def _labelled(name: str, description: str, label: str, samples: Mapping[str, float]) -> str:
+    lines = [
+        f'pybroker_{name}{{{label}="{key.translate(LABEL_ESCAPES)}"}} {value}\n'
+        for key, value in samples.items()
+    ]
+    return _header(name, description) + "".join(lines) if lines else ""

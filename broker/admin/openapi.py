@@ -1,0 +1,77 @@
+"""Builds the OpenAPI document, and the JSON Schemas that routes declare."""
+
+from __future__ import annotations
+
+from broker.admin.routing import Handler, Json, Route, RouteTable
+from broker.config import VERSION
+
+STRING: Json = {"type": "string"}
+INTEGER: Json = {"type": "integer"}
+NUMBER: Json = {"type": "number"}
+BOOLEAN: Json = {"type": "boolean"}
+DATE_TIME: Json = {"type": "string", "format": "date-time"}
+
+
+def record(**properties: Json) -> Json:
+    return {"type": "object", "properties": properties, "required": list(properties)}
+
+
+def array(items: Json) -> Json:
+    return {"type": "array", "items": items}
+
+
+def nullable(schema: Json) -> Json:
+    return {**schema, "type": [schema["type"], "null"]}
+
+
+def build_document(routes: RouteTable) -> Json:
+    paths: Json = {}
+    for route, handler in routes.entries:
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, handler)
+    error = {"description": "The request was refused.", "content": _content(record(error=STRING))}
+    return {
+        "openapi": "3.1.0",
+        "info": {
+            "title": "pybroker admin API",
+            "version": VERSION,
+            "description": "Direct loopback requests need no token, unless http.trust_loopback is false.",
+        },
+        "paths": paths,
+        "security": [{"token": []}],
+        "components": {
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            "responses": {"Error": error},
+        },
+    }
+
+
+def _operation(route: Route, handler: Handler) -> Json:
+    responses: Json = {"204": {"description": "Done."}}
+    if route.result is not None:
+        responses = {"200": {"description": "Success.", "content": _content(route.result)}}
+    responses |= {status: {"$ref": "#/components/responses/Error"} for status in ("4XX", "503")}
+    parameters: list[Json] = []
+    operation: Json = {
+        "operationId": handler.__name__,
+        "summary": handler.__doc__ or "",
+        "parameters": parameters,
+        "responses": responses,
+    }
+    if route.is_public:
+        operation["security"] = []
+    if route.placeholder:
+        schema = {**STRING, "minLength": 1}
+        parameters.append({"name": route.placeholder, "in": "path", "required": True, "schema": schema})
+    schemas = {field.name: field.schema() for field in route.fields}
+    required = [field.name for field in route.fields if field.default is None]
+    if route.method != "POST":
+        for name, schema in schemas.items():
+            parameters.append({"name": name, "in": "query", "required": name in required, "schema": schema})
+    elif schemas:
+        body = {**record(**schemas), "required": required, "additionalProperties": False}
+        operation["requestBody"] = {"required": True, "content": _content(body)}
+    return operation
+
+
+def _content(schema: Json) -> Json:
+    return {"text/plain" if schema is STRING else "application/json": {"schema": schema}}

@@ -1,0 +1,72 @@
+"""A blocking client of the admin API, for `pybroker ctl`. It uses no proxy and follows no redirect."""
+
+from __future__ import annotations
+
+import json
+import ssl
+from collections.abc import Iterator
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from typing import Any
+from urllib.parse import urlencode, urlsplit
+
+from broker.admin.routing import API
+from broker.errors import BrokerError, ConfigError
+
+TIMEOUT_SECONDS = 60
+
+
+class RemoteBroker:
+    def __init__(self, url: str, token: str = "", cafile: str | None = None) -> None:
+        self._url = url
+        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        try:
+            parts = urlsplit(url)
+            if parts.scheme not in ("http", "https") or not parts.hostname:
+                raise ValueError("expected http://HOST:PORT or https://HOST:PORT")
+            self._prefix = parts.path.rstrip("/") + API
+            self._connection = HTTPConnection(parts.hostname, parts.port or 80, TIMEOUT_SECONDS)
+            if parts.scheme == "https":
+                context = ssl.create_default_context(cafile=cafile)
+                self._connection = HTTPSConnection(
+                    parts.hostname, parts.port or 443, timeout=TIMEOUT_SECONDS, context=context
+                )
+        except OSError as error:
+            raise ConfigError(f"cannot read certificates from {cafile}: {error}") from None
+        except (ValueError, HTTPException) as error:
+            raise ConfigError(f"invalid URL {url!r}: {error}") from None
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def call(self, method: str, path: str, **query: object) -> Any:
+        """Return the JSON response of a route below /api/v1, or None if it has none. Raise BrokerError."""
+        target = self._prefix + path + (f"?{urlencode(query, errors='surrogateescape')}" if query else "")
+        try:
+            self._connection.request(method, target, headers=self._headers)
+            response = self._connection.getresponse()
+            body = response.read()
+        except ssl.SSLCertVerificationError as error:
+            raise BrokerError(f"cannot verify {self._url}: {error.verify_message}; see --cafile") from None
+        except (OSError, HTTPException, UnicodeError) as error:
+            advice = "start the broker with --http PORT, and give that address with --url"
+            raise BrokerError(f"cannot reach {self._url}: {error}; {advice}") from None
+        if response.status == 204:
+            return None
+        try:
+            value = json.loads(body)
+            if response.status == 200:
+                return value
+            reason = value["error"]
+        except (ValueError, LookupError, TypeError):
+            raise BrokerError(f"{self._url} is not pybroker's admin API (HTTP {response.status})") from None
+        if response.status == 401:
+            reason = "the token is missing or wrong; set PYBROKER_HTTP_TOKEN, or use --config"
+        raise BrokerError(reason)
+
+    def items(self, path: str, **query: object) -> Iterator[dict[str, Any]]:
+        """Yield the items of every page of a list."""
+        cursor: str | None = ""
+        while cursor is not None:
+            page = self.call("GET", path, **query, limit=500, cursor=cursor)
+            yield from page["items"]
+            cursor = page["next"]

@@ -1,0 +1,240 @@
+"""Listens on `http.listen`, and passes each request to a dashboard file or a route."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Callable
+from dataclasses import replace
+from importlib import resources
+from math import inf
+
+from broker.admin.clients import ClientRoutes
+from broker.admin.controls import Controls
+from broker.admin.drops import DropHistory
+from broker.admin.explain import Explainer
+from broker.admin.guard import authorize
+from broker.admin.messages import MessageRoutes
+from broker.admin.openapi import build_document
+from broker.admin.paging import Pager
+from broker.admin.queues import QueueRoutes
+from broker.admin.routing import API, Json, RouteTable, method_not_allowed, route
+from broker.admin.status import StatusRoutes
+from broker.admin.traffic import TrafficSampler
+from broker.config import Config
+from broker.config.http import parse_http_address
+from broker.core.service import Service
+from broker.core.state import Core
+from broker.errors import (
+    BrokerError,
+    ConfigError,
+    Conflict,
+    MqttError,
+    QuotaExceeded,
+    SessionActive,
+    StoreError,
+    StoreUnavailable,
+)
+from broker.log_limiter import LogLimiter, quote
+from broker.mqtt.server import MqttServer
+from broker.queues.service import QueueService
+from broker.transport import tls
+from broker.transport.base import RawConnection, TransportOptions
+from broker.transport.http11 import HttpError, response
+from broker.transport.listen import SocketListener
+from broker.transport.websocket import read_head
+from broker.web.http import HttpCall, Response, json_response
+
+log = logging.getLogger("broker.admin")
+
+MAX_CONNECTIONS = 1000
+MAX_BODY_BYTES = 4 << 20  # parsing a body blocks the event loop
+CONTENT_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+COMMON_HEADERS = (
+    ("Cache-Control", "no-store"),
+    (
+        "Content-Security-Policy",
+        "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+        "require-trusted-types-for 'script'",
+    ),
+)
+# The first matching class decides.
+ERROR_STATUSES = {
+    StoreUnavailable: 503,
+    StoreError: 503,
+    QuotaExceeded: 429,
+    SessionActive: 409,
+    Conflict: 409,
+    MqttError: 400,
+    ConfigError: 422,
+    BrokerError: 409,
+}
+
+
+class AdminService(Service):
+    """Must be the first service: it then answers during shutdown, and its sink sees every message."""
+
+    def __init__(self, core: Core, broker: Controls) -> None:
+        self._core = core
+        self._broker = broker
+        self._address = parse_http_address(core.config.http.listen)
+        self._pager = Pager(core.clock)
+        self._sampler = TrafficSampler(core)
+        self._drops = DropHistory(core.clock)
+        self._files = _load_dashboard()
+        self._refusal_log = LogLimiter(log, core.clock)
+        self._listener: SocketListener | None = None
+        self._ssl_context: ssl.SSLContext | None = None
+        self._options = TransportOptions(
+            engine="asyncio",
+            handshake_timeout=core.config.tls.handshake_timeout,
+            maximum_handshakes=MAX_CONNECTIONS,
+            maximum_header_size=core.config.websocket.maximum_header_size,
+        )
+        core.drop_observers.append(self._drops.record)
+
+    @property
+    def url(self) -> str | None:
+        return None if self._listener is None else self._listener.url
+
+    async def load(self) -> None:
+        core = self._core
+        queues = next(each for each in core.services if isinstance(each, QueueService))
+        mqtt_server = next(each for each in core.services if isinstance(each, MqttServer))
+        self._status = StatusRoutes(core, self._broker, mqtt_server, queues.logs)
+        self._routes = RouteTable(
+            [
+                self._status,
+                ClientRoutes(core, self._broker, self._pager),
+                MessageRoutes(core, self._broker, self._pager),
+                QueueRoutes(queues, self._pager),
+                Explainer(core, queues, self._drops),
+                self._sampler,
+                self,
+            ]
+        )
+
+    async def start(self) -> None:
+        self._ssl_context = load_certificate(self._core.config)
+        # The listener treats a connection's whole life as its handshake, so it never hands one over.
+        listener = SocketListener(self._address, self._options, lambda each: each.close(), self._serve)
+        try:
+            await listener.start()
+        except OSError as error:
+            raise OSError(error.errno, f"http.listen: {error.strerror}") from error
+        self._listener = listener
+
+    async def stop(self) -> None:
+        listener = self._listener
+        self._listener = None
+        if listener is not None:
+            await listener.stop()
+        self.sweep(inf)
+
+    def prepare_reload(self) -> Callable[[], None]:
+        context = load_certificate(self._core.config)
+
+        def apply() -> None:
+            self._ssl_context = context
+
+        return apply
+
+    def sweep(self, now: float) -> tuple[()]:
+        self._pager.sweep(now)
+        self._sampler.sweep(now)
+        return ()
+
+    @route("GET", f"{API}/openapi.json", {"type": "object"}, public=True)
+    async def get_openapi(self) -> Json:
+        """Return this document."""
+        return build_document(self._routes)
+
+    async def _serve(self, raw: RawConnection) -> None:
+        options = self._options
+        if self._ssl_context is not None:
+            raw = await tls.handshake(raw, self._ssl_context, options.handshake_timeout)
+        rest = b""
+        while True:
+            request, rest = await read_head(raw, options, rest, _refuse)
+            try:
+                keep_alive = await HttpCall(self._core, request, raw, rest).serve(self._respond)
+            except HttpError as error:
+                _refuse(raw, error)
+                return
+            if keep_alive is None:
+                return
+            rest = keep_alive.rest
+            await asyncio.sleep(0)  # pipelined requests must not monopolise the loop
+
+    async def _respond(self, call: HttpCall) -> Response:
+        try:
+            reply = await self._dispatch(call)
+        except BrokerError as error:
+            reply = _error_response(error)
+            if reply.status in (401, 403):
+                host = call.peer.address.rpartition(":")[0]
+                self._refusal_log.log(
+                    logging.INFO, reply.status, host, "refused an HTTP request from %s: %s", host, error
+                )
+        return Response(reply.status, reply.body, [*reply.headers, *COMMON_HEADERS])
+
+    async def _dispatch(self, call: HttpCall) -> Response:
+        request = call.request
+        is_read = request.method in ("GET", "HEAD")
+        if request.path in self._files:
+            if not is_read:
+                raise method_not_allowed(("GET", "HEAD"))
+            return self._files[request.path]
+        found, handler = self._routes.find(request)
+        if not found.is_public:
+            authorize(call, self._core.config.http)
+        body = await call.body(MAX_BODY_BYTES) if request.method == "POST" else b""
+        arguments = found.arguments(request, body)
+        if not is_read and (transition := self._status.transition()):
+            raise HttpError(503, transition)
+        self._core.flush_pending()
+        result = await handler(**arguments)
+        if not is_read:
+            level = logging.DEBUG if request.path == f"{API}/publish" else logging.INFO
+            log.log(level, "%s %s from %s", request.method, quote(request.path), call.peer.address)
+        if result is None:
+            return Response(204)
+        return result if isinstance(result, Response) else json_response(result)
+
+
+def load_certificate(config: Config) -> ssl.SSLContext | None:
+    """Return the context of an https:// listener, which asks for no client certificate. Raise ConfigError."""
+    if not config.http.encrypted:
+        return None
+    settings = config.tls
+    return tls.server_context(
+        settings.certificate,
+        settings.key or settings.certificate,
+        minimum=settings.minimum_version,
+        ciphers=settings.ciphers or None,
+    )
+
+
+def _load_dashboard() -> dict[str, Response]:
+    files = {}
+    for file in (resources.files("broker.admin") / "static").iterdir():
+        if content_type := CONTENT_TYPES.get(file.name.rpartition(".")[2]):
+            path = "/" if file.name == "index.html" else f"/static/{file.name}"
+            headers = [("Content-Type", f"{content_type}; charset=utf-8")]
+            files[path] = Response(200, file.read_bytes(), headers)
+    return files
+
+
+def _error_response(error: BrokerError) -> Response:
+    reply = json_response({"error": str(error)})
+    if isinstance(error, HttpError):
+        return Response(error.status, reply.body, [*reply.headers, *error.headers])
+    status = next(status for kind, status in ERROR_STATUSES.items() if isinstance(error, kind))
+    return replace(reply, status=status)
+
+
+def _refuse(raw: RawConnection, error: HttpError) -> None:
+    reply = _error_response(error)
+    raw.write(response(reply.status, [*reply.headers, ("Connection", "close")], reply.body))
+    raw.close()

@@ -1,0 +1,25 @@
+// Calls the admin API. URLs are relative, so a proxy can serve the dashboard below any path.
+
+const TIMEOUT_MS = 30_000;
+const TOKEN_KEY = "pybroker-token";
+
+export function setToken(token) {
+  sessionStorage.setItem(TOKEN_KEY, token);
+}
+
+export async function call(method, path, body) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  const headers = token ? { Authorization: `Bearer ${token}` } : {};
+  if (body) headers["Content-Type"] = "application/json";
+  const options = { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(TIMEOUT_MS) };
+  const response = await fetch(`api/v1/${path}`, options).catch(() => {
+    throw new Error("Cannot reach the broker.");
+  });
+  if (response.ok) return response.status === 204 ? null : response.json();
+  const { error } = await response.json().catch(() => ({ error: `HTTP ${response.status}` }));
+  throw Object.assign(new Error(error), { status: response.status });
+}
+
+export function get(path, query) {
+  return call("GET", query ? `${path}?${new URLSearchParams(query)}` : path);
+}

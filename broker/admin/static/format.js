@@ -1,0 +1,21 @@
+// Formats numbers and times.
+
+const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 2 });
+const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+
+export const count = value => value?.toLocaleString("en") ?? "–";
+export const compact = value => compactFormat.format(value.toPrecision(3));
+export const time = unixSeconds => timeFormat.format(unixSeconds * 1000);
+
+export function bytes(value) {
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, value)) / 3));
+  return `${Number((value / 1000 ** power).toPrecision(3))} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+}
+
+export function duration(seconds) {
+  const minutes = Math.floor(seconds / 60);
+  const hours = Math.floor(minutes / 60);
+  if (hours >= 24) return `${Math.floor(hours / 24)} d ${hours % 24} h`;
+  if (hours) return `${hours} h ${minutes % 60} min`;
+  return minutes ? `${minutes} min` : `${Math.floor(seconds)} s`;
+}

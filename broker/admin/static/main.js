@@ -1,0 +1,80 @@
+// Switches pages, signs in, and refreshes the visible page about once a second.
+
+import { get, setToken } from "./api.js";
+import * as clients from "./clients.js";
+import { byId, onSubmit } from "./dom.js";
+import * as explain from "./explain.js";
+import * as overview from "./overview.js";
+import * as queues from "./queues.js";
+import * as topics from "./topics.js";
+
+const PAGES = { overview, clients, topics, queues, explain };
+const REFRESH_MS = 1000;
+const MAX_REFRESH_MS = 4000;
+
+let needsToken = false;
+let wake;
+
+function currentPage() {
+  const name = location.hash.slice(1);
+  return Object.hasOwn(PAGES, name) ? name : "overview";
+}
+
+function showPage() {
+  document.querySelector("dialog[open]")?.close();
+  byId("login").hidden = !needsToken;
+  for (const name of Object.keys(PAGES)) {
+    byId(`${name}-page`).hidden = needsToken || name !== currentPage();
+    document.querySelector(`nav [href="#${name}"]`).setAttribute("aria-current", name === currentPage());
+  }
+  wake?.();
+}
+
+function showState(text, level, error) {
+  byId("state").textContent = text;
+  byId("state").className = `badge ${level}`;
+  byId("error").textContent = error;
+  byId("error").hidden = !error;
+}
+
+async function refresh() {
+  try {
+    const status = await get("status");
+    overview.record(status);
+    await PAGES[currentPage()].refresh?.(status);
+    if (status.problem) showState("Not ready", "problem", `Not ready: ${status.problem}.`);
+    else showState("Ready", "ok", "");
+  } catch (error) {
+    if (error.status === 401) {
+      needsToken = true;
+      showState("Signed out", "muted", "");
+      showPage();
+    } else {
+      showState("Unavailable", "problem", error.message);
+    }
+  }
+}
+
+async function keepRefreshing() {
+  for (;;) {
+    const woken = new Promise(resolve => { wake = resolve; });
+    const started = performance.now();
+    if (!document.hidden && !needsToken) await refresh();
+    // Slow answers, such as a search of a large table, are requested less often.
+    const pause = Math.min(MAX_REFRESH_MS, Math.max(REFRESH_MS, 10 * (performance.now() - started)));
+    setTimeout(wake, pause);
+    await woken;
+  }
+}
+
+onSubmit(byId("login"), async ({ token }) => {
+  setToken(token.trim());
+  await get("status");
+  byId("login").reset();
+  needsToken = false;
+  showPage();
+});
+window.addEventListener("hashchange", showPage);
+document.addEventListener("visibilitychange", () => wake());
+showPage();
+keepRefreshing();

@@ -1,0 +1,102 @@
+// Totals, rate charts and drops. The page computes rates from counters, so the broker keeps no history.
+
+import { call } from "./api.js";
+import { byId, empty, facts, html, onSubmit, render, svg } from "./dom.js";
+import { bytes, compact, count, duration } from "./format.js";
+
+const WINDOWS_SECONDS = [30, 60, 120, 240, 600]; // the charts widen as samples accumulate
+const CHART = { height: 190, left: 54, top: 8, bottom: 168 };
+
+let samples = [];
+
+export function record({ uptime, values }) {
+  const elapsed = uptime - samples.at(-1)?.uptime;
+  if (elapsed < 0) samples = []; // the broker has restarted
+  else if (elapsed < 0.5) return;
+  samples = [...samples.filter(each => uptime - each.uptime <= WINDOWS_SECONDS.at(-1)), { uptime, values }];
+}
+
+function rates(counter) {
+  return samples.slice(1).map(({ uptime, values }, index) => {
+    const previous = samples[index];
+    const rate = (values[counter] - previous.values[counter]) / (uptime - previous.uptime);
+    return { age: samples.at(-1).uptime - uptime, rate: Math.max(0, rate) };
+  });
+}
+
+function gridStep(peak) {
+  const wanted = Math.max(1, peak / 4);
+  const magnitude = 10 ** Math.floor(Math.log10(wanted));
+  return magnitude * [1, 2, 3, 5, 10].find(factor => factor * magnitude >= wanted);
+}
+
+function drawChart(card, title, counter, format) {
+  const series = [["In", rates(`${counter}/received`)], ["Out", rates(`${counter}/sent`)]];
+  const all = series.flatMap(([, points]) => points);
+  const span = WINDOWS_SECONDS.find(seconds => seconds >= (all[0]?.age ?? 0));
+  const step = gridStep(Math.max(0, ...all.map(point => point.rate)));
+  const { height, left, top, bottom } = CHART;
+  const width = card.clientWidth - 2 * parseFloat(getComputedStyle(card).paddingLeft);
+  const x = age => width - (age / span) * (width - left);
+  const y = rate => bottom - (rate / (4 * step)) * (bottom - top);
+
+  const grid = [0, 1, 2, 3, 4].map(index => index * step).flatMap(rate => [
+    svg("line", { x1: left, x2: width, y1: y(rate), y2: y(rate) }),
+    svg("text", { x: left - 8, y: y(rate) + 4, "text-anchor": "end" }, format(rate)),
+  ]);
+  const times = [[span, "start"], [span / 2, "middle"], [0, "end"]].map(([age, anchor]) =>
+    svg("text", { x: x(age), y: height - 4, "text-anchor": anchor }, age ? `${duration(age)} ago` : "now"));
+  const lines = series.filter(([, points]) => points.length).map(([name, points]) => {
+    const line = points.map(({ age, rate }) => `${x(age)},${y(rate)}`).join(" ");
+    return svg("g", { class: name.toLowerCase() },
+      svg("polygon", { points: `${x(points[0].age)},${bottom} ${line} ${width},${bottom}` }),
+      svg("polyline", { points: line }));
+  });
+  const legend = series.map(([name, points]) =>
+    html("span", { class: `badge ${name.toLowerCase()}` }, `${name} ${points.length ? format(points.at(-1).rate) : "–"}`));
+  const attributes = { class: "chart", viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": title };
+  render(card, [
+    html("div", { class: "row heading" }, html("h2", {}, title), legend),
+    svg("svg", attributes, grid, times, lines),
+  ]);
+}
+
+function tile(title, value, detail) {
+  return html("div", { class: "card" },
+    html("span", { class: "muted" }, title), html("strong", {}, value), html("small", { class: "muted" }, detail));
+}
+
+function dropRow(drop, largest) {
+  return html("div", { class: "drop" },
+    html("span", { class: "mono" }, drop.reason),
+    svg("svg", { class: "meter" }, svg("rect", { width: `${(100 * drop.count) / largest}%`, height: "100%" })),
+    html("strong", { class: "number" }, count(drop.count)),
+    html("small", { class: "muted" }, drop.cause));
+}
+
+export function refresh(status) {
+  const { values, drops } = status;
+  const total = name => count(values[name]);
+  render(byId("tiles"), [
+    tile("MQTT clients", total("clients/connected"), `${total("clients/disconnected")} more offline`),
+    tile("Subscriptions", total("subscriptions/count"), `Retained topics: ${total("retained messages/count")}`),
+    tile("Messages received", compact(values["publish/messages/received"]), `${total("publish/messages/dropped")} dropped`),
+    tile("Memory in use", bytes(values["store/messages/bytes"]), `of ${bytes(status.memory_limit)}`),
+  ]);
+  drawChart(byId("message-chart"), "Messages per second", "publish/messages", compact);
+  drawChart(byId("byte-chart"), "Bytes per second", "bytes", bytes);
+  const rows = drops.map(drop => dropRow(drop, drops[0].count));
+  render(byId("drops"), rows.length ? rows : [empty("No message has been dropped.")]);
+  render(byId("facts"), facts({
+    Version: status.version,
+    Uptime: duration(status.uptime),
+    Listeners: status.listeners.join("\n"),
+    Connections: `${total("connections/total")} since the start, ${total("connections/refused")} refused`,
+    Store: values["store/state"] ?? "in memory",
+  }));
+}
+
+onSubmit(byId("reload"), async () => {
+  await call("POST", "reload");
+  return "Reloaded.";
+});

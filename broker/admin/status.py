@@ -1,0 +1,106 @@
+"""Routes about the broker as a whole."""
+
+from __future__ import annotations
+
+import math
+
+from broker.admin import metrics
+from broker.admin.controls import Controls
+from broker.admin.drops import drop_causes
+from broker.admin.openapi import INTEGER, NUMBER, STRING, array, nullable, record
+from broker.admin.queues import lags_by_queue
+from broker.admin.routing import API, Json, route
+from broker.config import VERSION
+from broker.core.state import Core
+from broker.logs import Logs
+from broker.mqtt.server import MqttServer
+from broker.stats import SYS_PREFIX
+from broker.sys_topics import current_values
+from broker.transport.http11 import HttpError
+from broker.web.http import Response
+
+STATUS = record(
+    version=STRING,
+    uptime=NUMBER,
+    problem=nullable(STRING),
+    listeners=array(STRING),
+    memory_limit=INTEGER,
+    values={"type": "object", "additionalProperties": {"type": ["number", "string"]}},
+    drops=array(record(reason=STRING, count=INTEGER, cause=STRING)),
+)
+
+
+class StatusRoutes:
+    def __init__(self, core: Core, broker: Controls, mqtt_server: MqttServer, logs: Logs) -> None:
+        self._core = core
+        self._broker = broker
+        self._mqtt_server = mqtt_server
+        self._logs = logs
+        self._drop_causes = drop_causes(core.config)
+
+    @route("GET", "/health", record(status=STRING), public=True)
+    async def get_health(self) -> Json:
+        """Succeed as long as the broker's event loop responds."""
+        return {"status": "ok"}
+
+    @route("GET", "/ready", record(status=STRING), public=True)
+    async def get_readiness(self) -> Json:
+        """Succeed if the broker accepts clients and can write to its store."""
+        if problem := self._problem():
+            raise HttpError(503, problem)
+        return {"status": "ready"}
+
+    @route("GET", "/metrics", STRING)
+    async def get_metrics(self) -> Response:
+        """Return the statistics in the Prometheus text format."""
+        lags = await lags_by_queue(self._logs)
+        text = metrics.render(self._values(), self._drop_causes, lags, self._core.budget.maximum)
+        return Response(200, text.encode(errors="replace"), [("Content-Type", metrics.CONTENT_TYPE)])
+
+    @route("GET", f"{API}/status", STATUS)
+    async def get_status(self) -> Json:
+        """Return the statistics. `values` are keyed by their topic below `$SYS/broker/`."""
+        core = self._core
+        return {
+            "version": VERSION,
+            "uptime": core.clock() - core.stats.started_at,
+            "problem": self._problem(),
+            "listeners": self._broker.addresses,
+            "memory_limit": core.budget.maximum,
+            "values": self._values(),
+            "drops": [
+                {"reason": reason, "count": count, "cause": self._drop_causes.get(reason, reason)}
+                for reason, count in core.stats.dropped.most_common()
+            ],
+        }
+
+    @route("POST", f"{API}/reload", record(status=STRING))
+    async def reload(self) -> Json:
+        """Read passwords, access rules and certificates again. After a 422, the old ones stay in force."""
+        await self._broker.reload()
+        return {"status": "reloaded"}
+
+    def transition(self) -> str | None:
+        """Return a description if the broker is starting or stopping."""
+        if not self._mqtt_server.accepting:
+            return "the broker is stopping"
+        if self._core.config.addresses and not self._broker.addresses:
+            return "the broker is starting"
+        return None
+
+    def _problem(self) -> str | None:
+        return "the store cannot be written" if self._core.journal.failure else self.transition()
+
+    def _values(self) -> dict[str, float | str]:
+        values = current_values(self._core)
+        return {topic.removeprefix(SYS_PREFIX): _parse_number(text) for topic, text in values.items()}
+
+
+def _parse_number(text: str) -> float | str:
+    try:
+        number = float(text)
+    except ValueError:
+        return text
+    if not math.isfinite(number):
+        return text
+    return int(text) if text.isdecimal() else number

@@ -1,0 +1,131 @@
+"""Samples live messages for the dashboard's topic tree, for as long as a page keeps asking.
+
+The sampler is a sink rather than a subscriber, so delivery hooks and subscription counts do not see it.
+Watched topics leave the fast lane.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from typing import NamedTuple
+
+from broker.admin.messages import MESSAGE, PREVIEW_BYTES, describe_payload
+from broker.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, record
+from broker.admin.routing import API, Field, Json, route
+from broker.core.receipt import UNMATCHED, Receipt
+from broker.core.sink import TopicSink
+from broker.core.source import Source
+from broker.core.state import Core
+from broker.packet.message import Message
+from broker.topic.match import match
+from broker.topic.name import check_topic_filter
+
+WATCH_SECONDS = 5  # after the last request
+MAX_WATCHES = 8
+MAX_TOPICS = 2000  # per watch
+MAX_TAIL_MESSAGES = 100
+MAX_NAME_CHARACTERS = 256
+
+SAMPLE = record(**MESSAGE["properties"], sequence=INTEGER, time=NUMBER, client_id=STRING, retain=BOOLEAN)
+
+
+class Sample(NamedTuple):
+    sequence: int
+    time: float
+    topic: str
+    client_id: str
+    qos: int
+    retain: bool
+    payload: bytes
+    size: int
+
+    def to_json(self) -> Json:
+        return self._asdict() | describe_payload(self.payload, self.size)
+
+
+class Watch:
+    """The recent messages that match one filter."""
+
+    def __init__(self) -> None:
+        self.ends_at = 0.0
+        self.latest: OrderedDict[str, Sample] = OrderedDict()  # by topic, least recent first
+        self.tail: deque[Sample] = deque(maxlen=MAX_TAIL_MESSAGES)
+        self.overflowed = False
+
+    def add(self, sample: Sample) -> None:
+        self.tail.append(sample)
+        self.latest[sample.topic] = sample
+        self.latest.move_to_end(sample.topic)
+        if len(self.latest) > MAX_TOPICS:
+            self.latest.popitem(last=False)
+            self.overflowed = True
+
+
+class TrafficSampler(TopicSink):
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._watches: dict[str, Watch] = {}  # by filter
+        self._sequence = 0
+        self.watches_ordinary_topics = False
+        core.publishing.add_sink(self)
+
+    @route(
+        "GET",
+        f"{API}/topics",
+        record(sequence=INTEGER, topics=array(SAMPLE), tail=array(SAMPLE), overflowed=BOOLEAN),
+        Field("filter", "The topic filter to watch.", "#"),
+        Field("after", "The `sequence` of the previous response.", 0),
+    )
+    async def watch_topics(self, filter: str, after: int) -> Json:
+        """Watch a filter for five more seconds. Return each topic's last value, and the latest messages."""
+        check_topic_filter(filter)
+        watch = self._watches.get(filter)
+        if watch is None:
+            if len(self._watches) == MAX_WATCHES:
+                del self._watches[min(self._watches, key=lambda each: self._watches[each].ends_at)]
+            watch = self._watches[filter] = Watch()
+            self._update_routes()
+        watch.ends_at = self._core.clock() + WATCH_SECONDS
+        return {
+            "sequence": self._sequence,
+            "topics": [sample.to_json() for sample in watch.latest.values() if sample.sequence > after],
+            "tail": [sample.to_json() for sample in watch.tail if sample.sequence > after],
+            "overflowed": watch.overflowed,
+        }
+
+    def sweep(self, now: float) -> None:
+        for topic_filter, watch in tuple(self._watches.items()):
+            if watch.ends_at <= now:
+                del self._watches[topic_filter]
+                self._update_routes()
+
+    def _update_routes(self) -> None:
+        self.watches_ordinary_topics = any(not each.startswith("$") for each in self._watches)
+        self._core.publishing.invalidate_routes()
+
+    def handles(self, topic_name: str) -> bool:
+        return bool(self._watches) and any(match(each, topic_name) for each in self._watches)
+
+    def opens_to_clients(self, topic_name: str) -> bool:
+        return False
+
+    def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:
+        self._sequence += 1
+        sample = Sample(
+            self._sequence,
+            self._core.wall(),
+            _shorten(message.topic_name),
+            _shorten(source.client_id),
+            message.qos,
+            message.retain,
+            message.payload[:PREVIEW_BYTES],
+            len(message.payload),
+        )
+        for topic_filter, watch in self._watches.items():
+            if match(topic_filter, message.topic_name):
+                watch.add(sample)
+        return message, UNMATCHED
+
+
+def _shorten(name: str) -> str:
+    return name if len(name) <= MAX_NAME_CHARACTERS else name[:MAX_NAME_CHARACTERS] + "…"

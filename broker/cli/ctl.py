@@ -1,0 +1,191 @@
+"""Inspect and control a running broker.
+
+The broker needs an HTTP listener, as in `pybroker --http 9883`. The address
+and token come from --config or from PYBROKER_HTTP_LISTEN and PYBROKER_HTTP_TOKEN.
+
+examples:
+  pybroker ctl clients sensor
+  pybroker ctl retained 'plant/#' --json
+  pybroker ctl explain --client display-1 --topic plant/line1/temperature
+  pybroker ctl --url https://broker.example:9883 reload
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import unicodedata
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from broker.config import load
+from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
+from broker.errors import ConfigError
+
+if TYPE_CHECKING:
+    from broker.admin.remote import RemoteBroker
+
+MAX_COLUMN_WIDTH = 60
+LOOPBACK_FOR_WILDCARD = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
+
+# The summary and the columns of each list.
+LISTS = {
+    "clients": (
+        "list the connected clients",
+        "client_id user_name address protocol subscriptions queued in_flight dropped",
+    ),
+    "sessions": (
+        "list the sessions, including offline ones",
+        "client_id user_name connected subscriptions queued expires_in",
+    ),
+    "subscriptions": ("list the subscriptions", "client_id filter qos"),
+    "retained": ("list the retained messages", "topic qos size payload"),
+    "queues": ("list the queues and their lag", "name messages bytes consumers lag"),
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    actions = parser.add_subparsers(title="actions", metavar="ACTION", dest="action", required=True)
+
+    def add_action(name: str, summary: str, perform: object) -> argparse.ArgumentParser:
+        action: argparse.ArgumentParser = actions.add_parser(name, help=summary, description=summary)
+        action.set_defaults(perform=perform)
+        return action
+
+    add_action("status", "show the statistics", _status)
+    for name, (summary, _) in LISTS.items():
+        add = add_action(name, summary, _list).add_argument
+        if name == "retained":
+            add("filter", metavar="FILTER", nargs="?", default="", help="a topic filter")
+        else:
+            add("search", metavar="TEXT", nargs="?", default="", help="list only entries that contain this")
+        if name == "subscriptions":
+            add("--client", metavar="ID", default="", help="list only those of this client")
+        add("--limit", metavar="N", type=_count, help="stop after this many entries")
+    add = add_action("disconnect", "close a client's connection", _disconnect).add_argument
+    add("client", metavar="ID", help="the client ID")
+    add("--delete-session", action="store_true", help="also delete its subscriptions and queued messages")
+    add = add_action("explain", "say why a client does or does not get a topic", _explain).add_argument
+    add("--client", metavar="ID", required=True, help="the client ID")
+    add("--topic", required=True, help="the topic name")
+    add("--qos", type=int, choices=(0, 1, 2), default=1, help="the publisher's QoS (default: 1)")
+    add("--size", metavar="BYTES", type=_count, default=0, help="the size of the payload")
+    add_action("reload", "read passwords, access rules and certificates again", _reload)
+
+    for each in (parser, *actions.choices.values()):  # accept these before and after the action
+        add = each.add_argument_group("common options", argument_default=argparse.SUPPRESS).add_argument
+        add("--url", help=f"URL, HOST:PORT or port (default: http.listen, or port {DEFAULT_HTTP_PORT})")
+        add("-c", "--config", metavar="FILE", help="read http.listen and http.token from this file")
+        add("--cafile", metavar="FILE", help="the certificate authority of an https:// URL")
+        add("--json", action="store_true", help="print JSON instead of text")
+    parser.set_defaults(url="", config=None, cafile=None, json=False)
+
+
+def _count(text: str) -> int:
+    if not text.isdecimal() or len(text) > 9:
+        raise argparse.ArgumentTypeError(f"expected a whole number below one billion, got {text!r}")
+    return int(text)
+
+
+def run(args: argparse.Namespace) -> int:
+    from broker.admin.remote import RemoteBroker  # every command imports this module
+
+    settings = load(args.config).http
+    url = args.url if "://" in args.url else _url_of(args.url or settings.listen or str(DEFAULT_HTTP_PORT))
+    with closing(RemoteBroker(url, settings.token, args.cafile)) as broker:
+        value, lines = args.perform(broker, args)
+    print(json.dumps(value, indent=2) if args.json else "\n".join(map(_escape, lines)))
+    return 0
+
+
+def _url_of(listen: str) -> str:
+    try:
+        address = parse_http_address(listen)
+    except ValueError as error:
+        raise ConfigError(f"--url must be {error}") from None
+    return str(replace(address, host=LOOPBACK_FOR_WILDCARD.get(address.host, address.host)))
+
+
+# ---- actions, which return their result as a JSON value and as lines of text
+
+Output = tuple[Any, list[str]]
+
+
+def _status(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    status = broker.call("GET", "/status")
+    values = {"state": status["problem"] or "ready", **status["values"]}
+    rows = [{"name": name, "value": value} for name, value in values.items()]
+    return status, _table(rows, ["name", "value"])
+
+
+def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    columns = LISTS[args.action][1].split()
+    query = {name: getattr(args, name) for name in ("search", "filter", "client") if name in args}
+    items = list(islice(broker.items(f"/{args.action}", **query), args.limit))
+    items.sort(key=lambda item: item[columns[0]])
+    return items, [] if args.json else _table(items, columns)
+
+
+def _disconnect(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    kind = "sessions" if args.delete_session else "clients"
+    broker.call("DELETE", f"/{kind}/{quote(args.client, safe='', errors='surrogateescape')}")
+    done = "deleted the session of" if args.delete_session else "disconnected"
+    return {"client_id": args.client, "session_deleted": args.delete_session}, [f"{done} {args.client}"]
+
+
+def _explain(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    result = broker.call(
+        "GET", "/explain", client=args.client, topic=args.topic, qos=args.qos, size=args.size
+    )
+    lines = [result["summary"]]
+    for finding in result["findings"]:
+        lines.append(f"  {finding['level']:9}{finding['text']}")
+        if finding["advice"]:
+            lines.append(f"  {'':9}Fix: {finding['advice']}")
+    return result, lines
+
+
+def _reload(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    return broker.call("POST", "/reload"), ["reloaded"]
+
+
+# ---- tables
+
+
+def _table(items: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> list[str]:
+    rows = [[column.upper() for column in columns]]
+    rows += [[_cell(item, column) for column in columns] for item in items]
+    widths = [min(MAX_COLUMN_WIDTH, max(map(_width, cells))) for cells in zip(*rows, strict=True)]
+    return ["  ".join(map(_pad, row, widths)).rstrip() for row in rows]
+
+
+def _cell(item: Mapping[str, Any], column: str) -> str:
+    value = item[column]
+    if value is None:
+        return "-"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if column == "payload":
+        prefix = "base64:" if item["encoding"] == "base64" else ""
+        value = prefix + value[:MAX_COLUMN_WIDTH] + ("..." if len(value) > MAX_COLUMN_WIDTH else "")
+    return _escape(str(value))
+
+
+def _escape(text: str) -> str:
+    """Keep a client's text from controlling the terminal or forging a row."""
+    if text.isprintable():
+        return text
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+
+
+def _width(text: str) -> int:
+    wide = 0 if text.isascii() else sum(unicodedata.east_asian_width(each) in "WF" for each in text)
+    return len(text) + wide
+
+
+def _pad(text: str, width: int) -> str:
+    return text + " " * (width - _width(text))

@@ -1,0 +1,56 @@
+"""The [http] section."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+from broker.config.schema import BadSetting, Like, Resolver, Section
+from broker.errors import ConfigError
+from broker.transport.listen import Address, parse_address
+
+DEFAULT_HTTP_PORT = 9883
+
+
+def parse_http_address(text: str) -> Address:
+    """Parse a port on loopback, HOST:PORT, or an http:// or https:// URL. Raise ValueError."""
+    scheme, _, authority = text.rpartition("://")
+    authority = authority.removesuffix("/")
+    scheme = scheme.lower() or "http"
+    if authority.isdecimal():
+        authority = f"127.0.0.1:{authority}"
+    elif authority and ":" not in authority.rpartition("]")[2]:
+        authority += f":{DEFAULT_HTTP_PORT}"
+    if scheme in ("http", "https") and authority and not authority.endswith(":"):
+        try:
+            return replace(parse_address(f"tcp://{authority}"), scheme=scheme, path="")
+        except ConfigError:
+            pass
+    raise ValueError('a port, "HOST:PORT", or an http:// or https:// URL without a path')
+
+
+def _resolve_address(text: str, folder: str) -> str:
+    return text and str(parse_http_address(text))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Http(Section):
+    """The dashboard, metrics and admin API. See [operations.md](operations.md)."""
+
+    listen: Annotated[str, Resolver(_resolve_address)] = ""
+    """A port on loopback, `HOST:PORT`, or an `http://` or `https://` URL. Empty disables the listener. The
+    flag `--http` sets this."""
+    token: Annotated[str, Like(r"([!-~]{16,})?", "16 or more ASCII characters without spaces")] = field(
+        default="", repr=False
+    )
+    """The bearer token that grants full access. Without one, only direct loopback requests are served."""
+    trust_loopback: bool = True
+    """Serve direct loopback requests without the token. Disable this behind a proxy or on a shared host."""
+
+    @property
+    def encrypted(self) -> bool:
+        return self.listen.startswith("https:")
+
+    def validate(self) -> None:
+        if self.listen and not self.trust_loopback and not self.token:
+            raise BadSetting("http.trust_loopback", False, "true, or http.token must be set")

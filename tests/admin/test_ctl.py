@@ -1,0 +1,102 @@
+import json
+import socket
+import subprocess
+import sys
+
+import pytest
+import trustme
+
+from broker import Config, ConfigError, Http
+from broker.cli.main import main
+from tests.admin.support import TOKEN
+from tests.end_to_end.process import daemon
+
+
+@pytest.fixture
+def ctl(capsys):
+    def ctl(url, *words, status=0):
+        assert main(["ctl", "--url", str(url), *map(str, words)]) == status
+        captured = capsys.readouterr()
+        return captured.err if status else captured.out
+
+    return ctl
+
+
+def test_actions(site, ctl):
+    port = site.http_port
+    site.connect("b/1", "$queue/jobs")
+    site.connect("a", "x/+", qos=0)
+    site.publish("$queue/jobs", qos=1)
+    site.publish_all((f"t/{number}" for number in range(600)), "\x1b[2J\nü", retain=True)
+    assert ctl(port, "subscriptions").splitlines() == [
+        "CLIENT_ID  FILTER       QOS",
+        "a          x/+          0",
+        "b/1        $queue/jobs  1",
+    ]
+    assert ctl(port, "retained", "t/7").splitlines()[1:] == [r"t/7    0    7     \x1b[2J\nü"]
+    assert len(json.loads(ctl(port, "retained", "--json"))) == 600
+    assert len(json.loads(ctl(port, "--json", "retained", "--limit", 3))) == 3
+    assert ctl(port, "queues", "jobs").split()[-2:] == ["1", "1"]
+    explanation = ctl(port, "explain", "--client", "a", "--topic", "y")
+    assert "does not receive" in explanation and "Fix: Subscribe to 'y'" in explanation
+    assert ctl(port, "disconnect", "b/1") == "disconnected b/1\n"
+    assert ctl(port, "disconnect", "b/1", status=1) == "pybroker: there is no connected client 'b/1'\n"
+    assert "b/1" not in ctl(port, "clients") and "b/1" in ctl(port, "sessions")
+    ctl(port, "disconnect", "b/1", "--delete-session")
+    assert "b/1" not in ctl(port, "sessions")
+
+
+def test_https_with_a_token_and_a_renewed_certificate(start, ctl, tmp_path, capsys):
+    def issue(name):
+        authority = trustme.CA()
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "pem")
+        authority.cert_pem.write_to_path(tmp_path / name)
+        return f"--cafile={tmp_path / name}"
+
+    old = issue("old")
+    secure = [f"tls.certificate={tmp_path / 'pem'}", f"http.token={TOKEN}", "http.trust_loopback=false"]
+    url = start("http.listen=https://127.0.0.1:0", *secure).broker.http_address
+    config = tmp_path / "broker.toml"
+    config.write_text(f'tls.certificate = "pem"\n[http]\nlisten = "{url}"\ntoken = "{TOKEN}"\n')
+    assert "PYBROKER_HTTP_TOKEN" in ctl(url, old, "status", status=1)
+    new = issue("new")
+    assert ctl(url, old, "-c", config, "reload") == "reloaded\n"
+    assert "cannot verify" in ctl(url, old, "status", status=1)
+    assert main(["-c", str(config), "ctl", "status", new]) == 0
+    assert "ready" in capsys.readouterr().out
+
+
+def test_wrong_addresses(site, ctl):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        assert "--http" in ctl(unused.getsockname()[1], "clients", status=1)
+    assert "cannot reach" in ctl(site.port(), "clients", status=1)
+    assert "invalid URL" in ctl(site.url(), "clients", status=2)
+
+
+def test_daemon_prints_the_dashboard_address(ctl):
+    with daemon("-p", "0", "--http", "0") as running:
+        url = running.until(running.out, r"^dashboard at (\S+)")[1]
+        assert json.loads(ctl(url, "status", "--json"))["problem"] is None
+        with daemon("-p", "0", "--http", url) as second:
+            status, _, errors = second.end()
+    assert status == 1 and "another address with --http" in errors
+
+
+def test_admin_package_is_not_imported_by_default():
+    program = (
+        "import sys, broker, broker.cli.main as cli; cli.parse_arguments([]); broker.Broker();"
+        "sys.exit('broker.admin' in sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_settings():
+    for given, expected in {"80": "127.0.0.1:80", "[::1]": "[::1]:9883", "HTTP://*:1/": "*:1"}.items():
+        assert Http(listen=given).listen == f"http://{expected}"
+    for bad in ("tcp://a:1", "http://", ":", "70000", "http://a:1/path", "https://localhost:1"):
+        with pytest.raises(ConfigError, match=r"http\.listen"):
+            Config(http=Http(listen=bad))
+    with pytest.raises(ConfigError, match="16 or more") as caught:
+        Http(token="hunter2")
+    assert "hunter2" not in str(caught.value)

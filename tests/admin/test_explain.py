@@ -1,0 +1,93 @@
+import pytest
+
+from broker import HookBase
+from broker.packet.packets import Publish
+
+
+def explain(site, topic, **query):
+    """Return the verdict, and the text of each finding other than "ok" by its code."""
+    result = site.get("explain", client="c", topic=topic, **query)
+    findings = [each for each in result["findings"] if each["level"] != "ok"]
+    assert all(each["advice"] for each in findings)
+    return result["verdict"], {each["code"]: each["text"] for each in findings}
+
+
+class HideSecrets(HookBase):
+    def can_read(self, client_id, topic_name):
+        return topic_name != "secret"
+
+
+@pytest.mark.parametrize(
+    ("topic_filter", "options", "topic", "verdict", "codes"),
+    [
+        ("a/+", {}, "a/b", "yes", []),
+        ("a/+", {}, "b", "no", ["no_matching_filter"]),
+        ("#", {}, "secret", "no", ["not_authorized"]),
+        ("a", {"offline": True}, "a", "later", ["offline"]),
+        ("a", {"offline": True, "qos": 0}, "a", "no", ["offline"]),
+        ("a", {"maximum_packet_size": 209}, "a", "yes", []),
+        ("a", {"maximum_packet_size": 208}, "a", "no", ["packet_too_large"]),
+        ("$share/g/a", {}, "a", "yes", ["shared"]),
+        ("$stream/@earliest/a", {}, "a", "yes", []),
+        ("$queue/jobs", {"offline": True}, "$queue/jobs", "later", ["offline"]),
+    ],
+)
+def test_verdict_predicts_the_delivery(start, topic_filter, options, topic, verdict, codes):
+    site = start(hooks=[HideSecrets()])
+    peer = site.connect("c", topic_filter, **options)
+    actual, findings = explain(site, topic, size=200)
+    assert (actual, list(findings)) == (verdict, codes)
+    site.publish(topic, bytes(200), qos=1)
+    if options.get("offline"):
+        peer = site.connect("c")
+    site.run(peer.expect_nothing() if verdict == "no" else peer.expect(Publish))
+
+
+def test_unknown_client_and_near_misses(site):
+    assert "no_session" in explain(site, "a")[1]
+    site.connect("c", "Room/+", "/hall", "+/uptime", "garden")
+    hints = {"room/1": "case", "hall": "slashes", "$SYS/uptime": "begin with $", "garden/a": "further levels"}
+    for topic, hint in hints.items():
+        assert hint in explain(site, topic)[1]["no_matching_filter"]
+
+
+def test_slow_client_then_full_queue(start):
+    site = start("limits.maximum_queued_messages=2")
+    site.connect("c", "a", receive_maximum=1)
+    site.publish_all("aa", qos=1)
+    verdict, findings = explain(site, "a")
+    assert verdict == "later" and "1 message unacknowledged and 1 queued" in findings["slow_client"]
+    site.publish("a", qos=1)
+    verdict, findings = explain(site, "a")
+    assert verdict == "no" and "limits.maximum_queued_messages = 2" in findings["queue_full"]
+
+
+def test_earlier_drops_are_reported(site):
+    site.connect("c", "#", offline=True)
+    site.publish_all("aa", qos=1, properties={"message_expiry_interval": 30})
+    site.advance(60)
+    site.connect("c", maximum_packet_size=200)
+    site.publish("a", bytes(300))
+    verdict, findings = explain(site, "a")
+    assert (verdict, list(findings)) == ("yes", ["expired", "packet_too_large"])
+    assert "2 messages" in findings["expired"]
+    assert explain(site, "b") == ("yes", {})
+
+
+def test_acl_and_reload(start, tmp_path):
+    acl = tmp_path / "acl"
+    acl.write_text("topic read other\n")
+    site = start(f"acl.file={acl}")
+    site.connect("c", "#")
+    site.run(site.connect("writer").publish("a", qos=1))
+    verdict, findings = explain(site, "a")
+    assert (verdict, list(findings)) == ("no", ["not_authorized", "refused"])
+    assert "'writer'" in findings["refused"]
+
+    acl.write_text("topic read a\nnonsense\n")
+    status, body = site.request("POST", "reload")
+    assert status == 422 and str(acl) in body["error"]
+    assert explain(site, "a")[0] == "no"
+    acl.write_text("topic read a\n")
+    assert site.request("POST", "reload")[0] == 200
+    assert explain(site, "a")[0] == "yes"
