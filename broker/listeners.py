@@ -92,6 +92,7 @@ class Listeners(Service):
             engine=config.transport.engine,
             turn=self._core.loop_iteration,
             ssl_context=partial(self._contexts.__getitem__, settings.tls),
+            paced_accept=settings.auth.enabled,
             handshake_timeout=settings.tls.handshake_timeout,
             websocket_origins=config.websocket.origins,
             websocket_require_subprotocol=config.websocket.require_subprotocol,

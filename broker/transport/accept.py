@@ -14,12 +14,14 @@ import selectors
 import socket
 import threading
 from collections.abc import Callable
+from time import monotonic
 from typing import Any
 
 from broker import system
 from broker.log_limiter import LogLimiter
 
 ACCEPT_BATCH = 64  # connections accepted from one socket in one iteration of the loop
+MIN_PACED_RATE = 1000  # connections a second that a paced Acceptor takes although the loop is busy
 RETRY_SECONDS = 1.0
 RESERVED_DESCRIPTORS = 64  # for the store, the message log and hooks; at most a quarter of the limit
 # Besides ConnectionError, accept() reports these for one connection that failed while it was waiting.
@@ -27,16 +29,28 @@ PEER_ERRNOS = (errno.ENOTCONN, errno.EPROTO, errno.ETIMEDOUT, errno.EHOSTUNREACH
 
 
 class Acceptor:
-    """Calls `on_accept(family, descriptor, peer_name)` for each connection to *sock*, until it is closed."""
+    """Calls `on_accept(family, descriptor, peer_name)` for each connection to *sock*, until it is closed.
+
+    If *paced*, a burst is spread over many iterations of the loop, so that the work of its logins does not
+    hold up the messages of other clients.
+    """
 
     def __init__(
-        self, sock: socket.socket, url: str, on_accept: Callable[[int, int, Any], None], log: LogLimiter
+        self,
+        sock: socket.socket,
+        url: str,
+        on_accept: Callable[[int, int, Any], None],
+        log: LogLimiter,
+        paced: bool = False,
     ) -> None:
         self._sock = sock
         self._family = sock.family
         self._url = url
         self._on_accept = on_accept
         self._log = log
+        self._paced = paced
+        self._previous_batch_at = 0.0
+        self._previous_batch_size = 0
         self._highest_descriptor = sock.fileno()
         self._retry: asyncio.TimerHandle | None = None
         self._thread: _ReadinessThread | None = None
@@ -57,12 +71,13 @@ class Acceptor:
 
     def _accept_batch(self, sock: socket.socket) -> None:
         limit = system.descriptor_limit()
-        for _ in range(ACCEPT_BATCH):
+        for _ in range(self._paced_batch_size() if self._paced else ACCEPT_BATCH):
             try:
                 if limit is not None and self._highest_descriptor > limit // 2:
                     self._check_reserve(limit)
                 descriptor, name = accept_from(sock)
             except (BlockingIOError, InterruptedError, ConnectionError):
+                self._previous_batch_size = 0
                 break
             except OSError as error:
                 if error.errno in PEER_ERRNOS:
@@ -74,6 +89,14 @@ class Acceptor:
             self._on_accept(self._family, descriptor, name)
         if self._thread is not None:
             self._thread.watch_once()
+
+    def _paced_batch_size(self) -> int:
+        """Return 1, or more if iterations are slow. It grows by steps, since the loop may have been idle."""
+        now = monotonic()
+        wanted = 1 + int((now - self._previous_batch_at) * MIN_PACED_RATE)
+        self._previous_batch_at = now
+        self._previous_batch_size = min(wanted, self._previous_batch_size + 1, ACCEPT_BATCH)
+        return self._previous_batch_size
 
     def _check_reserve(self, limit: int) -> None:
         """Raise OSError if the next connection would take a reserved descriptor.

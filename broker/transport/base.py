@@ -331,6 +331,7 @@ class TransportOptions:
     # A function is called for each connection, so that a reload can replace the context.
     ssl_context: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None
     backlog: int = 1024
+    paced_accept: bool = False  # see Acceptor
     handshake_timeout: float = 10.0  # seconds for TLS, and again for the HTTP upgrade
     maximum_handshakes: int = 10_000  # TLS and HTTP upgrades under way at once, per listener
     linger: float = 1.0  # seconds from close() to the end, whatever the peer does

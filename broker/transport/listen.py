@@ -248,7 +248,9 @@ class SocketListener:
                 loop, options, plain = asyncio.get_running_loop(), self._options, self._prepare is None
                 self._poll = Poll(loop, self._peer, options.linger, options.turn, long=plain)
             for sock in self._sockets:
-                self._acceptors.append(Acceptor(sock, self.url, self._begin, self._log))
+                self._acceptors.append(
+                    Acceptor(sock, self.url, self._begin, self._log, self._options.paced_accept)
+                )
         except OSError as error:
             await self.stop()
             raise OSError(error.errno, f"cannot listen on {self.url}: {error.strerror or error}") from error
