@@ -125,7 +125,7 @@ def load_tls(config: Config) -> dict[Tls, tuple[ssl.SSLContext, RevocationList]]
 
 def warn_about_unused_tls(config: Config) -> None:
     """Log each plain listener whose operator seems to expect TLS."""
-    has_tls_listener = any(each.encrypted for each in config.listener_settings)
+    has_tls_listener = config.http.encrypted or any(each.encrypted for each in config.listener_settings)
     for each in config.listener_settings:
         is_for_others = has_tls_listener and each.tls == config.tls
         has_files = each.tls.certificate or each.tls.key or each.tls.client_ca

@@ -79,6 +79,8 @@ def _user_warnings(broker: Broker) -> Iterator[str]:
     core = broker._core
     if broker.config.acl.file and not (core.access.verifies_names or core.hooks.authenticates):
         yield "nothing verifies user names, so a client can claim any in acl.file; set auth.password_file"
+    if core.access.verifies_names and broker.config.http.listen and broker.config.http.trust_loopback:
+        yield "local users need no login for the admin API; set http.token and http.trust_loopback = false"
     users: frozenset[str] = frozenset()
     for auth, authenticator in broker._service(Listeners).authenticators.items():
         assert isinstance(authenticator, Authenticator)

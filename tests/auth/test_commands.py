@@ -86,6 +86,7 @@ def test_concurrent_edits_all_apply():
         (PASSWORDS, "fine", "passwords\nconnected clients may publish and subscribe to every topic"),
         (PASSWORDS + 'acl.file = "rules"', "fine", "user 'ann': read 'a/#'"),
         ('auth.http.url = "http://127.0.0.1/?key=hunter2"', "fine", "users that the HTTP callback accepts"),
+        (PASSWORDS + "http.listen = 0", "warning", "need no login for the admin API"),
         ('acl.file = "rules"', "warning", "nothing verifies user names"),
         ('listen = "0.0.0.0:0"\nprotocol.anonymous = "everywhere"', "warning", "admits anonymous clients"),
         (PASSWORDS + 'listen = "0.0.0.0:0"', "warning", "passwords without encryption"),
