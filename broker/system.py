@@ -25,6 +25,7 @@ FilePath = str | os.PathLike[str]
 LOCKED_BYTE_OFFSET = 1 << 20
 # macOS reports an unlimited hard limit but rejects large values. It always accepts the last of these.
 FALLBACK_DESCRIPTOR_LIMITS = (1 << 20, 1 << 16, 24_576, 10_240)
+PREALLOCATED_DESCRIPTORS = 16_384
 
 
 def _optional_module(name: str) -> ModuleType | None:
@@ -209,6 +210,14 @@ def raise_descriptor_limit() -> None:
         with contextlib.suppress(OSError, ValueError):
             _resource.setrlimit(_resource.RLIMIT_NOFILE, (limit, hard))
             return
+
+
+def grow_descriptor_table() -> None:
+    """Make room for many sockets now. Once a process has threads, Linux stalls it at each doubling."""
+    limit = descriptor_limit()
+    if _fcntl is not None and limit is not None:
+        with contextlib.suppress(OSError), open(os.devnull, "rb") as file:
+            os.close(_fcntl.fcntl(file, _fcntl.F_DUPFD, min(limit, PREALLOCATED_DESCRIPTORS) - 1))
 
 
 def _existing_signals(*names: str) -> tuple[signal.Signals, ...]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import errno
+import gc
 import logging
 import os
 import signal
@@ -22,7 +23,13 @@ from collections.abc import Callable
 from broker import Broker, Config, system
 from broker.cli import systemd
 from broker.cli.audit import log_warnings
-from broker.cli.banner import describe_front_ends, describe_listener, describe_store, example_command
+from broker.cli.banner import (
+    describe_front_ends,
+    describe_http,
+    describe_listener,
+    describe_store,
+    example_command,
+)
 from broker.cli.options import add_config_options, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
 
@@ -42,6 +49,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     config = load_config(args)
     system.raise_descriptor_limit()
+    system.grow_descriptor_table()
+    gc.freeze()  # a full collection would otherwise pause all clients to scan the imported modules
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         runner.run(_serve(config, args.config))
     return 0
@@ -75,7 +84,10 @@ async def _serve(config: Config, config_file: str | None) -> None:
     try:
         await broker.start()
     except OSError as error:
-        raise BrokerError(f"{error.strerror or error}{BIND_ADVICE.get(error.errno or 0, '')}") from error
+        advice = BIND_ADVICE.get(error.errno or 0, "")
+        if str(error.strerror).startswith("http.listen"):
+            advice = advice.replace("--listen", "--http")
+        raise BrokerError(f"{error.strerror or error}{advice}") from error
     _stop_on_signal(broker)
     log_warnings(broker, config_file)
     listeners = dict(zip(broker.addresses, config.listener_settings, strict=True))
@@ -83,6 +95,8 @@ async def _serve(config: Config, config_file: str | None) -> None:
         print("listening on", describe_listener(url, broker, settings))
     for line in describe_front_ends(broker.addresses, config):
         print(line)
+    if broker.http_address:
+        print(describe_http(broker.http_address, config))
     print(describe_store(config))
     with_password = [url for url, settings in listeners.items() if settings.auth.enabled]
     print(example_command(broker.addresses, with_password), flush=True)
