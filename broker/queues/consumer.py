@@ -37,6 +37,7 @@ class Member:
     is_draining: bool = False  # unsubscribed, but acknowledgements may still arrive
     mark: int | None = None  # if this offset is skipped, the subscriber is told
     assigned: dict[int, Assignment] = field(default_factory=dict)
+    may_receive: Callable[[str], bool] | None = None  # takes a topic; None if nothing is restricted
 
 
 @dataclass(eq=False, slots=True)
@@ -123,6 +124,8 @@ class Consumer:
 
     def take(self, member: Member) -> Assignment | None:
         """Return the member's next message, or None if there is none yet or its window is full."""
+        if member.may_receive is not None and not member.may_receive(self.log.name):
+            return None  # the records wait for another member, or for the permission to return
         if self._known_oldest != self.log.oldest:
             self.discard_dropped()
         for _ in range(MAX_SKIPS_PER_TAKE):
@@ -140,6 +143,8 @@ class Consumer:
     def retake(self, member: Member, record: Record) -> Assignment | None:
         """Assign a record that a resumed session has in flight. Return None if it must not be resent."""
         self.discard_dropped()
+        if member.may_receive is not None and not member.may_receive(self.log.name):
+            return None
         if record.offset in self._assigned or record.offset not in self.cursor.outstanding:
             return None
         return self._assign(member, record)
@@ -150,9 +155,13 @@ class Consumer:
         earlier = self.cursor.deliver(self.lease, offset) - 1
         dropped = self._backlog.dropped
         built = self._builder.build(record, member.qos, earlier, dropped)
+        is_readable = member.may_receive is None or member.may_receive(built.topic_name)
         if built.expires_at is not None and built.expires_at <= core.clock():
             core.dropped(member.client_id, built, "expired")
             message = None
+        elif not is_readable:
+            core.dropped(member.client_id, built, "not_authorized")
+            message = built if member.target.group else None  # skipping would lose it for the whole group
         elif core.hooks.inspects_delivery:
             built.changed()  # drops the preset encoding, since a hook may modify the message
             message = core.router.apply_delivery_hooks(member.client_id, built)
@@ -166,6 +175,9 @@ class Consumer:
             return None
         assignment = Assignment(self, member, record, message, earlier, dropped, self._generation)
         self._assigned[offset] = member.assigned[offset] = assignment
+        if not is_readable and member.target.group:
+            self.dead_letter(assignment, "not_authorized")
+            return None
         if 0 < self._settings.maximum_deliveries <= earlier and not self._is_stream:
             self.dead_letter(assignment, "maximum_deliveries")
             return None

@@ -29,6 +29,12 @@ class Membership:
         self._waiting: dict[Member, Feed] = {}  # connected members without a consumer
         # Each stream cursor belongs to one subscription, so one lease that never ends serves them all.
         self._stream_lease = Leases("", lambda: 0.0).acquire("")
+        if context.core.router.read_permissions is not None:
+            context.core.router.read_permissions.on_change.append(self._wake_all)
+
+    def _wake_all(self) -> None:
+        for consumer in self._consumers.values():
+            consumer.wake()
 
     def is_reading(self, cursor: Cursor) -> bool:
         return cursor in self._consumers

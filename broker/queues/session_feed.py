@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from functools import partial
 from typing import cast
 
 from broker.errors import ReasonCode
@@ -96,6 +97,9 @@ class SessionFeed(Feed):
             member = SessionMember(
                 target, self.client_id, self.wake, subscription.qos, subscription=subscription
             )
+            permissions = self._context.core.router.read_permissions
+            if permissions is not None:
+                member.may_receive = partial(permissions.allows, self.session)
             self.members[subscription.topic_filter] = member
             self.session.reserve_fixed_bytes(MEMBER_OVERHEAD_BYTES)
         return member
