@@ -14,18 +14,21 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 from pyspark.sql import SparkSession
 
 from spark.gold import live
+from spark.gold.hours import hour_key, period_keys
 from spark.gold.refresh import Gold
 from spark.gold.summary import summary
 from spark.page.document import document
 from spark.page.text import text
 from spark.session import DONE, LOSS, UNREADABLE, Ending, Refused, alone, build, carried_out, pairs
+from spark.storage import Location, locate
+
+__all__ = ["FORMATS", "hour_key", "main", "parser", "report", "run", "written"]
 
 FORMATS = ("table", "json", "html")
 
@@ -38,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(prog="spark.report", description="Gold tables, their audit, and a report.")
     add = made.add_argument
-    add("--out", type=Path, required=True, help="folder of the tables")
+    add("--out", required=True, help="folder or URL of the tables")
     add("--since", metavar="TIME", help="ISO 8601, UTC; whole hours")
     add("--until", metavar="TIME", help="to before this time")
     add("--format", choices=FORMATS, default="table", help="default: %(default)s")
@@ -53,42 +56,31 @@ def parser() -> argparse.ArgumentParser:
 
 
 def run(chosen: argparse.Namespace) -> int:
-    since = None if chosen.since is None else hour_key("--since", chosen.since, up=False)
-    until = None if chosen.until is None else hour_key("--until", chosen.until, up=True)
-    if since is not None and until is not None and since >= until:
-        raise Refused(f"--since {chosen.since} is not before --until {chosen.until}")
-    if not (chosen.out / "bronze").is_dir():
-        raise Refused(f"--out {chosen.out}: no tables there; spark.ingest makes them", UNREADABLE)
+    since, until = period_keys(chosen.since, chosen.until)
+    out = locate(chosen.out)
+    if not (out / "bronze").is_dir():
+        raise Refused(f"--out {out}: no tables there; spark.ingest makes them", UNREADABLE)
     if chosen.live:
-        with alone(chosen.out / "_checkpoints" / "report-live"):
+        if not isinstance(out, Path):
+            raise Refused("--live needs tables in a local or mounted folder")
+        with alone(out / "_checkpoints" / "report-live"):
             session = build("spark.report", chosen.master, pairs(chosen.conf))
             times = {"trigger": None if chosen.once else chosen.trigger, "watermark": chosen.watermark}
-            return live.run(session, chosen.out, Ending().listen(), **times)
+            return live.run(session, out, Ending().listen(), **times)
     conf = pairs(chosen.conf)
-    with alone(chosen.out / "_checkpoints" / "report"), ExitStack() as at_end:
+    with ExitStack() as at_end:
 
         def built() -> SparkSession:
             made = build("spark.report", chosen.master, conf)
             at_end.callback(made.stop)
             return made
 
-        return report(built, chosen.out, since, until, chosen.format, chosen.output)
-
-
-def hour_key(flag: str, given: str, up: bool) -> str:
-    """The hour of a time; *up*: the first that begins at it or after."""
-    try:
-        moment = datetime.fromisoformat(given)
-    except ValueError as error:
-        raise Refused(f"{flag} {given!r} is no time: write 2026-11-27T21:00") from error
-    moment = moment.replace(tzinfo=moment.tzinfo or UTC).astimezone(UTC)
-    whole = moment.replace(minute=0, second=0, microsecond=0)
-    return (whole + timedelta(hours=1) if up and whole < moment else whole).strftime("%Y-%m-%dT%H")
+        return report(built, out, since, until, chosen.format, chosen.output)
 
 
 def report(
     session: Callable[[], SparkSession],
-    out: Path,
+    out: Location,
     since: str | None,
     until: str | None,
     format: str,
@@ -97,13 +89,17 @@ def report(
     """*session* is asked for one where gold is not up to date."""
     began = time.monotonic()
     gold = Gold(session, out)
-    gold.refresh(since, until)
-    made = summary(gold, since, until)
+    with alone(out / "_checkpoints" / "report"):
+        gold.refresh(since, until)
+        made = summary(gold, since, until)
     shown = written(made, format)
     if output is None:
         sys.stdout.write(shown)
     else:
-        output.write_text(shown, "utf-8")
+        try:
+            output.write_text(shown, "utf-8")
+        except OSError as error:
+            raise Refused(f"cannot write the report: {error}") from error
     spent = time.monotonic() - began
     state = "OK" if gold.ok else "FAILED"
     print(f"{len(gold.computed)} hours computed in {spent:.1f} s, audit {state}", file=sys.stderr, flush=True)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-from pyarrow import parquet
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
+
+from spark.gold.rows import write_table
+from spark.storage import Location
 
 SHIFT = 15
 BITS = 1 << SHIFT  # offsets of one bitmap
@@ -70,16 +71,9 @@ def bits_of(row: Mapping[str, Any]) -> int:
     return ((1 << length) - 1) << int(row["first"] - row["block"] * BITS)
 
 
-def write(path: Path, books: Iterable[Account]) -> None:
+def write(path: Location, books: Iterable[Account]) -> None:
     """The table of one file, replaced as a whole."""
-    table = pa.Table.from_pylist([account.row() for account in books], ROW)
-    path.mkdir(parents=True, exist_ok=True)
-    part = path / ".part"
-    parquet.write_table(table, part, compression="zstd")
-    for old in path.glob("part-*"):
-        if old.name != FILE:
-            old.unlink()
-    part.replace(path / FILE)
+    write_table(path, pa.Table.from_pylist([account.row() for account in books], ROW))
 
 
 @dataclass(slots=True)
@@ -122,7 +116,6 @@ NAMES = (
 TYPES = {"kind": pa.string(), "node": pa.string(), "ok": pa.bool_()}
 RANGE = pa.struct({"first": pa.int64(), "last": pa.int64()})
 ROW = pa.schema({name: TYPES.get(name, pa.int64()) for name in NAMES} | {"missing_ranges": pa.list_(RANGE)})
-FILE = "part-00000.parquet"
 
 
 def accounts(

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
-from pathlib import Path
 from typing import Any
 
+from spark.session import Refused
+from spark.storage import Location, write_whole
 from spark.tables import Hour, Table, hour_in
 
-VERSION = 1  # of what the tables of gold have: another number computes all of them again
+VERSION = 2  # of what the tables of gold have: another number computes all of them again
 Marks = dict[str, dict[str, str]]  # {source: {hour: digest of file names}}
 
 
@@ -26,6 +27,26 @@ def key_of(hour: Hour) -> str:
 def hour_of(key: str) -> Hour:
     date, _, hour = key.partition("T")
     return date, int(hour)
+
+
+def hour_key(flag: str, given: str, up: bool) -> str:
+    """The hour of a time; *up*: the first that begins at it or after."""
+    try:
+        moment = datetime.fromisoformat(given)
+    except ValueError as error:
+        raise Refused(f"{flag} {given!r} is no time: write 2026-11-27T21:00") from error
+    moment = moment.replace(tzinfo=moment.tzinfo or UTC).astimezone(UTC)
+    whole = moment.replace(minute=0, second=0, microsecond=0)
+    return (whole + timedelta(hours=1) if up and whole < moment else whole).strftime("%Y-%m-%dT%H")
+
+
+def period_keys(since: str | None, until: str | None) -> tuple[str | None, str | None]:
+    """Round --since and --until outwards to whole hours. Raise Refused."""
+    first = None if since is None else hour_key("--since", since, up=False)
+    stop = None if until is None else hour_key("--until", until, up=True)
+    if first is not None and stop is not None and first >= stop:
+        raise Refused(f"--since {since} is not before --until {until}")
+    return first, stop
 
 
 def marks(table: Table) -> dict[str, str]:
@@ -39,7 +60,7 @@ def marks(table: Table) -> dict[str, str]:
     return {hour: sha256("\n".join(sorted(files)).encode()).hexdigest()[:16] for hour, files in names.items()}
 
 
-def read_marks(path: Path) -> Marks:
+def read_marks(path: Location) -> Marks:
     """Nothing where there is no such file, or where it is of another VERSION."""
     try:
         raw = json.loads(path.read_text("utf-8"))
@@ -48,10 +69,8 @@ def read_marks(path: Path) -> Marks:
         return {}
 
 
-def write_marks(path: Path, made_from: Marks) -> None:
-    part = path.with_suffix(".part")
-    part.write_text(json.dumps({"version": VERSION, "sources": made_from}, sort_keys=True, indent=1), "utf-8")
-    part.replace(path)
+def write_marks(path: Location, made_from: Marks) -> None:
+    write_whole(path, json.dumps({"version": VERSION, "sources": made_from}, sort_keys=True, indent=1))
 
 
 def touched(old: Mapping[str, str], new: Mapping[str, str]) -> set[str]:

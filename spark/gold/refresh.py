@@ -1,6 +1,7 @@
 """Computes the tables of gold for the hours that changed, and the books of the audit.
 
     OUT/gold/rates, topic_hours, client_hours, top, latency, drops, late, blocks    by date and hour
+    OUT/gold/decoding, unmatched, series                                            by date and hour
     OUT/gold/topics, clients                                                        by date
     OUT/gold/audit                                                                  one file
 
@@ -10,20 +11,26 @@ bytes, and what comes late changes the hour that it belongs to and no other.
 
 from __future__ import annotations
 
-import shutil
+import json
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
+from typing import Any
 
+import pyarrow.compute as pc
+from pyarrow import parquet
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.pandas.types import from_arrow_schema
 
-from spark.gold import audit, delivery, traffic
+from spark.gold import audit, decoding, delivery, traffic
 from spark.gold.hours import (
     Marks,
     after,
     before,
     condition,
     days_of,
+    hour_of,
+    key_of,
     marks,
     of_days,
     read_marks,
@@ -31,9 +38,15 @@ from spark.gold.hours import (
     within,
     write_marks,
 )
-from spark.gold.rows import rows
+from spark.gold.rows import rows, write_table
 from spark.schema import KINDS, Column
-from spark.tables import bronze, open_table
+from spark.silver.progress import Offsets, reached
+from spark.silver.scan import files_by_hour
+from spark.silver.staging import POINTS_TABLE, QUARANTINE_TABLE, SHARED_TABLES, UNMATCHED_TABLE
+from spark.silver.tables import has_current_format, points_table, rules_in, version_folders
+from spark.storage import Location, hadoop_path, remove_tree
+from spark.tables import bronze, hour_in, open_table, read_files
+from spark.tasks import run_tasks
 
 HOUR, DAY = ("date", "hour"), ("date",)
 LATE_TYPES = {"received_at": "timestamp", "event_time": "timestamp", "date": "date", "hour": "int"}
@@ -48,9 +61,11 @@ class Gold:
     *session* is asked for one when there is something to compute, and not before: a JVM takes seconds.
     """
 
-    def __init__(self, session: Callable[[], SparkSession], out: Path) -> None:
+    def __init__(self, session: Callable[[], SparkSession], out: Location) -> None:
+        out = out.absolute()  # executors have another working folder
         self._session, self.out, self.path = session, out, out / "gold"
         self.books: list[audit.Account] = []
+        self.balances: dict[str, dict[str, Any]] = {}  # rows of gold/decoding, by hour
         self.computed: set[str] = set()
 
     @cached_property
@@ -59,14 +74,26 @@ class Gold:
 
     @property
     def ok(self) -> bool:
-        return all(account.ok for account in self.books)
+        return all(account.ok for account in self.books) and all(row["ok"] for row in self.balances.values())
 
-    def read(self, name: str) -> DataFrame | None:
-        """None where it has no rows yet."""
-        found = any((self.path / name).rglob("part-*"))
-        return self.session.read.parquet(str(self.path / name)) if found else None
+    def read(self, name: str, days: set[str] | None = None) -> DataFrame | None:
+        """None where it has no rows yet. Files outside *days* may be left out."""
+        path = self.path / name
+        if isinstance(path, Path):
+            return self.session.read.parquet(hadoop_path(path)) if any(path.rglob("part-*")) else None
+        files = self.files(name) or list(path.glob("part-*"))
+        if days is not None:
+            files = [file for file in files if any(f"date={day}" in file.parts for day in days)]
+        if not files:
+            return None
+        with files[0].open("rb") as stream:
+            fields = from_arrow_schema(parquet.read_schema(stream))
+        parts = HOUR[: len(files[0].relative_to(path).parts) - 1]
+        columns = [Column("", field.name, field.dataType.simpleString()) for field in fields]
+        columns += [Column("", part, LATE_TYPES[part]) for part in parts]
+        return read_files(self.session, files, columns, parts)
 
-    def files(self, name: str) -> list[Path]:
+    def files(self, name: str) -> list[Location]:
         """Of a table by hour or by day; in order of time."""
         path = self.path / name
         return sorted([*path.glob("date=*/part-*"), *path.glob("date=*/hour=*/part-*")])
@@ -74,7 +101,11 @@ class Gold:
     def refresh(self, since: str | None = None, until: str | None = None) -> None:
         """Every hour of the period whose files are not those that gold was made from; then the audit."""
         file = self.path / "_made_from.json"
+        end = reached(points_table(self.out).progress())[2]  # before listing: decode may be running
         old, new = read_marks(file), self.sources()
+        new |= {
+            source: {} for source in old if source.startswith("silver/") and old[source] and source not in new
+        }
         done: Marks = {}
         changed: dict[str, set[str]] = {"messages": set(), "events": set(), "silver": set()}
         for source, hours in new.items():
@@ -85,7 +116,15 @@ class Gold:
             done[source] = kept | {hour: hours[hour] for hour in mine if hour in hours}
         self.computed = set().union(*changed.values())
         self.compute(changed["messages"], changed["events"], changed["silver"])
+        # Messages that were pending may be decoded by now, although the files of their hour were listed.
+        position = json.dumps([end, has_current_format(self.out)], sort_keys=True)
+        pending = old.get("pending", {})
+        stale = within((hour for hour in pending if pending[hour] != position), since, until)
+        balanced = changed["messages"] | changed["silver"] | stale
+        self.of_decoding(balanced, end)
         self.audit()
+        waiting = (hour for hour, row in self.balances.items() if row["pending"])
+        done["pending"] = {hour: position if hour in balanced else pending.get(hour, "") for hour in waiting}
         self.path.mkdir(parents=True, exist_ok=True)
         write_marks(file, done)
 
@@ -103,12 +142,36 @@ class Gold:
     def sources(self) -> Marks:
         tables = [open_table(self.out, f"bronze/{kind}") for kind in KINDS]
         tables += [open_table(self.out, f"silver/{name}") for name in self.silver_tables()]
+        tables += [open_table(self.out, name) for name in SHARED_TABLES]
         return {table.name: marks(table) for table in tables}
 
     def silver_tables(self) -> list[str]:
-        """`<rule>/schema=<n>` of all wide tables."""
-        found = (self.out / "silver").glob("*/schema=*")
-        return sorted(str(path.relative_to(self.out / "silver")) for path in found)
+        """The tables of all rules, as paths below OUT/silver."""
+        found = []
+        for rule in rules_in(self.out):
+            found += [f"{rule}/schema={number}" for number in version_folders(self.out, rule)] or [rule]
+        return found
+
+    def of_decoding(self, hours: set[str], end: Offsets) -> None:
+        if not hours:
+            return
+        if not has_current_format(self.out):
+            end = {}  # 0.1.0 did not record unmatched messages, so all are pending until the upgrade
+        sources = {
+            "bronze": ["bronze/messages"],
+            "decoded": [f"silver/{name}" for name in self.silver_tables()],
+            "quarantined": [QUARANTINE_TABLE],
+            "unmatched": [UNMATCHED_TABLE],
+            "points": [POINTS_TABLE],
+        }
+        files = {hour_of(key): {role: [] for role in sources} for key in sorted(hours)}
+        for role, names in sources.items():
+            for name in names:
+                for hour, found in files_by_hour(open_table(self.out, name)).items():
+                    if hour in files:
+                        files[hour][role] += found
+        tasks = [partial(decoding.compute_hour, self.path, hour, files[hour], end) for hour in files]
+        run_tasks(self.session, tasks)
 
     def bronze(self, kind: str, where: str) -> DataFrame:
         return bronze(self.session, self.out, kind).filter(where)
@@ -124,8 +187,8 @@ class Gold:
         for each in (minutes, clients, topics):
             each.unpersist()
         self.write("blocks/messages", audit.blocks(mine), HOUR, ("node", "epoch", "block"), hours)
-        if (every := self.read("topic_hours")) is not None:
-            days = days_of(hours)
+        days = days_of(hours)
+        if (every := self.read("topic_hours", days)) is not None:
             self.write("topics", traffic.topics(every.filter(of_days(days))), DAY, ("topic",), days)
 
     def of_events(self, hours: set[str]) -> None:
@@ -136,7 +199,7 @@ class Gold:
     def of_both(self, messages: set[str], events: set[str]) -> None:
         """A dropped delivery looks for its message in its own hour and in those before."""
         days = days_of(messages | events)
-        hours = self.read("client_hours")
+        hours = self.read("client_hours", days)
         if hours is None:
             hours = self.session.createDataFrame([], NO_CLIENT_HOURS)
         clients = traffic.clients(hours.filter(of_days(days)), self.bronze("events", of_days(days)))
@@ -163,13 +226,22 @@ class Gold:
         """One sorted file for each hour or day; an hour of *changed* without rows loses its file."""
         path = self.path / name
         for key in changed if parts == DAY else ():
-            shutil.rmtree(path / f"date={key}", ignore_errors=True)
+            remove_tree(path / f"date={key}")
         for key in changed if parts == HOUR else ():
             date, _, hour = key.partition("T")
-            shutil.rmtree(path / f"date={date}" / f"hour={int(hour)}", ignore_errors=True)
+            remove_tree(path / f"date={date}" / f"hour={int(hour)}")
+        if not isinstance(path, Path):  # the JVM cannot reach it
+            table = rows.toArrow().sort_by([(key, "ascending") for key in keys])
+            for values in table.group_by(list(parts)).aggregate([]).to_pylist():
+                folder, selected = path, table
+                for part in parts:
+                    folder /= f"{part}={values[part]}"
+                    selected = selected.filter(pc.field(part) == values[part])
+                write_table(folder, selected.drop_columns(list(parts)))
+            return
         ordered = rows.repartition(*parts).sortWithinPartitions(*parts, *keys)
         writer = ordered.write.mode("overwrite").option("partitionOverwriteMode", "dynamic")
-        writer.partitionBy(*parts).parquet(str(path))
+        writer.partitionBy(*parts).parquet(hadoop_path(path))
 
     def audit(self) -> None:
         """The books of all nodes and epochs, whatever the period: what is missing may be anywhere."""
@@ -189,3 +261,8 @@ class Gold:
             lost = (row for row in rows(gaps.files(), *places) if row["kind"] == kind)
             self.books += audit.accounts(kind, counts, bad, lost)
         audit.write(self.path / "audit", self.books)
+        self.balances = {
+            key_of(hour_in(file)): row
+            for file in self.files("decoding")
+            for row in rows([file], *decoding.COUNTS, "ok")
+        }

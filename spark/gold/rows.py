@@ -6,33 +6,52 @@ before it reads a row. Memory: one piece of a file, and of groups one row each, 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import uuid
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, date, datetime
-from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import parquet
 
+from spark.storage import Location
+
+FILE = "part-00000.parquet"
 PIECE = 65_536  # rows
 ENOUGH = 1_000_000  # rows that wait to be added up
 
 Order = Sequence[tuple[str, str]]  # (column, "ascending" or "descending") each
+Sums = Sequence[str] | Mapping[str, str]  # columns to add up, or {column: "sum", "min" or "max"}
 Sketches = dict[tuple[Any, ...], dict[int, int]]  # {values of the keys: {bucket: count}}
 
 
-def pieces(files: Iterable[Path], *columns: str) -> Iterator[pa.Table]:
+def pieces(files: Iterable[Location], *columns: str) -> Iterator[pa.Table]:
     """Tables of PIECE rows at most, and of *columns* in this order; of no rows: none."""
     for file in files:
-        with parquet.ParquetFile(file) as opened:
-            for batch in opened.iter_batches(PIECE, columns=list(columns)):
+        with (
+            file.open("rb") as stream,
+            parquet.ParquetFile(stream, coerce_int96_timestamp_unit="us", pre_buffer=False) as opened,
+        ):
+            for batch in opened.iter_batches(PIECE, columns=list(columns), use_threads=False):
                 yield pa.Table.from_batches([batch]).select(columns)
 
 
-def rows(files: Iterable[Path], *columns: str) -> Iterator[dict[str, Any]]:
+def rows(files: Iterable[Location], *columns: str) -> Iterator[dict[str, Any]]:
     for piece in pieces(files, *columns):
         yield from piece.to_pylist()
+
+
+def write_table(folder: Location, table: pa.Table) -> None:
+    """Replace the one file in *folder*."""
+    folder.mkdir(parents=True, exist_ok=True)
+    part = folder / f".{uuid.uuid4()}.part"
+    with part.open("wb") as stream:
+        parquet.write_table(table, stream, compression="zstd")
+    for old in folder.glob("part-*"):
+        if old.name != FILE:
+            old.unlink()
+    part.replace(folder / FILE)
 
 
 def plain(row: dict[str, Any]) -> dict[str, Any]:
@@ -46,7 +65,7 @@ def moment(value: date) -> str:
     return value.isoformat()
 
 
-def added(tables: Iterable[pa.Table], keys: Sequence[str], sums: Sequence[str] = ()) -> list[pa.Table]:
+def added(tables: Iterable[pa.Table], keys: Sequence[str], sums: Sums = ()) -> list[pa.Table]:
     """One table with one row for each value of *keys*, and the sums of *sums*; [] of no tables."""
     waiting: list[pa.Table] = []
     total = 0
@@ -59,9 +78,14 @@ def added(tables: Iterable[pa.Table], keys: Sequence[str], sums: Sequence[str] =
     return [grouped(waiting, keys, sums)] if waiting else []
 
 
-def grouped(tables: Sequence[pa.Table], keys: Sequence[str], sums: Sequence[str]) -> pa.Table:
-    made = pa.concat_tables(tables).group_by(list(keys)).aggregate([(name, "sum") for name in sums])
-    return made.select([*keys, *(f"{name}_sum" for name in sums)]).rename_columns([*keys, *sums])
+def grouped(tables: Sequence[pa.Table], keys: Sequence[str], sums: Sums) -> pa.Table:
+    pairs = list(sums.items()) if isinstance(sums, Mapping) else [(name, "sum") for name in sums]
+    made = (
+        pa.concat_tables(tables, promote_options="permissive")
+        .group_by(list(keys), use_threads=False)
+        .aggregate(pairs)
+    )
+    return made.select([*keys, *map("_".join, pairs)]).rename_columns([*keys, *sums])
 
 
 def sketches(tables: Iterable[pa.Table], keys: Sequence[str], column: str) -> Sketches:

@@ -5,22 +5,25 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from datetime import datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyarrow import parquet
 
+from spark.gold import timeline
+from spark.gold.decoding import COUNTS
 from spark.gold.hours import key_of, within
 from spark.gold.refresh import Gold
 from spark.gold.rows import added, best, moment, pieces, rows, sketches
 from spark.gold.sketch import middle, quantile_of
-from spark.silver.tables import payloads_table
-from spark.tables import hour_in
+from spark.silver.scan import row_groups
+from spark.silver.worker import NUMBER_IN_REASON
+from spark.storage import Location
+from spark.tables import hour_in, open_table
 
 STEPS = (1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440)  # minutes of one point of a plot
 POINTS = 240  # of a plot at most
+DETAILED_MINUTES = 20  # shorter periods get rates with steps of less than a minute
 ROOTS = 6  # of a plot; the others are added up
 LISTED = 12  # rows of a table
 REASONS = 100  # of drops
@@ -32,14 +35,19 @@ PLACE = ("worst_latency", "worst_node", "worst_epoch", "worst_offset", "minute")
 
 
 def summary(gold: Gold, since: str | None, until: str | None) -> dict[str, Any]:
-    """Keys: period, totals, rates, latency, top, sizes, drops, late, clients, dead, quarantine, audit."""
+    """Return the report for a period, as `--format json` prints it."""
     tables = Tables(gold, since, until)
     period = tables.period()
     step = step_of(minutes_of(period))
+    rates = tables.rates(step)
     return {
         "period": {**period, "step_minutes": step},
         "totals": tables.totals(),
-        "rates": tables.rates(step),
+        "rates": rates,
+        "detailed_rates": tables.detailed_rates(period, rates["roots"]),
+        "values": tables.values(period),
+        "unmatched": tables.unmatched(),
+        "decoding": tables.decoding(),
         "latency": tables.latency(step),
         "top": tables.top(),
         "sizes": tables.sizes(),
@@ -73,20 +81,47 @@ class Tables:
     def __init__(self, gold: Gold, since: str | None, until: str | None) -> None:
         self.gold, self.since, self.until = gold, since, until
 
-    def files(self, name: str) -> list[Path]:
+    def files(self, name: str) -> list[Location]:
         """Of whole hours; of a table by day, of every day that the period touches."""
         return [file for file in self.gold.files(name) if self.inside(file)]
 
-    def inside(self, file: Path) -> bool:
-        place = file.relative_to(self.gold.out)
-        if any(part.startswith("hour=") for part in place.parts):
-            return bool(within([key_of(hour_in(place))], self.since, self.until))
+    def inside(self, file: Location) -> bool:
+        if any(part.startswith("hour=") for part in file.parts[-3:]):
+            return bool(within([key_of(hour_in(file))], self.since, self.until))
         since = None if self.since is None else f"{self.since[:10]}T00"
         return bool(within([f"{day_of(file)}T00"], since, self.until))
 
-    def unread(self) -> list[Path]:
+    def unread(self) -> list[Location]:
         """Files of quarantine/payloads."""
-        return [file for file in payloads_table(self.gold.out).files() if self.inside(file)]
+        return self.source_files("quarantine/payloads")
+
+    def source_files(self, name: str) -> list[Location]:
+        return [file for file in open_table(self.gold.out, name).files() if self.inside(file)]
+
+    def detailed_rates(self, period: dict[str, Any], roots: list[str]) -> dict[str, Any] | None:
+        if not 0 < minutes_of(period) <= DETAILED_MINUTES:
+            return None
+        ends = (timeline.microseconds(period[name]) for name in ENDS)
+        return timeline.detailed_rates(self.source_files("bronze/messages"), *ends, roots)
+
+    def values(self, period: dict[str, Any]) -> dict[str, Any] | None:
+        if period["first"] is None:
+            return None
+        ends = (timeline.microseconds(period[name]) for name in ENDS)
+        return timeline.decoded_values(self.files("series"), self.source_files("silver/points"), *ends)
+
+    def unmatched(self) -> list[dict[str, Any]]:
+        found = added(
+            self.pieces("unmatched", "topic", "messages", "bytes"), ["topic"], ["messages", "bytes"]
+        )
+        return best(found, [("messages", "descending"), ("topic", "ascending")], LISTED)
+
+    def decoding(self) -> dict[str, Any]:
+        """The counts of the period, and all hours that do not balance."""
+        balances = self.gold.balances
+        hours = within(balances, self.since, self.until)
+        counts = {name: sum(balances[hour][name] for hour in hours) for name in COUNTS}
+        return counts | {"failed_hours": sorted(hour for hour, row in balances.items() if not row["ok"])}
 
     def pieces(self, name: str, *columns: str) -> Iterator[pa.Table]:
         return pieces(self.files(name), *columns)
@@ -108,7 +143,7 @@ class Tables:
         found["publishers"] = self.distinct("client_hours", "client_id")
         drops = self.pieces("drops", "count")
         found["dropped"] = sum(pc.sum(piece["count"]).as_py() or 0 for piece in drops)
-        found["quarantined"] = sum(parquet.read_metadata(file).num_rows for file in self.unread())
+        found["quarantined"] = sum(group.rows for group in row_groups(self.unread(), ()))
         return found
 
     def distinct(self, table: str, column: str) -> int:
@@ -209,9 +244,9 @@ class Tables:
         order = [("trouble", "descending"), ("connections", "descending"), ("client_id", "ascending")]
 
         def troubled(found: pa.Table) -> pa.Table:
-            found = found.filter((pc.field("connections") + pc.field("refused")) > 0)
             trouble = pc.add(pc.add(found["refused"], found["takeovers"]), found["keep_alive_losses"])
-            return found.append_column("trouble", trouble)
+            found = found.append_column("trouble", trouble)
+            return found.filter((pc.field("trouble") > 0) | (pc.field("connections") > 1))
 
         every = added(self.pieces("clients", "client_id", *names), ["client_id"], names)
         listed = best(map(troubled, every), order, LISTED)
@@ -221,7 +256,7 @@ class Tables:
         """The newest first: of each day, which is in the name of a file's folder."""
         names = ("topic", "messages", "last", "mean_gap", "largest_gap")
         order = [("messages", "descending"), ("topic", "ascending")]
-        days: dict[str, list[Path]] = {}
+        days: dict[str, list[Location]] = {}
         for file in self.files("topics"):
             days.setdefault(day_of(file), []).append(file)
         found: list[dict[str, Any]] = []
@@ -242,12 +277,12 @@ class Tables:
         return best(found, order, LISTED)
 
 
-def day_of(file: Path) -> str:
+def day_of(file: Location) -> str:
     return file.parent.name.removeprefix("date=")
 
 
 def of_reasons(piece: pa.Table) -> pa.Table:
-    reason = pc.replace_substring_regex(piece["reason"], r"[0-9]+", "n")
+    reason = pc.replace_substring_regex(piece["reason"], NUMBER_IN_REASON, r"\1n")
     return pa.table(
         {"rule": piece["rule"], "reason": reason, "count": pa.array([1] * len(piece), pa.int64())}
     )

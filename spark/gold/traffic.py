@@ -14,6 +14,7 @@ from spark.gold.sketch import merged, quantiles, sketches
 HOUR = ("date", "hour")
 TOP = 20  # of each ranking
 DEAD_AFTER = 10  # times the usual gap
+MIN_SILENCE_SECONDS = 300
 MANY = 3  # messages before a topic has a usual gap
 ENDS = ("ended", "expired", "taken_over")
 
@@ -93,7 +94,8 @@ def gap_seconds(start: Column, end: Column) -> Column:
 def topics(hours: DataFrame) -> DataFrame:
     """From `topic_hours`: one row for each (day, topic).
 
-    `dead`: silent at the end of the day's data for DEAD_AFTER times its mean gap.
+    `dead`: silent at the end of the day's data for DEAD_AFTER times its mean gap, twice its largest gap,
+    and MIN_SILENCE_SECONDS.
     """
     keys = ("date", "topic")
     before = F.lag("last").over(Window.partitionBy(*keys).orderBy("hour"))
@@ -113,7 +115,8 @@ def topics(hours: DataFrame) -> DataFrame:
     days = days.join(merged(hours, keys, "size_sketch"), [*keys])
     newest = hours.groupBy("date").agg(F.max("last").alias("newest"))
     silent = gap_seconds(F.col("last"), F.col("newest"))
-    dead = (F.col("messages") >= MANY) & (silent > DEAD_AFTER * F.col("mean_gap"))
+    limit = F.greatest(DEAD_AFTER * F.col("mean_gap"), 2 * F.col("largest_gap"), F.lit(MIN_SILENCE_SECONDS))
+    dead = (F.col("messages") >= MANY) & (silent > limit)
     days = days.join(F.broadcast(newest), "date").withColumn("dead", dead)
     return days.select("*", *quantiles("size_", "size_sketch")).drop("newest")
 

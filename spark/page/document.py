@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from html import escape
 from pathlib import Path
 from typing import Any
 
 from spark.page import numbers as n
 from spark.page import plots
-from spark.page.text import reason
+from spark.page.series import figure
+from spark.page.text import balance, reason
 
 COLORS = ("c1", "c2", "c3", "c4", "c5", "c6")
 REST = "c7"  # of what is added up as others
@@ -37,9 +39,10 @@ def document(report: dict[str, Any]) -> str:
     title = "Message report"
     when = "No messages in this period"
     if period["first"] is not None:
-        last = n.moment(period["last"])
+        pattern = "%Y-%m-%d %H:%M:%S" if spent(report) < 600 else "%Y-%m-%d %H:%M"
+        last = n.moment(period["last"], pattern)
         same_day = period["first"][:10] == period["last"][:10]
-        when = f"{n.moment(period['first'])} to {last[11:] if same_day else last} UTC"
+        when = f"{n.moment(period['first'], pattern)} to {last[11:] if same_day else last} UTC"
     cards = "".join(part(report) for part in CARDS)
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
@@ -60,10 +63,8 @@ def pill(report: dict[str, Any]) -> str:
 
 
 def foot(report: dict[str, Any]) -> str:
-    return (
-        f"Times are UTC. Percentiles are within 1 % of the value. "
-        f"One point of a plot is {n.seconds(report['period']['step_minutes'] * 60)}."
-    )
+    step = (report.get("detailed_rates") or {}).get("step_seconds", report["period"]["step_minutes"] * 60)
+    return f"Times are UTC. Percentiles are within 1 % of the value. Rates are means over {n.seconds(step)}."
 
 
 def facts(report: dict[str, Any]) -> str:
@@ -76,7 +77,7 @@ def facts(report: dict[str, Any]) -> str:
     found = [
         ("Messages", n.count(totals["messages"]), f"{n.rate(totals['messages'] / seconds)} mean", ""),
         ("Payload", n.size(totals["bytes"]), f"half are under {n.size(report['sizes']['p50'])}", ""),
-        ("Topics", n.count(totals["topics"]), f"{n.count(len(report['dead']))} fell silent", ""),
+        ("Topics", n.count(totals["topics"]), f"{len(report['dead'])} listed as silent", ""),
         ("Publishers", n.count(totals["publishers"]), f"{qos0} at QoS 0", ""),
     ]
     if "delivered" in late:
@@ -98,8 +99,6 @@ def facts(report: dict[str, Any]) -> str:
 
 def spent(report: dict[str, Any]) -> float:
     """Seconds of the period that was measured; one at least."""
-    from datetime import datetime
-
     first, last = (datetime.fromisoformat(report["period"][name]) for name in ("first", "last"))
     return max((last - first).total_seconds(), 1.0)
 
@@ -124,20 +123,18 @@ def empty(text: str) -> str:
 
 def rates(report: dict[str, Any]) -> str:
     """Messages a second, stacked by the first level of the topic."""
-    found, step = report["rates"], report["period"]["step_minutes"]
-    every = filled(found["points"], step, {"messages": {}, "bytes": 0})
+    found, every = report["rates"], rate_points(report)
     title = "Messages a second"
     note = "By the first level of the topic; the height of the whole is the load of the broker."
     if not every:
         return card(title, note, empty("No messages in this period."), wide=True)
     roots = found["roots"]
     colors = [REST if root == OTHERS else COLORS[at % 6] for at, root in enumerate(roots)]
-    seconds = step * 60
     lines = [
-        plots.Line(root, color, [point["messages"].get(root, 0) / seconds for point in every])
+        plots.Line(root, color, [point["messages"].get(root, 0) / point["seconds"] for point in every])
         for root, color in zip(roots, colors, strict=True)
     ]
-    tips = [rate_tip(point, lines, at, seconds) for at, point in enumerate(every)]
+    tips = [rate_tip(point, lines, at, point["seconds"]) for at, point in enumerate(every)]
     scale = plots.linear(max(sum(line.values[at] or 0 for line in lines) for at in range(len(every))))
     labels = plots.times([point["at"] for point in every])
     shapes = plots.areas(lines)
@@ -145,11 +142,56 @@ def rates(report: dict[str, Any]) -> str:
     return card(title, note, keys + plots.plot(title, shapes, scale, n.rate, labels, tips), wide=True)
 
 
-def rate_tip(point: dict[str, Any], lines: Sequence[plots.Line], at: int, seconds: int) -> str:
+def rate_points(report: dict[str, Any]) -> list[dict[str, Any]]:
+    """The points of the main plot, each with the `seconds` of the period that it covers."""
+    if detailed := report.get("detailed_rates"):
+        return [point | {"seconds": detailed["step_seconds"]} for point in detailed["points"]]
+    period = report["period"]
+    points = filled(report["rates"]["points"], period["step_minutes"], {"messages": {}, "bytes": 0})
+    if not points:
+        return []
+    step = period["step_minutes"] * 60
+    first, last = (
+        datetime.fromisoformat(period[end]).replace(tzinfo=UTC).timestamp() for end in ("first", "last")
+    )
+    # A step at the edge that covers only an instant would show one message as a peak.
+    shortest = min(step / 4, spent(report))
+    covered = (min(point["at"] / 1000 + step, last) - max(point["at"] / 1000, first) for point in points)
+    return [point | {"seconds": max(each, shortest)} for point, each in zip(points, covered, strict=True)]
+
+
+def values(report: dict[str, Any]) -> str:
+    title, note = "Decoded values", "Mean and range by time of arrival."
+    found = report.get("values")
+    if not found or not found["series"]:
+        return card(title, note, empty("No numbers were decoded in this period."), wide=True)
+    note += (
+        f" Showing {len(found['series'])} of the {n.count(found['total'])} numeric series in silver/points."
+    )
+    figures = (figure(each, found["at"], color) for each, color in zip(found["series"], COLORS, strict=False))
+    return card(title, note, f'<div class="two">{"".join(figures)}</div>', wide=True)
+
+
+def unmatched(report: dict[str, Any]) -> str:
+    title = "Unmatched topics"
+    note = "The busiest topics without a rule. Add one, then run spark.decode with --redo."
+    if not report.get("unmatched"):
+        return card(title, note, empty("No unmatched topics."), wide=True)
+    columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
+        ("topic", lambda row: n.name(row["topic"], LONG)),
+        ("messages", lambda row: n.count(row["messages"])),
+        ("payload", lambda row: n.size(row["bytes"])),
+    ]
+    return card(title, note, table(report["unmatched"], columns), wide=True)
+
+
+def rate_tip(point: dict[str, Any], lines: Sequence[plots.Line], at: int, seconds: float) -> str:
     rows = [(line.color, n.name(line.name, 30), n.rate(line.values[at])) for line in reversed(lines)]
     rows = [row for row in rows if row[2] != "0/s"]
     total = sum(line.values[at] or 0 for line in lines)
-    head = f"{n.clock(point['at'], '%d %b %H:%M')} · {n.rate(total)} · {n.size(point['bytes'] / seconds)}/s"
+    head = (
+        f"{n.clock(point['at'], '%d %b %H:%M:%S')} · {n.rate(total)} · {n.size(point['bytes'] / seconds)}/s"
+    )
     return plots.tip(head, rows)
 
 
@@ -319,7 +361,7 @@ def quarantine(report: dict[str, Any]) -> str:
 def clients(report: dict[str, Any]) -> str:
     title, note = "Restless clients", "Refused, taken over, lost to Keep Alive, or often connected."
     if not report["clients"]:
-        return card(title, note, empty("No connections were logged."), wide=True)
+        return card(title, note, empty("No client reconnected or was refused."), wide=True)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
         ("client", lambda row: n.name(row["client_id"], LONG)),
         ("connects", lambda row: n.count(row["connections"])),
@@ -334,7 +376,7 @@ def clients(report: dict[str, Any]) -> str:
 
 
 def dead(report: dict[str, Any]) -> str:
-    title, note = "Silent topics", "Silent at the end of their day for ten times their usual gap."
+    title, note = "Silent topics", "Silent at the end of their day for much longer than usual."
     if not report["dead"]:
         return card(title, note, empty("All topics spoke as usual."))
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
@@ -342,7 +384,7 @@ def dead(report: dict[str, Any]) -> str:
         ("last heard", lambda row: n.moment(row["last"])),
         ("usual gap", lambda row: n.seconds(row["mean_gap"])),
     ]
-    return card(title, note, table(report["dead"][:8], columns))
+    return card(title, note, table(report["dead"], columns))
 
 
 def audit(report: dict[str, Any]) -> str:
@@ -350,7 +392,14 @@ def audit(report: dict[str, Any]) -> str:
     note = "Every offset that the log gave out, from first to last; what is missing is red."
     if not report["audit"]:
         return card(title, note, empty("Nothing was ingested yet."), wide=True)
-    return card(title, note, "".join(book(each) for each in report["audit"]), wide=True)
+    body = "".join(book(each) for each in report["audit"])
+    if counts := report.get("decoding"):
+        state, verdict = ("no", "not balanced") if counts["failed_hours"] else ("ok", "balanced")
+        body += (
+            f'<div class="book"><header><strong>decoding</strong><span>{escape(balance(counts))}</span>'
+            f'<b class="{state}">{verdict}</b></header></div>'
+        )
+    return card(title, note, body, wide=True)
 
 
 def book(each: dict[str, Any]) -> str:
@@ -383,5 +432,5 @@ def epoch(number: int) -> str:
 
 
 CARDS: tuple[Callable[[dict[str, Any]], str], ...] = (
-    *(rates, audit, latency, sizes, top, drops, quarantine, late, dead, clients),
+    *(rates, values, audit, unmatched, latency, sizes, top, drops, quarantine, late, dead, clients),
 )

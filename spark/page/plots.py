@@ -52,6 +52,8 @@ def times(moments: Sequence[int]) -> list[tuple[float, str]]:
     first, last = moments[0], moments[-1]
     days = (last - first) / 86_400_000
     pattern = "%H:%M" if days <= 1.5 else "%d %b %H:%M" if days <= 5 else "%d %b"
+    if last - first < 600_000:
+        pattern = "%H:%M:%S"
     step = max(1, -(-len(moments) // LABELS))
     return [((at + 0.5) / len(moments), n.clock(moments[at], pattern)) for at in range(0, len(moments), step)]
 
@@ -73,13 +75,15 @@ def areas(lines: Sequence[Line]) -> str:
 
 
 def curves(lines: Sequence[Line], scale: Scale) -> str:
-    """One line for each series; a dot where a value has no neighbour."""
+    """One line for each series; a dash where a value has no neighbour."""
     shapes = []
     for line in lines:
         for run in runs(line.values):
             found = [(x_of(at, len(line.values)), y_of(value, scale)) for at, value in run]
             if len(found) == 1:
-                found.append((found[0][0] + 0.01, found[0][1]))
+                x, y = found[0]
+                half = WIDE / len(line.values) / 2
+                found = [(x - half, y), (x + half, y)]
             shapes.append(f'<polyline class="curve" stroke="var(--{line.color})" points="{joined(found)}"/>')
     return "".join(shapes)
 
@@ -110,7 +114,9 @@ def runs(values: Sequence[Any]) -> list[list[tuple[int, Any]]]:
 
 
 def points(values: Sequence[float], scale: Scale) -> list[tuple[float, float]]:
-    return [(x_of(at, len(values)), y_of(value, scale)) for at, value in enumerate(values)]
+    """The first and last value extend to the edges, so that even a single one has an area."""
+    found = [(x_of(at, len(values)), y_of(value, scale)) for at, value in enumerate(values)]
+    return [(0, found[0][1]), *found, (WIDE, found[-1][1])] if found else []
 
 
 def x_of(at: int, count: int) -> float:

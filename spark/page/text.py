@@ -12,6 +12,8 @@ Column = tuple[str, Callable[[dict[str, Any]], str]]
 
 def text(report: dict[str, Any]) -> str:
     parts = [headline(report), audit(report["audit"])]
+    if report.get("decoding", {}).get("bronze"):
+        parts.append(f"Decoding: {balance(report['decoding'])}")
     period, totals = report["period"], report["totals"]
     if period["first"] is None:
         return "\n\n".join([*parts, "No messages in this period."]) + "\n"
@@ -30,7 +32,9 @@ def text(report: dict[str, Any]) -> str:
 
 
 def report_rows(report: dict[str, Any], key: str) -> list[dict[str, Any]]:
-    rows: list[dict[str, Any]] = report["latency"]["all"] if key == "latency" else report[key]
+    if key == "values":
+        return report["values"]["series"] if report.get("values") else []
+    rows: list[dict[str, Any]] = report["latency"]["all"] if key == "latency" else report.get(key, [])
     return rows
 
 
@@ -59,6 +63,17 @@ def audit(books: Sequence[dict[str, Any]]) -> str:
         ranges = ", ".join(f"{each['first']}-{each['last']}" for each in book["missing_ranges"][:10])
         lines.append(f"  {where}: {reason(book)}" + (f"; missing: {ranges}" if ranges else ""))
     return "\n".join(lines)
+
+
+def balance(counts: dict[str, Any]) -> str:
+    """The equation of the decoding audit, and how to repair hours that fail it."""
+    names = ["decoded", "quarantined", "unmatched", *(["pending"] if counts["pending"] else [])]
+    sign = "=" if counts["bronze"] == sum(counts[name] for name in names) else "!="
+    line = f"{counts['bronze']:,} messages {sign} " + " + ".join(f"{counts[name]:,} {name}" for name in names)
+    if failed := counts["failed_hours"]:
+        hours = ", ".join(failed[:6]) + (" and later" if len(failed) > 6 else "")
+        line += f". FAILED: rows are missing or repeated in {hours}; run spark.decode --redo"
+    return line
 
 
 def reason(book: dict[str, Any]) -> str:
@@ -134,6 +149,16 @@ SECTIONS: list[tuple[str, str, list[Column]]] = [
         "Payloads in quarantine",
         "quarantine",
         [("rule", shown("rule", n.name)), ("reason", shown("reason", n.name)), ("count", shown("count"))],
+    ),
+    ("Unmatched topics", "unmatched", [("topic", shown("topic", n.name)), ("messages", shown("messages"))]),
+    (
+        "Decoded values",
+        "values",
+        [
+            *((name, shown(name, n.name)) for name in ("topic", "field")),
+            ("values", shown("count")),
+            *((name, shown(name, "{:.10g}".format)) for name in ("min", "max")),
+        ],
     ),
     (
         "Clients with trouble",

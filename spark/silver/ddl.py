@@ -1,17 +1,16 @@
-"""Types of `value`: read from what Spark says, widened, written as DDL, kept by number on disk.
+"""Types of `value`: widened, written as DDL, read back without a session, kept by number on disk.
 
 Pure: no Spark. A type is a name ("BIGINT", "DECIMAL(10,2)", "map<string,int>"), a dict of fields (a struct),
 or a list of one type (an array).
 Widening never loses a row: INT -> BIGINT -> DOUBLE -> STRING, and whatever does not fit together is STRING,
-which `from_json` fills with the JSON text.
+which holds the JSON text.
 """
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
-from spark.log.consumers import write_whole
+from spark.storage import Location
 
 Type = str | dict[str, "Type"] | list["Type"]
 
@@ -23,11 +22,10 @@ TOKEN = re.compile(r"\s*(`(?:[^`]|``)*`|[^\s<>:,()`]+|[<>:,()])")
 
 
 class Reader:
-    """A recursive reader of one type. *inferred*: few kinds of types, and deep nesting is text."""
+    """A recursive reader of one type."""
 
-    def __init__(self, text: str, inferred: bool) -> None:
+    def __init__(self, text: str) -> None:
         self.tokens: list[str] = TOKEN.findall(text)
-        self.inferred = inferred
         self.at = 0
 
     def take(self) -> str:
@@ -39,26 +37,24 @@ class Reader:
     def peek(self) -> str:
         return self.tokens[self.at] if self.at < len(self.tokens) else ""
 
-    def type(self, depth: int = 0) -> Type:
+    def type(self) -> Type:
         name = self.take()
         if self.peek() == "(":  # DECIMAL(20,0)
             name += self.group("(", ")")
         if self.peek() != "<":
-            return canonical(name.upper()) if self.inferred else name.upper()
-        nested = name.upper() in ("OBJECT", "STRUCT", "ARRAY")
-        if not nested or (self.inferred and depth >= MAX_DEPTH):
-            whole = name + self.group("<", ">")
-            return "STRING" if self.inferred else whole
+            return name.upper()
+        if name.upper() not in ("STRUCT", "ARRAY"):
+            return name + self.group("<", ">")
         self.take()
         if name.upper() == "ARRAY":
-            made: Type = [self.type(depth + 1)]
+            made: Type = [self.type()]
         else:
-            made = self.fields(depth)
+            made = self.fields()
         if self.take() != ">":
             raise ValueError("a type with no end")
         return made
 
-    def fields(self, depth: int) -> dict[str, Type]:
+    def fields(self) -> dict[str, Type]:
         found: dict[str, Type] = {}
         while self.peek() != ">":
             name = self.take()
@@ -66,7 +62,7 @@ class Reader:
                 name = name[1:-1].replace("``", "`")
             if self.peek() == ":":
                 self.take()
-            found[name] = self.type(depth + 1)
+            found[name] = self.type()
             if self.peek() == ",":
                 self.take()
         return found
@@ -81,22 +77,9 @@ class Reader:
                 return "".join(self.tokens[first : self.at])
 
 
-def canonical(name: str) -> str:
-    if name in ("TINYINT", "SMALLINT", "INT"):
-        return "INT"
-    if name in ("FLOAT", "DOUBLE") or name.startswith("DECIMAL"):
-        return "DOUBLE"
-    return "STRING" if name == "VARIANT" else name
-
-
-def read_type(text: str) -> Type:
-    """The type that `schema_of_variant` names: OBJECT<`a b`: BIGINT, c: ARRAY<VOID>>; one of few kinds."""
-    return Reader(text, inferred=True).type()
-
-
 def read_ddl(text: str) -> Type:
     """The type in *text* as it stands there: what `write_type` wrote."""
-    return Reader(text, inferred=False).type()
+    return Reader(text).type()
 
 
 def widen(old: Type, new: Type) -> Type:
@@ -180,7 +163,7 @@ def bounded(old: Type, new: Type) -> Type:
 class Versions:
     """OUT/_schemas/<rule>/<n>.ddl: each one holds all that the ones before it held."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Location) -> None:
         self.folder = folder
 
     def newest(self) -> tuple[int, Type]:
@@ -193,10 +176,3 @@ class Versions:
     def read(self, number: int) -> Type:
         """Byte by byte: a name may have a carriage return in it, which `read_text` takes for a line's end."""
         return read_ddl((self.folder / f"{number}.ddl").read_bytes().decode("utf-8"))
-
-    def add(self, kind: Type) -> int:
-        """Store *kind* as the next version, whole or not at all; its number."""
-        number = self.newest()[0] + 1
-        self.folder.mkdir(parents=True, exist_ok=True)
-        write_whole(self.folder / f"{number}.ddl", write_type(kind) + "\n")
-        return number

@@ -1,20 +1,14 @@
 """Which rows of bronze a batch of decode takes: a range of log offsets, so that compaction changes nothing.
 
-Pure but for small files. Offsets are the log's: {node: {"e": epoch, "o": next offset}}. What is done stands
-in the table silver/points, the last one that a batch commits; what is planned in OUT/silver/_plan.json, so
-that a batch that is done again takes the same rows by the same rules.
+Offsets are the log's: {node: {"e": epoch, "o": next offset}}. The progress of silver/points, the last table
+that a batch commits, records how far decoding has come.
 """
 
 from __future__ import annotations
 
-import json
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
-
-from spark.log.consumers import write_whole
-from spark.silver.rules import Rule, as_plain, from_plain
 
 Offsets = dict[str, dict[str, int]]
 
@@ -25,18 +19,6 @@ class Plan(NamedTuple):
     start: Offsets
     end: Offsets
     batches: tuple[str, ...] | None  # of bronze, that have all of these rows; None: not known
-
-    def condition(self) -> str:
-        """SQL over node, epoch and offset."""
-        return " OR ".join(f"({within(node, self.start.get(node), end)})" for node, end in self.end.items())
-
-
-def within(node: str, start: Mapping[str, int] | None, end: Mapping[str, int]) -> str:
-    """The rows of *node* from *start* to before *end*. Bounds of `epoch` alone, too: they prune files."""
-    tests = [f"node = '{node}'", f"epoch <= {end['e']}", f"(epoch < {end['e']} OR offset < {end['o']})"]
-    if start is not None:
-        tests += [f"epoch >= {start['e']}", f"(epoch > {start['e']} OR offset >= {start['o']})"]
-    return " AND ".join(tests)
 
 
 def at(place: Mapping[str, int]) -> tuple[int, int]:
@@ -87,21 +69,3 @@ def follows(kept: Mapping[str, Any], start: Offsets, bronze: Iterable[Mapping[st
     """Whether the batch before *kept* is still known and was taken: else there may be more between."""
     before = [each for each in bronze if (each["query"], each["batch"]) == (kept["query"], kept["batch"] - 1)]
     return bool(before) and further(start, before[0]["end"]) == start
-
-
-def store_plan(path: Path, plan: Plan, rules: Sequence[Rule]) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(path, json.dumps(plan._asdict() | {"rules": as_plain(rules)}))
-
-
-def stored_plan(path: Path, done: tuple[str, int, Offsets]) -> tuple[Plan, list[Rule]] | None:
-    """The plan of the batch after *done* and the rules that it goes by, if one was begun."""
-    try:
-        raw = json.loads(path.read_text("utf-8"))
-        names = raw["batches"]
-        plan = Plan(raw["query"], raw["number"], raw["start"], raw["end"], tuple(names) if names else None)
-        rules = from_plain(raw["rules"])
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
-    fits = plan.number == done[1] + 1 and plan.start == done[2] and (done[1] < 0 or plan.query == done[0])
-    return (plan, rules) if fits else None

@@ -1,30 +1,21 @@
-"""The rules file: which payloads are read how. Pure: no Spark.
-
-[[rule]]
-name = "zigbee"                         # the table silver/zigbee
-filter = "zigbee2mqtt/+"                # a Topic Filter; the first rule that matches wins
-format = "json"                         # json, number, text, boolean, raw, sparkplug
-schema = "infer"                        # of json: DDL, or "infer" (default)
-event_time = { path = "last_seen", unit = "iso" }     # iso, s, ms, us; zone = "+01:00" for local times
-tags = ["", "device"]                   # names for topic levels, "" for those without one
-max_bytes = 1_000_000                   # longer payloads go to quarantine (16 MiB)
-"""
+"""The rules file, which says how payloads are read. docs/spark-decoding.md describes its keys."""
 
 from __future__ import annotations
 
+import codecs
 import re
 import tomllib
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 FORMATS = ("json", "number", "text", "boolean", "raw", "sparkplug")
-UNITS = ("iso", "s", "ms", "us")
+UNITS = ("iso", "s", "ms", "us", "ns")
 NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
 ZONE = re.compile(r"[+-]\d\d:\d\d|[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
 RESERVED = {"points"}
-KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes"}
+KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes", "fallback"}
 DEFAULT = Path(__file__).parent.parent / "schemas.toml"
 
 
@@ -48,6 +39,24 @@ class Rule:
     event_time: EventTime | None = None
     tags: tuple[str, ...] = ()
     max_bytes: int = 16 << 20
+    fallback: str | None = None  # "text": plain words are kept as text instead of being quarantined
+    other_filters: tuple[str, ...] = ()
+
+    @property
+    def is_inferred(self) -> bool:
+        return self.format == "json" and self.schema is None
+
+    def tags_for(self, topic_name: str) -> dict[str, str] | None:
+        """Name the topic's levels. A name with a leading * takes all levels that the others leave."""
+        if not any(self.tags):
+            return None
+        levels: list[str | None] = list(topic_name.split("/"))
+        for at, name in enumerate(self.tags):
+            if name.startswith("*"):
+                stop = max(at, len(levels) - len(self.tags) + at + 1)
+                levels[at:stop] = ["/".join(levels[at:stop]) or None]
+        pairs = zip((name.removeprefix("*") for name in self.tags), levels, strict=False)
+        return {name: level for name, level in pairs if name and level is not None}
 
     @property
     def levels(self) -> list[str]:
@@ -56,10 +65,19 @@ class Rule:
 
 def read_rules(path: Path) -> list[Rule]:
     """RulesError for what is wrong in the file, OSError if it cannot be read."""
+    data = path.read_bytes()
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     try:
-        raw = tomllib.loads(path.read_text("utf-8"))
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise RulesError(f"{path}: {error}") from error
+        text = re.sub(r"\r+\n?", "\n", data.decode(encoding))
+        if "\0" in text:
+            raise UnicodeError
+        raw = tomllib.loads(text)
+    except UnicodeError as error:
+        raise RulesError(f"{path}: unknown text encoding; save the file as UTF-8") from error
+    except tomllib.TOMLDecodeError as error:
+        place = re.search(r"\(at line (\d+), column \d+\)$", str(error))
+        line = ": " + repr(text.split("\n")[int(place[1]) - 1][:100]) if place else ""
+        raise RulesError(f"{path}: {error}{line}") from error
     return rules_of(raw, str(path))
 
 
@@ -85,14 +103,20 @@ def rules_of(raw: dict[str, Any], where: str = "rules") -> list[Rule]:
 def rule_of(table: dict[str, Any]) -> Rule:
     if unknown := set(table) - KEYS:
         raise RulesError(f"{', '.join(sorted(unknown))} is not known; a rule has {', '.join(sorted(KEYS))}")
-    for key in ("name", "filter", "format"):
+    filters = table["filter"] if isinstance(table.get("filter"), list) else [table.get("filter")]
+    if not filters or not all(isinstance(each, str) for each in filters):
+        raise RulesError("filter is missing: give a Topic Filter or a list of them")
+    for key in ("name", "format"):
         if not isinstance(table.get(key), str):
             raise RulesError(f"{key} is missing")
     if not NAME.fullmatch(table["name"]) or table["name"] in RESERVED:
         raise RulesError("name must be lower-case letters, digits and _, at most 40, and not 'points'")
     if table["format"] not in FORMATS:
         raise RulesError(f"format {table['format']!r} is none of {', '.join(FORMATS)}")
-    check_filter(table["filter"])
+    for each in filters:
+        check_filter(each)
+    if "fallback" in table and (table["fallback"] != "text" or table["format"] == "sparkplug"):
+        raise RulesError('fallback must be "text", and does not apply to Sparkplug')
     schema = table.get("schema", "infer")
     if schema != "infer" and table["format"] != "json":
         raise RulesError('schema is for format = "json" alone')
@@ -100,7 +124,9 @@ def rule_of(table: dict[str, Any]) -> Rule:
         raise RulesError('schema is "infer", or the fields as DDL: "a INT, b STRING"')
     return Rule(
         name=table["name"],
-        topic_filter=table["filter"],
+        topic_filter=filters[0],
+        other_filters=tuple(filters[1:]),
+        fallback=table.get("fallback"),
         format=table["format"],
         schema=None if schema == "infer" else schema,
         event_time=event_time_of(table.get("event_time"), table["format"]),
@@ -141,7 +167,9 @@ def event_time_of(raw: dict[str, Any] | None, format: str) -> EventTime | None:
 def tags_of(raw: Sequence[str]) -> tuple[str, ...]:
     if not isinstance(raw, list) or not all(isinstance(name, str) for name in raw):
         raise RulesError("tags is a list of names, one for each topic level")
-    named = [name for name in raw if name]
+    if sum(name.startswith("*") for name in raw) > 1:
+        raise RulesError("only one name in tags may start with *")
+    named = [name.removeprefix("*") for name in raw if name]
     if len(set(named)) < len(named):
         raise RulesError("tags has a name twice")
     return tuple(raw)
@@ -153,30 +181,27 @@ def size_of(raw: Any) -> int:
     return raw
 
 
-def as_plain(rules: Sequence[Rule]) -> list[dict[str, Any]]:
-    """*rules* as what JSON can hold; `from_plain` reads it back."""
-    return [asdict(rule) for rule in rules]
-
-
-def from_plain(tables: Sequence[dict[str, Any]]) -> list[Rule]:
-    found = []
-    for table in tables:
-        time = table["event_time"]
-        made = {"tags": tuple(table["tags"])}
-        if time is not None:
-            made["event_time"] = EventTime(**{**time, "path": tuple(time["path"])})
-        found.append(Rule(**{**table, **made}))
-    return found
+def filter_pattern(topic_filter: str) -> str:
+    """Translate a Topic Filter into a regular expression without groups [MQTT5 4.7]."""
+    levels = topic_filter.split("/")
+    pattern = "/".join("[^/]*+" if level == "+" else re.escape(level) for level in levels if level != "#")
+    if levels[-1] == "#":
+        pattern += "(?s:/.*)?" if len(levels) > 1 else "(?s:.*)"
+    return rf"(?!\$){pattern}" if levels[0] in ("+", "#") else pattern
 
 
 def matches(topic_filter: str, topic_name: str) -> bool:
-    """[MQTT5 4.7]: what the column expression of `payloads` must agree with."""
-    wanted, levels = topic_filter.split("/"), topic_name.split("/")
-    if topic_name.startswith("$") and wanted[0] in ("+", "#"):
-        return False
-    if wanted[-1] == "#":
-        wanted.pop()
-        if len(levels) < len(wanted):
-            return False
-        levels = levels[: len(wanted)]
-    return len(wanted) == len(levels) and all(w in ("+", v) for w, v in zip(wanted, levels, strict=True))
+    return re.fullmatch(filter_pattern(topic_filter), topic_name) is not None
+
+
+class Router:
+    """Finds the first rule that matches a topic."""
+
+    def __init__(self, rules: Sequence[Rule]) -> None:
+        self.rules = rules
+        patterns = ("|".join(map(filter_pattern, (rule.topic_filter, *rule.other_filters))) for rule in rules)
+        self.pattern = re.compile("|".join(f"({pattern})" for pattern in patterns))
+
+    def match(self, topic_name: str) -> Rule | None:
+        found = self.pattern.fullmatch(topic_name)
+        return self.rules[found.lastindex - 1] if found else None

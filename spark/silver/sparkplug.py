@@ -10,10 +10,13 @@ import base64
 import json
 import math
 import struct
-from dataclasses import dataclass, field
+import zlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from spark.silver.protobuf import FIXED32, FIXED64, Value, fields, packed, write_field
+from spark.silver.points import MAX_NAME_CHARACTERS, MAX_POINTS
+from spark.silver.sparkplug_schema import DecodeError, PayloadMessage
 
 NAMES = (
     *("Unknown", "Int8", "Int16", "Int32", "Int64", "UInt8", "UInt16", "UInt32", "UInt64"),
@@ -38,8 +41,7 @@ ITEMS = {  # little-endian words of an array [6.4.16]
     "Double": "d",
     "DateTime": "Q",
 }
-INT_VALUE, LONG_VALUE, FLOAT_VALUE, DOUBLE_VALUE, BOOLEAN_VALUE, STRING_VALUE, BYTES_VALUE = range(10, 17)
-DATASET_VALUE, TEMPLATE_VALUE = 17, 18
+COMPRESSED = b"SPBV1.0_COMPRESSED"  # the uuid of a payload whose body is the real one (Eclipse Tahu)
 MAX_DEPTH = 16  # templates inside templates
 
 
@@ -54,6 +56,13 @@ class Metric:
     value: Any = None
     historical: bool = False
     null: bool = False
+    quality: int | None = None
+
+
+@dataclass(slots=True)
+class Template:
+    metrics: list[Metric]
+    is_definition: bool = False
 
 
 @dataclass(slots=True)
@@ -63,96 +72,92 @@ class Payload:
     metrics: list[Metric] = field(default_factory=list)
 
 
-def text_of(value: Value) -> str:
-    if isinstance(value, int):
-        raise ValueError("a number where text was expected")
-    return bytes(value).decode("utf-8")
+def decode(payload: bytes, max_bytes: int = 16 << 20) -> Payload:
+    """Raise ValueError unless *payload* is Sparkplug B and decompresses to at most *max_bytes*."""
+    outer = message = parse(payload)
+    if outer.uuid == COMPRESSED:
+        message = parse(decompress(outer.body, max_bytes))
+    timestamp, seq = (
+        optional(message if message.HasField(name) else outer, name) for name in ("timestamp", "seq")
+    )
+    return Payload(timestamp, seq, decode_metrics(message, 0))
 
 
-def message_of(value: Value) -> memoryview:
-    if isinstance(value, int):
-        raise ValueError("a number where a message was expected")
-    return value
+def parse(payload: bytes) -> Any:
+    try:
+        message = PayloadMessage.FromString(payload)
+    except DecodeError:
+        raise ValueError("not a Sparkplug B payload") from None
+    if payload and not message.ListFields():
+        raise ValueError("not a Sparkplug B payload")
+    return message
 
 
-def number_of(value: Value) -> int:
-    if not isinstance(value, int):
-        raise ValueError("bytes where a number was expected")
-    return value
+def decompress(body: bytes, max_bytes: int) -> bytes:
+    for window in (32 + zlib.MAX_WBITS, -zlib.MAX_WBITS):  # with a zlib or gzip header, then without
+        stream = zlib.decompressobj(window)
+        try:
+            data = stream.decompress(body, max_bytes + 1)
+        except zlib.error:
+            continue
+        if len(data) > max_bytes:
+            raise ValueError(f"more than {max_bytes} bytes after decompression")
+        if stream.eof:
+            return data
+    raise ValueError("the compressed body is not DEFLATE or GZIP")
 
 
-def word_of(value: Value, size: int) -> bytes:
-    """The bytes of a fixed word; a varint may come in its place, and be too large for it."""
-    number = number_of(value)
-    if number >> 8 * size:
-        raise ValueError(f"{number} in a word of {size} bytes")
-    return number.to_bytes(size, "little")
+def optional(message: Any, name: str) -> Any:
+    return getattr(message, name) if message.HasField(name) else None
 
 
-def decode(payload: bytes) -> Payload:
-    """One payload; ValueError for whatever is not a Sparkplug B payload. Unknown fields are passed over."""
-    found = Payload()
-    for number, _, value in fields(memoryview(payload)):
-        if number == 1:
-            found.timestamp = number_of(value)
-        elif number == 2:
-            found.metrics.append(decode_metric(message_of(value)))
-        elif number == 3:
-            found.seq = number_of(value)
-    return found
+def type_name(datatype: int) -> str:
+    return NAMES[datatype] if datatype < len(NAMES) else str(datatype)
 
 
-def decode_metric(buffer: memoryview, depth: int = 0) -> Metric:
-    """One metric, its value still as the wire has it where the datatype is not known yet."""
+def decode_metrics(parent: Any, depth: int) -> list[Metric]:
     if depth > MAX_DEPTH:
         raise ValueError(f"templates more than {MAX_DEPTH} deep")
-    metric = Metric()
-    wire: tuple[int, Value] | None = None
-    for number, _, value in fields(buffer):
-        match number:
-            case 1:
-                metric.name = text_of(value)
-            case 2:
-                metric.alias = number_of(value)
-            case 3:
-                metric.timestamp = number_of(value)
-            case 4:
-                metric.datatype = number_of(value)
-            case 5:
-                metric.historical = bool(value)
-            case 7:
-                metric.null = bool(value)
-            case _ if INT_VALUE <= number <= TEMPLATE_VALUE:
-                wire = number, value
-    if wire is not None and not metric.null:
-        metric.value = plain(*wire, depth)
-        if metric.datatype:
-            metric.value = typed(metric.datatype, metric.value)
-    return metric
+    if len(parent.metrics) > MAX_POINTS:
+        raise ValueError(f"more than {MAX_POINTS} values")
+    return [
+        Metric(
+            message.name.decode() or None,
+            optional(message, "alias"),
+            optional(message, "timestamp"),
+            message.datatype,
+            None if message.is_null else value_of(message, message.datatype, depth),
+            message.is_historical,
+            message.is_null,
+            quality_of(message.properties) if message.HasField("properties") else None,
+        )
+        for message in parent.metrics
+    ]
 
 
-def plain(number: int, value: Value, depth: int = 0) -> Any:
-    """The value of a oneof member of a metric, by its field number alone."""
-    if number in (INT_VALUE, LONG_VALUE):
-        return number_of(value)
-    if number == BOOLEAN_VALUE:
-        return bool(number_of(value))
-    if number == FLOAT_VALUE:
-        return struct.unpack("<f", word_of(value, 4))[0]
-    if number == DOUBLE_VALUE:
-        return struct.unpack("<d", word_of(value, 8))[0]
-    if number == STRING_VALUE:
-        return text_of(value)
-    if number == BYTES_VALUE:
-        return bytes(message_of(value))
-    if number == DATASET_VALUE:
-        return dataset(message_of(value))
-    return template(message_of(value), depth)
+def quality_of(properties: Any) -> int | None:
+    for key, message in zip(properties.keys, properties.values, strict=False):
+        if key.lower() == b"quality" and isinstance(code := value_of(message), int):
+            return typed(CODES["Int32"], code)
+    return None
+
+
+def value_of(message: Any, datatype: int = 0, depth: int = 0) -> Any:
+    """Return the value of a metric, property or cell. Without a datatype, integers are unsigned."""
+    name = message.WhichOneof("value")
+    if name is None:
+        return None
+    value = getattr(message, name)
+    if name == "dataset_value":
+        return dataset(value)
+    if name == "template_value":
+        return Template(decode_metrics(value, depth + 1), value.is_definition)
+    return typed(datatype, value.decode() if name == "string_value" else value)
 
 
 def typed(datatype: int, value: Any) -> Any:
     """*value* as *datatype* means it: the sign of integers, the items of arrays. ValueError if it is none."""
-    name = NAMES[datatype] if datatype < len(NAMES) else "Unknown"
+    name = type_name(datatype)
     if name in SIGNED or name in UNSIGNED:
         bits = SIGNED.get(name) or UNSIGNED[name]
         if not isinstance(value, int):
@@ -178,50 +183,35 @@ def array(item: str, raw: bytes) -> list[Any]:
     return list(struct.unpack(f"<{len(raw) // size}{ITEMS[item]}", raw))
 
 
-def dataset(buffer: memoryview) -> dict[str, Any]:
+def dataset(message: Any) -> dict[str, Any]:
     """{"columns": names, "types": names of types, "rows": lists}."""
-    columns: list[str] = []
-    types: list[int] = []
-    rows: list[memoryview] = []
-    for number, _, value in fields(buffer):
-        if number == 2:
-            columns.append(text_of(value))
-        elif number == 3:
-            types.extend(packed(value))
-        elif number == 4:
-            rows.append(message_of(value))
-    names = [NAMES[code] if code < len(NAMES) else str(code) for code in types]
-    return {"columns": columns, "types": names, "rows": [dataset_row(row, types) for row in rows]}
+    types = dict(enumerate(message.types))
+    return {
+        "columns": [name.decode() for name in message.columns],
+        "types": [type_name(code) for code in message.types],
+        "rows": [
+            [value_of(cell, types.get(at, 0)) for at, cell in enumerate(row.elements)] for row in message.rows
+        ],
+    }
 
 
-def dataset_row(buffer: memoryview, types: list[int]) -> list[Any]:
-    cells: list[Any] = []
-    for number, _, element in fields(buffer):
-        if number != 1:
-            continue
-        value = None
-        for member, _, wire in fields(message_of(element)):
-            if 1 <= member <= 6:
-                value = plain(member + INT_VALUE - 1, wire)  # the same six kinds, numbered from 1
-        code = types[len(cells)] if len(cells) < len(types) else 0
-        cells.append(typed(code, value) if code and value is not None else value)
-    return cells
-
-
-def template(buffer: memoryview, depth: int) -> dict[str, Any]:
-    """{"ref", "version", "definition", "metrics": {name: value}}."""
-    found: dict[str, Any] = {"ref": None, "version": None, "definition": False, "metrics": {}}
-    for number, _, value in fields(buffer):
-        if number == 1:
-            found["version"] = text_of(value)
-        elif number == 2:
-            metric = decode_metric(message_of(value), depth + 1)
-            found["metrics"][metric.name or f"alias {metric.alias}"] = metric.value
-        elif number == 4:
-            found["ref"] = text_of(value)
-        elif number == 5:
-            found["definition"] = bool(value)
-    return found
+def flattened(metrics: list[Metric]) -> Iterator[Metric]:
+    """Replace each template instance by its members, which inherit its name, time and quality."""
+    for metric in metrics:
+        if not isinstance(metric.value, Template):
+            yield metric
+        elif metric.value.is_definition:  # defaults, not measurements
+            members = {member.name: member.value for member in flattened(metric.value.metrics)}
+            yield replace(metric, value={"definition": True, "metrics": members})
+        else:
+            for member in flattened(metric.value.metrics):
+                yield replace(
+                    member,
+                    name=f"{metric.name}/{member.name}",
+                    timestamp=member.timestamp or metric.timestamp,
+                    historical=member.historical or metric.historical,
+                    quality=metric.quality if member.quality is None else member.quality,
+                )
 
 
 def number_and_text(value: Any) -> tuple[float | None, str | None]:
@@ -241,11 +231,12 @@ def number_and_text(value: Any) -> tuple[float | None, str | None]:
 class EdgeNode:
     """What is remembered of one edge node between its messages; goes through JSON from batch to batch.
 
-    `aliases` has one table per device; the edge node's own is under "". An NBIRTH forgets all of them.
+    `aliases` and `datatypes` (by name) have one table per device; the edge node's own is under "".
     """
 
     seq: int | None = None
     aliases: dict[str, dict[int, tuple[str, int]]] = field(default_factory=dict)
+    datatypes: dict[str, dict[str, int]] = field(default_factory=dict)
 
     @classmethod
     def from_json(cls, text: str) -> EdgeNode:
@@ -254,10 +245,12 @@ class EdgeNode:
             device: {int(alias): (name, code) for alias, (name, code) in table.items()}
             for device, table in raw["aliases"].items()
         }
-        return cls(raw["seq"], tables)
+        return cls(raw["seq"], tables, raw.get("datatypes", {}))
 
     def to_json(self) -> str:
-        return json.dumps({"seq": self.seq, "aliases": self.aliases}, sort_keys=True)
+        return json.dumps(
+            {"seq": self.seq, "aliases": self.aliases, "datatypes": self.datatypes}, sort_keys=True
+        )
 
     def take(self, kind: str, device: str, payload: Payload) -> str | None:
         """Resolve the names and types of *payload* in place; what was wrong with its `seq`, or None.
@@ -265,86 +258,101 @@ class EdgeNode:
         ValueError if an alias is in no BIRTH: the metrics mean nothing then.
         """
         wrong = self.check_seq(kind, payload.seq)
-        if kind == "NBIRTH":
-            self.aliases.clear()
-        if kind in ("NBIRTH", "DBIRTH"):
-            self.aliases[device] = {
-                metric.alias: (metric.name or "", metric.datatype)
-                for metric in payload.metrics
-                if metric.alias is not None
-            }
-        if kind == "DDEATH":
-            self.aliases.pop(device, None)
+        is_birth = kind in ("NBIRTH", "DBIRTH")
+        if is_birth:
+            self.forget(kind, device)
         for metric in payload.metrics:
-            if metric.name is None:
-                self.resolve(metric, device)
+            self.resolve(metric, device, is_birth)
+        if kind == "DDEATH":
+            self.forget(kind, device)
         return wrong
 
+    def forget(self, kind: str, device: str) -> None:
+        """Drop the declarations that a message of this *kind* ends."""
+        for tables in (self.aliases, self.datatypes):
+            if kind == "NBIRTH":
+                tables.clear()
+            elif kind in ("DBIRTH", "DDEATH"):
+                tables.pop(device, None)
+
     def check_seq(self, kind: str, seq: int | None) -> str | None:
-        """NDEATH and commands have no `seq`; an NBIRTH starts it at 0 [6.4.23]."""
+        """NDEATH and commands have no `seq`; an NBIRTH may start it at any value."""
         if kind not in ("NBIRTH", "NDATA", "DBIRTH", "DDATA", "DDEATH"):
             return None
-        wanted = 0 if kind == "NBIRTH" else None if self.seq is None else (self.seq + 1) % 256
+        wanted = None if kind == "NBIRTH" or self.seq is None else (self.seq + 1) % 256
         self.seq = seq
         if seq is None:
             return "no seq"
         return None if wanted is None or seq == wanted else f"seq {seq} where {wanted} was due"
 
-    def resolve(self, metric: Metric, device: str) -> None:
-        if metric.alias is None:
-            raise ValueError("a metric with neither name nor alias")
-        known = self.aliases.get(device, {}).get(metric.alias) or self.aliases.get("", {}).get(metric.alias)
-        if known is None:
-            raise ValueError(f"alias {metric.alias} without a BIRTH")
-        metric.name, code = known
-        if not metric.datatype:
-            metric.datatype = code
-            metric.value = None if metric.value is None else typed(code, metric.value)
+    def resolve(self, metric: Metric, device: str, is_birth: bool = False, parent: str = "") -> None:
+        """Fill in the name and datatype from the BIRTH, or record them if this is the BIRTH."""
+        declared = 0
+        if metric.name is None:
+            if metric.alias is None:
+                raise ValueError("a metric with neither name nor alias")
+            known = self.aliases.get(device, {}).get(metric.alias) or self.aliases.get("", {}).get(
+                metric.alias
+            )
+            if known is None:
+                raise ValueError(f"alias {metric.alias} without a BIRTH")
+            metric.name, declared = known
+        path = parent + metric.name
+        if len(path) > MAX_NAME_CHARACTERS:
+            raise ValueError(f"field name longer than {MAX_NAME_CHARACTERS} characters")
+        if is_birth:
+            self.datatypes.setdefault(device, {})[path] = metric.datatype
+            aliases = self.aliases.setdefault(device, {})
+            if metric.alias is not None and not (parent and metric.alias in aliases):
+                aliases[metric.alias] = (metric.name, metric.datatype)
+        elif not metric.datatype:
+            metric.datatype = declared or self.datatypes.get(device, {}).get(path, 0)
+            if not metric.datatype and needs_datatype(metric.value):
+                raise ValueError("a metric without a datatype or a BIRTH")
+            metric.value = None if metric.value is None else typed(metric.datatype, metric.value)
+        if isinstance(metric.value, Template):
+            for member in metric.value.metrics:
+                self.resolve(member, device, is_birth, f"{path}/")
+
+
+def needs_datatype(value: Any) -> bool:
+    """Return True if *value* could be an array or a negative integer."""
+    return isinstance(value, bytes) or (isinstance(value, int) and value.bit_length() in SIGNED.values())
 
 
 def encode(payload: Payload) -> bytes:
     """The bytes of *payload*; values of scalar types and arrays only, as samples and tests need them."""
-    out = bytearray()
-    if payload.timestamp is not None:
-        out += write_field(1, payload.timestamp)
+    message = PayloadMessage(timestamp=payload.timestamp, seq=payload.seq)
     for metric in payload.metrics:
-        out += write_field(2, encode_metric(metric))
-    if payload.seq is not None:
-        out += write_field(3, payload.seq)
-    return bytes(out)
+        message.metrics.add(
+            name=None if metric.name is None else metric.name.encode(),
+            alias=metric.alias,
+            timestamp=metric.timestamp,
+            datatype=metric.datatype or None,
+            is_historical=metric.historical or None,
+            **value_field(NAMES[metric.datatype], metric.value),
+        )
+    return message.SerializeToString()
 
 
-def encode_metric(metric: Metric) -> bytes:
-    out = bytearray()
-    if metric.name is not None:
-        out += write_field(1, metric.name)
-    for number, value in ((2, metric.alias), (3, metric.timestamp), (4, metric.datatype or None)):
-        if value is not None:
-            out += write_field(number, value)
-    if metric.historical:
-        out += write_field(5, 1)
-    if metric.value is None:
-        return bytes(out + write_field(7, 1))
-    return bytes(out + encode_value(NAMES[metric.datatype], metric.value))
-
-
-def encode_value(name: str, value: Any) -> bytes:
-    if name.endswith("Array"):
-        return write_field(BYTES_VALUE, encode_array(name.removesuffix("Array"), value))
+def value_field(name: str, value: Any) -> dict[str, Any]:
     match value:
+        case None:
+            return {"is_null": True}
+        case _ if name.endswith("Array"):
+            return {"bytes_value": encode_array(name.removesuffix("Array"), value)}
         case bool():
-            return write_field(BOOLEAN_VALUE, int(value))
+            return {"boolean_value": value}
+        case int() if name in ("Int64", "UInt64", "UInt32", "DateTime"):
+            return {"long_value": value % (1 << 64)}
         case int():
-            wide = name in ("Int64", "UInt64", "UInt32", "DateTime")
-            return write_field(LONG_VALUE if wide else INT_VALUE, value if wide else value & 0xFFFFFFFF)
-        case float() if name == "Float":
-            return write_field(FLOAT_VALUE, struct.pack("<f", value), FIXED32)
+            return {"int_value": value % (1 << 32)}
         case float():
-            return write_field(DOUBLE_VALUE, struct.pack("<d", value), FIXED64)
+            return {"float_value" if name == "Float" else "double_value": value}
         case str():
-            return write_field(STRING_VALUE, value)
+            return {"string_value": value.encode()}
         case _:
-            return write_field(BYTES_VALUE, bytes(value))
+            return {"bytes_value": bytes(value)}
 
 
 def encode_array(item: str, values: list[Any]) -> bytes:

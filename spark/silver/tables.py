@@ -1,25 +1,31 @@
 """The tables of silver, and what they are made of.
 
-OUT/silver/<rule>/schema=<n>    one row for each payload that was read; `value` has the type of version n
+OUT/silver/<rule>               one row for each payload that was read
 OUT/silver/points               one row for each field of each payload
 OUT/quarantine/payloads         one row for each payload that was not read, with the reason
-OUT/_schemas/<rule>/<n>.ddl     the types; a new version is a new table, for Parquet has one type a column
-OUT/silver/_edges/<rule>/<n>    what Sparkplug B has to remember after batch n
+OUT/quarantine/unmatched        one row for each message that no rule matched
+OUT/_schemas/<rule>/<n>.ddl     the history of the type of `value`; the table has the newest
+
+pybroker 0.1.0 wrote one table per type, OUT/silver/<rule>/schema=<n>. The upgrade merges them into the
+newest, which stays where it is.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import reduce
-from pathlib import Path
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
+from pyspark.sql.types import ArrayType, DataType, MapType, StructType
 
 from spark.schema import Column
-from spark.silver.ddl import Type, Versions, distinct, known, write_type
-from spark.silver.payloads import type_of
+from spark.silver.ddl import Type, Versions, read_ddl, write_type
+from spark.silver.values import ARROW_TYPES, column_type
+from spark.storage import Location, locate
 from spark.tables import Table, open_table
+
+FORMAT_FILE = "silver/_format"  # absent from the tables of 0.1.0
 
 PLACE = (
     Column("", "node", "string"),
@@ -57,6 +63,7 @@ PAYLOADS = (
     Column("", "head", "binary"),  # the first 256 bytes
     *HOUR,
 )
+UNMATCHED = (*PLACE, Column("", "topic", "string"), Column("", "size", "int"), *HOUR)
 
 
 def names(columns: tuple[Column, ...]) -> list[str]:
@@ -65,44 +72,63 @@ def names(columns: tuple[Column, ...]) -> list[str]:
 
 def wide_columns(value: str) -> tuple[Column, ...]:
     """Of a wide table whose values have the type *value*, in DDL."""
-    return (*WIDE, Column("", "value", value), *HOUR)
+    return (*WIDE, Column("", "value", value), Column("", "extra", "string"), *HOUR)
 
 
-def wide_table(out: Path, rule: str, version: int, layout: str | None = None) -> Table:
-    return open_table(out, f"silver/{rule}/schema={version}", layout)
+def has_current_format(out: Location) -> bool:
+    return (out / FORMAT_FILE).exists()
 
 
-def points_table(out: Path, layout: str | None = None) -> Table:
+def version_folders(out: Location, rule: str) -> list[int]:
+    return sorted(int(path.name.removeprefix("schema=")) for path in (out / "silver" / rule).glob("schema=*"))
+
+
+def wide_table(out: Location, rule: str, version: int | None = None, layout: str | None = None) -> Table:
+    """Return the table of *rule*. *version* chooses among the tables that 0.1.0 wrote."""
+    old = version_folders(out, rule)
+    return open_table(out, f"silver/{rule}/schema={version or old[-1]}" if old else f"silver/{rule}", layout)
+
+
+def points_table(out: Location, layout: str | None = None) -> Table:
     return open_table(out, "silver/points", layout)
 
 
-def payloads_table(out: Path, layout: str | None = None) -> Table:
+def payloads_table(out: Location, layout: str | None = None) -> Table:
     return open_table(out, "quarantine/payloads", layout)
 
 
-def versions(out: Path, rule: str) -> Versions:
+def versions(out: Location, rule: str) -> Versions:
     return Versions(out / "_schemas" / rule)
 
 
-def rules_in(out: Path) -> list[str]:
+def rules_in(out: Location) -> list[str]:
     """The rules that have a table."""
-    found = {path.parent.name for path in (out / "silver").glob("*/schema=*")}
-    return sorted(found)
+    names = (path.name for path in (out / "silver").glob("*"))
+    return sorted(name for name in names if versions(out, name).newest()[0])
 
 
-def of_table(kind: Type) -> Type:
-    """The type of `value` in a table, given that of the payloads."""
-    return distinct(known(kind))
+def type_of(data: DataType) -> Type:
+    """Convert a Spark type. Types that few Parquet readers know, such as VARIANT, become STRING."""
+    if isinstance(data, StructType):
+        return {each.name: type_of(each.dataType) for each in data}
+    if isinstance(data, ArrayType):
+        return [type_of(data.elementType)]
+    if isinstance(data, MapType):
+        item = type_of(data.valueType)
+        return read_ddl(f"map<string,{write_type(item)}>")
+    name = data.simpleString().upper()
+    return name if name in ARROW_TYPES or name.startswith("DECIMAL") else "STRING"
 
 
-def each_version(session: SparkSession, out: Path, rule: str) -> Iterator[DataFrame]:
-    """One DataFrame for each version of the wide table of *rule*, oldest first."""
+def each_version(session: SparkSession, out: Location, rule: str) -> Iterator[DataFrame]:
+    """One DataFrame for each table of *rule*, oldest first. Only 0.1.0 wrote more than one."""
     stored = versions(out, rule)
-    for number in range(1, stored.newest()[0] + 1):
-        value = write_type(of_table(stored.read(number)))
+    for number in [None] if has_current_format(out) else version_folders(out, rule):
         table = wide_table(out, rule, number)
-        if value != "VOID" and table.exists():
-            columns = wide_columns(value)
+        if table.exists():
+            columns = wide_columns(
+                write_type(column_type(stored.read(number) if number else stored.newest()[1]))
+            )
             yield table.read(session, columns).select(*names(columns))
 
 
@@ -114,8 +140,9 @@ def in_type(rows: DataFrame, newest: Type) -> DataFrame:
     return rows.withColumn("value", F.from_json(text, f"STRUCT<value: {write_type(newest)}>")["value"])
 
 
-def read_wide(session: SparkSession, out: Path, rule: str) -> DataFrame | None:
-    """All versions of a rule's table in the newest type, new fields null in old rows. None: no rows yet."""
-    newest = of_table(versions(out, rule).newest()[1])
+def read_wide(session: SparkSession, out: Location | str, rule: str) -> DataFrame | None:
+    """Return the table of *rule* in either layout, or None if it has no rows yet."""
+    out = locate(out)
+    newest = column_type(versions(out, rule).newest()[1])
     parts = [in_type(rows, newest) for rows in each_version(session, out, rule)]
     return reduce(DataFrame.unionByName, parts) if parts else None

@@ -193,6 +193,16 @@ class Samples:
             yield EventRecord(record.at + wait, "acked", reader, (*common, ("lat", wait)))
 
 
+class CurrentSamples(Samples):
+    """Samples stamped with the time at which they are generated."""
+
+    def times(self) -> Iterator[int]:
+        return (time.time_ns() // 1000 for _ in range(self.options.messages))
+
+    def come(self, at: int, link: Link) -> Iterator[Record]:
+        return super().come(time.time_ns() // 1000, link)
+
+
 def replaced(publisher: Publisher, connection: int) -> Publisher:
     return Publisher(publisher.client_id, connection, publisher.version, publisher.user_name)
 
@@ -206,16 +216,18 @@ def messages(options: Options) -> Iterator[MessageRecord]:
     return (record for record in records(options) if isinstance(record, MessageRecord))
 
 
-def publish(options: Options, host: str, port: int, rate: float) -> int:
+def publish(options: Options, host: str, port: int, rate: float, current_time: bool = False) -> int:
     """The messages of *options* through one connection per client, at *rate* a second; how many were sent.
 
-    QoS 1 is waited for at the end. Needs paho-mqtt.
+    QoS 1 is waited for at the end. Needs paho-mqtt. With *current_time*, payloads carry the clock's time.
     """
+    source = CurrentSamples(options) if current_time else Samples(options)
+    outgoing = (record for record in source.records() if isinstance(record, MessageRecord))
     publishers: dict[str, mqtt.Client] = {}
     begun, sent = time.monotonic(), 0
     waiting: list[mqtt.MQTTMessageInfo] = []
     try:
-        for sent, record in enumerate(messages(options), 1):
+        for sent, record in enumerate(outgoing, 1):
             client_id = record.publisher.client_id or ""
             if client_id not in publishers:
                 publishers[client_id] = connected(record.publisher, host, port)
@@ -262,7 +274,9 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--rate", type=float, default=1000, help="messages a second to the broker (1000)")
     made.add_argument("--node", default="sample", help="name of the node in the segments (sample)")
     made.add_argument("--gzip", action="store_true", help="compress the segments")
-    made.add_argument("--start", type=since, default=DEFAULTS["start"], help="of the first message, ISO 8601")
+    made.add_argument(
+        "--start", type=since, help="of the first message, ISO 8601; with --broker the default is now"
+    )
     for name in ("messages", "devices", "seed", "storms", "changes_at"):
         made.add_argument(f"--{name.replace('_', '-')}", type=int, default=DEFAULTS[name])
     for name in ("duration", "skew", "broken", "late", "future", "duplicates", "deliveries"):
@@ -278,7 +292,7 @@ def since(text: str) -> float:
 def main(arguments: Sequence[str] | None = None) -> int:
     made = parser()
     given = made.parse_args(arguments)
-    options = Options(**{name: getattr(given, name) for name in DEFAULTS})
+    options = Options(**{name: value for name in DEFAULTS if (value := getattr(given, name)) is not None})
     if given.log is not None:
         made_of = {"node": given.node, "epoch": int(options.start), "gz": given.gzip}
         written = write_log(records(options), given.log, **made_of)
@@ -287,7 +301,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         host, _, port = given.broker.rpartition(":")
         if not host or not port.isdigit():
             made.error(f"--broker {given.broker!r} is not HOST:PORT")
-        print(json.dumps({"published": publish(options, host, int(port), given.rate)}))
+        if given.rate <= 0:
+            made.error("--rate must be above 0")
+        sent = publish(options, host, int(port), given.rate, current_time=given.start is None)
+        print(json.dumps({"published": sent}))
     else:
         made.error("say where the samples go: --log DIR or --broker HOST:PORT")
     return 0

@@ -62,6 +62,18 @@ def full(*, audit: list[dict[str, Any]] | None = None, topic: str = "plant/line/
     silent = {"messages": 60, "last": "2026-11-27T12:10:00", "mean_gap": 10.0, "largest_gap": 30.0}
     report["dead"] = [{"date": "2026-11-27", "topic": "plant/line/9", **silent}]
     report["quarantine"] = [{"rule": "line", "reason": "not JSON", "count": 31}]
+    series = {
+        "topic": topic,
+        "field": "t",
+        "count": 1,
+        "min": 1,
+        "max": 1,
+        "means": [1],
+        "lows": [1],
+        "highs": [1],
+    }
+    report["unmatched"] = [{"topic": "plant/other", "messages": 3, "bytes": 9}]
+    report["values"] = {"total": 1, "at": [NOON], "series": [series]}
     report["audit"] = [book("messages"), book("events")] if audit is None else audit
     report["ok"] = all(each["ok"] for each in report["audit"])
     return report
@@ -99,5 +111,14 @@ def nasty() -> dict[str, Any]:
     report["clients"] = [{"client_id": name, **big, **trouble, **seconds} for name in NASTY]
     for name, key in (("dead", "topic"), ("late", "rule")):
         report[name] = [{**report[name][0], key: text} for text in NASTY]
+    report["unmatched"] = [{"topic": name, **big} for name in NASTY]
+    series = {
+        "count": 2,
+        "min": -1e9,
+        "max": 1 - 1e9,
+        **{key: [-1e9, None, 1 - 1e9] for key in ("means", "lows", "highs")},
+    }
+    plotted = [{"topic": name, "field": name, **series} for name in NASTY[:6]]
+    report["values"] = {"total": 6, "at": [NOON + n * MINUTE for n in range(3)], "series": plotted}
     report["quarantine"] = [{"rule": name, "reason": name, "count": 99_999} for name in NASTY]
     return report

@@ -18,7 +18,6 @@ from spark.silver.ddl import (
     known,
     leaves,
     read_ddl,
-    read_type,
     widen,
     write_type,
 )
@@ -31,31 +30,10 @@ TYPES: st.SearchStrategy[Type] = st.recursive(
 )
 
 
-@pytest.mark.parametrize(
-    ("text", "kind"),
-    [
-        ("OBJECT<a: BIGINT, b: DECIMAL(20,0)>", {"a": "BIGINT", "b": "DOUBLE"}),
-        ("OBJECT<`we ird.k``y,`: BIGINT, ``: STRING>", {"we ird.k`y,": "BIGINT", "": "STRING"}),
-        ("OBJECT<d: OBJECT<x: VOID>, f: OBJECT<>>", {"d": {"x": VOID}, "f": {}}),
-        ("ARRAY<OBJECT<q: BIGINT>>", [{"q": "BIGINT"}]),
-        ("STRUCT<a: SMALLINT, b: FLOAT>", {"a": "INT", "b": "DOUBLE"}),
-        ("VARIANT", "STRING"),
-        ("ARRAY<VARIANT>", ["STRING"]),
-    ],
-)
-def test_types_are_read(text: str, kind: Type) -> None:
-    assert read_type(text) == kind
-
-
-def test_deep_types_are_text_and_cost_no_recursion() -> None:
-    deep = "OBJECT<a: " * 20_000 + "BIGINT" + ">" * 20_000
-    assert [len(path) for path, _ in leaves(read_type(deep))] == [ddl.MAX_DEPTH]
-
-
-@pytest.mark.parametrize("text", ["", "OBJECT<a", "OBJECT<a: BIGINT", "ARRAY<OBJECT<"])
+@pytest.mark.parametrize("text", ["", "STRUCT<a", "STRUCT<a: BIGINT", "ARRAY<STRUCT<"])
 def test_what_is_no_type_is_a_value_error(text: str) -> None:
     with pytest.raises(ValueError, match="type"):
-        read_type(text)
+        read_ddl(text)
 
 
 @pytest.mark.parametrize(
@@ -134,11 +112,11 @@ def test_keys_that_are_data_do_not_make_columns_without_end() -> None:
 def test_versions_are_kept_by_number(tmp_path: Path) -> None:
     versions = Versions(tmp_path / "zigbee")
     assert versions.newest() == (0, VOID)
-    assert versions.add({"a": "BIGINT", "b": VOID}) == 1
-    assert versions.add({"a": "DOUBLE", "b": "STRING"}) == 2
+    versions.folder.mkdir()
+    (versions.folder / "1.ddl").write_text("STRUCT<`a`: BIGINT, `b`: VOID>\n")
+    (versions.folder / "2.ddl").write_text("STRUCT<`a`: DOUBLE, `b`: STRING>\n")
     (tmp_path / "zigbee" / ".3.ddl.77.part").write_text("STRUCT<a")  # left by a job that was killed
     assert versions.newest() == (2, {"a": "DOUBLE", "b": "STRING"})
-    assert (tmp_path / "zigbee" / "1.ddl").read_text() == "STRUCT<`a`: BIGINT, `b`: VOID>\n"
     odd: Type = {"\r": "INT", "\r\n": "INT", "\0": "INT", "`": "INT"}
-    versions.add(odd)
+    (versions.folder / "3.ddl").write_bytes(write_type(odd).encode())
     assert versions.newest() == (3, odd)

@@ -28,9 +28,12 @@ def run(folder: Path, *arguments: object, crash: str = "") -> subprocess.Complet
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
-        (["--trigger", "now and then"], 2, "--trigger 'now and then' is no interval"),
+        (["--trigger", "now and then"], 2, "invalid --trigger 'now and then'"),
         (["--max-records", "0"], 2, "--max-records wants"),
         (["--schemas", "nowhere.toml"], 3, "nowhere.toml"),
+        (["--rule", "zigbee"], 2, "need --redo"),
+        (["--zone", "Nowhere/Town"], 2, "unknown time zone"),
+        (["--out", "hdfs://localhost/x"], 2, "unsupported URL"),
         ([], 3, "there is no such folder"),
     ],
 )
@@ -53,6 +56,18 @@ def test_rules_that_spark_cannot_use(spark: SparkSession) -> None:
         check(spark, rules_of({"rule": [{**rule, "schema": "a INTT"}]}))
     with pytest.raises(Refused, match="rule r"):
         check(spark, rules_of({"rule": [{**rule, "event_time": {"path": "a", "zone": "Nowhere/Town"}}]}))
+
+
+def test_redo_command(spark: SparkSession, tmp_path: Path) -> None:
+    from spark import decode
+
+    lake = Lake(None, tmp_path / "out")
+    lake.publish(("n/t", "1"), ("o/t", "{}"))
+    lake.decode()
+    (tmp_path / "rules.toml").write_text(RULES)
+    flags = [f"--out={lake.out.as_uri()}", f"--schemas={tmp_path}/rules.toml", "--redo", "--rule=numbers"]
+    assert decode.run(decode.parser().parse_args([*flags, "--since=2026-11-27T12:30"]), spark) == 0
+    assert (lake.values("numbers"), lake.balance()) == ([1], (1, 0, 1))
 
 
 RULES = """

@@ -13,7 +13,7 @@ import pytest
 from broker.hook.log.line import EventRecord, Publisher
 from spark.gold.sketch import GAMMA, add, middle, quantile_of
 from tests.spark import jvm
-from tests.spark.bronze import NOON, SECOND, Row, event, gap, said
+from tests.spark.bronze import NOON, SECOND, Row, event, gap, said, table
 from tests.spark.lake import Lake
 
 if TYPE_CHECKING:
@@ -96,6 +96,15 @@ def test_topics(gold: Gold) -> None:
     assert not any(row["dead"] for row in found.values())
 
 
+def test_a_short_pause_does_not_make_a_busy_topic_silent(spark: SparkSession) -> None:
+    from spark.gold.traffic import topic_hours, topics
+
+    starts = {"gone": NOON, "busy": NOON + 599 * SECOND, "latest": NOON + 600 * SECOND}
+    messages = [said(0, topic, b"", start + n) for topic, start in starts.items() for n in range(5)]
+    found = topics(topic_hours(table(spark, "messages", messages))).where("dead").select("topic")
+    assert [row.topic for row in found.collect()] == ["gone"]
+
+
 def test_clients(gold: Gold) -> None:
     found = {row["client_id"]: row for row in rows(gold, "clients", "client_id")}
     one = found["c1"]
@@ -175,7 +184,7 @@ def test_late(spark: SparkSession, tmp_path: Path) -> None:
     seconds = [NOON // SECOND - wait for wait in (1, 5, 3_600, -60)]
     lake.put(*(said(n, "t", f'{{"at":{at}}}') for n, at in enumerate(seconds)))
     rule = {"name": "r", "filter": "t", "format": "json", "event_time": {"path": "at", "unit": "s"}}
-    Decoder(spark, lake.out, rules_of({"rule": [rule]}), None, 100).step()
+    Decoder(None, lake.out, rules_of({"rule": [rule]}), None, 100).step()
     shutil.rmtree(lake.out / "bronze")  # from silver alone
     [row] = rows(made(lake), "late", "rule")
     assert (row["rule"], row["messages"], row["over_watermark"], row["future"]) == ("r", 4, 1, 1)
@@ -230,7 +239,10 @@ def test_late_rows_change_the_right_hour(spark: SparkSession, tmp_path: Path) ->
     changed = {path for path in after if after[path] != before.get(path)}
     assert gold.computed == {"2026-11-27T13"}
     assert changed == {
-        *(f"{name}/date=2026-11-27/hour=13" for name in ("rates", "topic_hours", "client_hours", "top")),
+        *(
+            f"{name}/date=2026-11-27/hour=13"
+            for name in ("rates", "topic_hours", "client_hours", "top", "decoding")
+        ),
         "blocks/messages/date=2026-11-27/hour=13",
         *(f"{name}/date=2026-11-27" for name in ("topics", "clients")),
         "audit",

@@ -146,7 +146,7 @@ def test_the_figures_are_in_the_page() -> None:
 
 def test_a_page_of_nothing_says_so_in_each_place() -> None:
     page = document(EMPTY)
-    assert page.count('class="empty"') == 10
+    assert page.count('class="empty"') == 12
     assert "No messages in this period" in page and "nan" not in page.lower().replace("finan", "")
 
 
@@ -254,7 +254,8 @@ def test_the_page_in_chromium(chromium: str, tmp_path: Path, width: int, dark: b
 
     The names are nasty at one width in each color, and as usual at the other.
     """
-    page = document(nasty() if dark == (width == 400) else full())
+    report = nasty() if dark == (width == 400) else full()
+    page = document(report)
     assert page.count(POLICY) == 1
     page = page.replace(POLICY, "")  # the probe is a script
     found, console, asked = seen(chromium, tmp_path, page, width, dark)
@@ -262,9 +263,10 @@ def test_the_page_in_chromium(chromium: str, tmp_path: Path, width: int, dark: b
     assert found["over"] <= 0
     for wrong in ("out", "scrolled", "cut", "narrow", "overlapping"):
         assert found[wrong] == [], wrong
-    assert (found["scripts"], found["tables"]) == (1, 4)
+    assert (found["scripts"], found["tables"]) == (1, 5)
     assert found["shapes"] >= 3 and found["small"] >= 12 and found["texts"] > 60
-    assert len(found["plots"]) == 3 and all(wide > 200 and high > 150 for wide, high in found["plots"])
+    assert len(found["plots"]) == 3 + len(report["values"]["series"])
+    assert all(wide > 200 and high > 150 for wide, high in found["plots"])
     assert found["contrast"] > 4.5 and (found["page"] < 0.1) == dark
 
 

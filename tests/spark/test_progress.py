@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
 from typing import Any
 
-from spark.silver.progress import Offsets, Plan, next_plan, reached, store_plan, stored_plan
-from spark.silver.rules import DEFAULT, read_rules
+import pyarrow as pa
+
+from spark.silver.progress import Offsets, Plan, next_plan, reached
+from spark.silver.scan import before
 
 NEW = ("q", -1, {})
 
@@ -52,14 +52,10 @@ def test_the_condition_takes_each_row_once() -> None:
     places = [{"e": 1, "o": 5}, {"e": 1, "o": 9}, {"e": 3, "o": 2}, {"e": 3, "o": 4}]
     rows = [(node, epoch, offset) for node in "nm" for epoch in (1, 2, 3) for offset in range(10)]
     taken: list[tuple[str, int, int]] = []
+    table = pa.table(list(map(list, zip(*rows, strict=True))), ["node", "epoch", "offset"])
     for start, end in zip([None, *places], places, strict=False):
-        before: Offsets = {} if start is None else {"n": start}
-        where = Plan("q", 0, before, {"n": end}, None).condition()
-        python = where.replace("=", "==").replace("<==", "<=").replace(">==", ">=").replace("AND", "and")
-        python = python.replace("OR", "or")
-        for row in rows:
-            names = dict(zip(("node", "epoch", "offset"), row, strict=True))
-            taken += [row] if eval(python, names) else []
+        where = before({"n": end}) & ~before({"n": start} if start else {})
+        taken += [tuple(row.values()) for row in table.filter(where).to_pylist()]
     assert len(taken) == len(set(taken))
     assert set(taken) == {row for row in rows if row[0] == "n" and row[1:] < (3, 4)}
 
@@ -68,17 +64,3 @@ def test_what_is_done_stands_in_the_newest() -> None:
     assert reached([kept(0, n=1), kept(2, n=3), kept(1, n=2)]) == ("feedbeef", 2, offsets(n=3))
     query, last, end = reached([])
     assert len(query) == 32 and (last, end) == (-1, {})
-
-
-def test_a_plan_that_was_begun_is_kept_and_an_old_one_is_not(tmp_path: Path) -> None:
-    path = tmp_path / "_plan.json"
-    done = ("q", 1, offsets(n=3))
-    assert stored_plan(path, done) is None
-    plan, rules = Plan("q", 2, offsets(n=3), offsets(n=9), ("b-1",)), read_rules(DEFAULT)
-    store_plan(path, plan, rules)
-    assert stored_plan(path, done) == (plan, rules)
-    assert stored_plan(path, ("q", 2, offsets(n=9))) is None
-    assert stored_plan(path, ("other", 1, offsets(n=3))) is None
-    for broken in ("{", "[]", json.dumps(plan._asdict())):
-        path.write_text(broken)
-        assert stored_plan(path, done) is None

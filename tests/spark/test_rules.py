@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +14,7 @@ from spark.silver.rules import (
     DEFAULT,
     EventTime,
     RulesError,
-    as_plain,
     check_filter,
-    from_plain,
     matches,
     read_rules,
     rules_of,
@@ -65,6 +62,9 @@ def test_a_rule() -> None:
         (one(tags="device"), "tags is a list"),
         (one(tags=5), "tags is a list"),
         (one(tags=["a", "a"]), "a name twice"),
+        (one(tags=["*a", "*b"]), "only one name"),
+        (one(filter=[]), "filter is missing"),
+        (one(fallback=True), "fallback must be"),
         (one(max_bytes=0), "max_bytes is a number"),
         ({"rule": [*one()["rule"], *one()["rule"]]}, "more than one rule is named r"),
         ({"rule": [{"name": "r", "format": "json"}]}, "rule r: filter is missing"),
@@ -81,6 +81,9 @@ def test_a_file_that_is_no_toml(tmp_path: Path) -> None:
     path.write_text("rule = [")
     with pytest.raises(RulesError, match=r"rules\.toml"):
         read_rules(path)
+    path.write_text("[[rule]]\nname =\xa0'r'", "utf-8")
+    with pytest.raises(RulesError, match=r"line 2.*name =\\xa0"):
+        read_rules(path)
 
 
 @given(
@@ -95,9 +98,17 @@ def test_filters_match_as_in_the_broker(wanted: list[str], open_ended: bool, lev
         assert matches(topic_filter, topic_name) == match(topic_filter, topic_name)
 
 
-def test_rules_go_through_json() -> None:
-    rules = read_rules(DEFAULT)
-    assert from_plain(json.loads(json.dumps(as_plain(rules)))) == rules
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_saved_on_windows_are_read(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "rules.toml").write_text(DEFAULT.read_text(), encoding, newline="\r\n")
+    assert read_rules(tmp_path / "rules.toml") == read_rules(DEFAULT)
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le", "utf-32"])
+def test_other_encodings_are_refused_with_advice(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "rules.toml").write_text("# Küche\n" + DEFAULT.read_text(), encoding)
+    with pytest.raises(RulesError, match="save the file as UTF-8"):
+        read_rules(tmp_path / "rules.toml")
 
 
 def test_our_rules_know_every_sample() -> None:

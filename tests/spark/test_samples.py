@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -148,6 +149,21 @@ def test_published_to_a_broker() -> None:
     wanted = Counter((record.topic_name, record.payload) for record in messages(few) if record.flags >> 2)
     found = Counter((each.topic_name, bytes(each.payload)) for each in heard.messages if each.qos)
     assert found == wanted
+
+
+def test_samples_for_a_broker_carry_the_current_time() -> None:
+    heard = Heard()
+
+    async def run() -> None:
+        async with Broker(listen=["tcp://127.0.0.1:0"], hooks=[heard]) as broker:
+            flags = f"--broker 127.0.0.1:{port_of(broker)} --messages 60 --devices 5"
+            flags += " --late 0 --future 0 --broken 0"
+            await asyncio.to_thread(samples.main, flags.split())
+
+    began = int(time.time())
+    asyncio.run(run())
+    stamps = [json.loads(bytes(each.payload))["ts"] for each in heard.messages if "fleet/" in each.topic_name]
+    assert began <= min(stamps) / 1000 <= max(stamps) / 1000 <= time.time()
 
 
 @pytest.mark.parametrize("arguments", [[], ["--broker", "nowhere"], ["--log", "x", "--messages", "many"]])

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from spark.silver.protobuf import write_field
 from spark.silver.sparkplug import (
     CODES,
     EdgeNode,
@@ -14,6 +13,7 @@ from spark.silver.sparkplug import (
     Payload,
     decode,
     encode,
+    flattened,
     number_and_text,
 )
 
@@ -50,7 +50,7 @@ def test_every_data_type(name: str, value: object) -> None:
     assert found == metric(name, value, alias=3)
 
 
-def test_dataset_and_template_are_text() -> None:
+def test_dataset_is_text_and_template_has_members() -> None:
     # a DataSet of columns n (Int32), s (String) with one row (-2, "x"); a Template {ref "R", a = true}
     row = bytes.fromhex("0a06 08 fe ff ff ff 0f  0a03 32 01 78".replace(" ", ""))
     table = bytes.fromhex("0802 12016e 120173 1803 180c 22".replace(" ", "")) + bytes([len(row)]) + row
@@ -61,7 +61,7 @@ def test_dataset_and_template_are_text() -> None:
     payload = b"\x12" + bytes([len(body)]) + body + b"\x12" + bytes([len(body2)]) + body2
     first, second = decode(payload).metrics
     assert first.value == {"columns": ["n", "s"], "types": ["Int32", "String"], "rows": [[-2, "x"]]}
-    assert second.value == {"ref": "R", "version": None, "definition": False, "metrics": {"a": True}}
+    assert [(member.name, member.value) for member in flattened([second])] == [("t/a", True)]
     assert number_and_text(first.value)[1] == (
         '{"columns": ["n", "s"], "types": ["Int32", "String"], "rows": [[-2, "x"]]}'
     )
@@ -70,15 +70,9 @@ def test_dataset_and_template_are_text() -> None:
 @pytest.mark.parametrize(
     ("raw", "message"),
     [
-        ("08", "varint"),
-        ("0a05 00", "wants 5 bytes"),
-        ("13", "wire type 3"),
-        ("00", "field number 0"),
-        ("08 ffffffffffffffffffffff", "ten bytes"),
-        ("10 01", "a number where a message"),
+        *((raw, "not a Sparkplug B") for raw in ("08", "0a05 00", "13", "00", "08" + "ff" * 11, "10 01")),
         ("12 03 0a 01 ff", "decode"),
-        ("12 05 20 01 6a 01 00", "bytes where a number"),
-        ("12 06 60 80 80 80 80 10", "in a word of 4 bytes"),
+        ("12 05 20 01 7a 01 78", "str in a metric of type Int8"),
     ],
 )
 def test_what_is_no_payload_is_a_value_error(raw: str, message: str) -> None:
@@ -96,7 +90,13 @@ def test_templates_within_templates_end() -> None:
 
 
 def varint(value: int) -> bytes:
-    return bytes([value]) if value < 128 else bytes([value & 127 | 128, value >> 7])
+    return bytes([value]) if value < 128 else bytes([value & 127 | 128]) + varint(value >> 7)
+
+
+def write_field(number: int, value: int | bytes) -> bytes:
+    if isinstance(value, int):
+        return varint(number << 3) + varint(value)
+    return varint(number << 3 | 2) + varint(len(value)) + value
 
 
 NUMBERS = st.integers(0, 2**64 - 1)
@@ -121,7 +121,7 @@ def test_any_bytes_are_a_payload_or_a_value_error(raw: bytes) -> None:
     except ValueError:
         return
     assert EdgeNode.from_json(edge.to_json()) == edge
-    for metric in found.metrics:
+    for metric in flattened(found.metrics):
         number_and_text(metric.value)
 
 
@@ -154,7 +154,7 @@ def test_seq_and_death() -> None:
     edge.seq = 255
     assert edge.take("NDATA", "", data(0, 1)) is None
     assert edge.take("NDEATH", "", Payload(1, None, [Metric("bdSeq", None, None, 8, 0)])) is None
-    assert edge.take("NBIRTH", "", birth(4, other=9)) == "seq 4 where 0 was due"
+    assert edge.take("NBIRTH", "", birth(4, other=9)) is None
     with pytest.raises(ValueError, match="alias 1 without a BIRTH"):
         edge.take("NDATA", "", data(5, 1))
 

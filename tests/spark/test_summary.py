@@ -16,7 +16,7 @@ from pyarrow import parquet
 from spark.gold import rows as pieces
 from spark.gold.refresh import Gold
 from spark.gold.sketch import middle
-from spark.gold.summary import LISTED, OTHERS, ROOTS, step_of, summary
+from spark.gold.summary import LISTED, OTHERS, ROOTS, TROUBLE, step_of, summary
 from tests.spark.test_gold_rows import SKETCH
 
 Row = dict[str, Any]
@@ -97,7 +97,7 @@ class Made:
         ]
         self.put("gold/late", hour, rows)
         payloads = [{"rule": "rule0", "reason": f"at {n}: no JSON"} for n in range(7)]
-        self.put("quarantine/payloads", hour, [*payloads, {"rule": "rule1", "reason": "empty"}])
+        self.put("quarantine/payloads", hour, [*payloads, {"rule": "rule1", "reason": "not UTF-8"}])
 
     def day(self, day: datetime) -> None:
         names = ("messages", "bytes", "connections", "refused", "takeovers", "keep_alive_losses")
@@ -237,7 +237,7 @@ def check_lists(report: Row, of: Callable[[str], list[Row]]) -> None:
     hours = len(of("quarantine/payloads")) // 8
     assert report["quarantine"] == [
         {"rule": "rule0", "reason": "at n: no JSON", "count": 7 * hours},
-        {"rule": "rule1", "reason": "empty", "count": hours},
+        {"rule": "rule1", "reason": "not UTF-8", "count": hours},
     ]
 
 
@@ -299,3 +299,10 @@ def test_a_day_is_in_a_period_that_touches_it(
 
     found = Tables(Gold(no_session, made.out), since, until).files("clients")
     assert any(file.parent.name == f"date={day}" for file in found) == there
+
+
+def test_a_client_that_connected_once_is_not_restless(tmp_path: Path) -> None:
+    calm = dict.fromkeys((*TROUBLE, "connection_seconds", "session_seconds"), 0)
+    rows = [calm | {"client_id": f"c{n}", "connections": n} for n in (1, 2)]
+    Made(tmp_path).put("gold/clients", START, rows, by_day=True)
+    assert [row["client_id"] for row in summary(Gold(no_session, tmp_path), None, None)["clients"]] == ["c2"]

@@ -1,0 +1,169 @@
+"""Read one payload according to its rule. No other message affects the result."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from decimal import Decimal
+from typing import Any
+
+from spark.silver import senml
+from spark.silver.ddl import Type, write_type
+from spark.silver.points import Points
+from spark.silver.rules import Rule
+from spark.silver.times import configured_zone, parse_time
+from spark.silver.values import BOOLEANS, NUMBER, Converter, to_text
+
+SCALAR_TYPES: dict[str, Type] = {"number": "DOUBLE", "boolean": "BOOLEAN", "text": "STRING", "raw": "BINARY"}
+PADDING = " \t\r\n\0"
+# The first alternative skips strings, terminated or not, so that only bare words are replaced.
+NONSTANDARD = re.compile(
+    r""" "(?:[^"\\]|\\.)*+"? | '(?P<single>(?:[^'\\]|\\.)*+)(?P<closed>'?)
+       | (?P<nan>-?\bnan\b) | (?P<infinity>\binf(?:inity)?\b) """,
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+REQUOTED = {"\\'": "'", '"': '\\"'}
+
+# The value, the event time, and the payload's text if the value does not represent it.
+Reading = tuple[Any, int | None, str | None]
+
+
+def decode_text(payload: bytes) -> str:
+    try:
+        return payload.decode().removeprefix("\ufeff").rstrip("\0")
+    except UnicodeDecodeError:
+        raise ValueError("not UTF-8") from None
+
+
+def parse_json(text: str, decoder: json.JSONDecoder) -> Any:
+    """Parse exactly one document. Accept single quotes, and `nan` and `inf` as C programs print them."""
+    try:
+        try:
+            document, end = decoder.raw_decode(text)
+        except json.JSONDecodeError:
+            text = NONSTANDARD.sub(standard_token, text)
+            document, end = decoder.raw_decode(text)
+        if "\\ud" in text or "\\uD" in text:
+            to_text(document).encode()  # fails on half a surrogate pair
+    except (ValueError, RecursionError):
+        raise ValueError("not JSON") from None
+    if end != len(text):
+        raise ValueError("more data after the JSON document")
+    return document
+
+
+def standard_token(found: re.Match[str]) -> str:
+    if found["closed"]:
+        inside = re.sub(r'\\.|"', lambda escape: REQUOTED.get(escape[0], escape[0]), found["single"])
+        return f'"{inside}"'
+    return "NaN" if found["nan"] else "Infinity" if found["infinity"] else found[0]
+
+
+class PayloadReader:
+    """Reads the payloads of one rule. *kind* is the type of the rule's `value` column."""
+
+    def __init__(self, rule: Rule, kind: Type) -> None:
+        self.rule = rule
+        self.kind = kind
+        self.unreadable_times = 0
+
+    def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
+        """Add the payload's points to *points*. Raise ValueError with the reason for quarantine."""
+        raise NotImplementedError
+
+    def on_quarantine(self, topic: str) -> None:
+        """Called for each message that was not read."""
+
+
+class ScalarReader(PayloadReader):
+    def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
+        points.begin_group(None)
+        if self.rule.format == "raw":
+            points.add("value", payload)
+            return payload, None, None
+        text = decode_text(payload)
+        if self.rule.format == "text":
+            text = text.rstrip("\r\n")
+            points.add("value", text)
+            return text, None, None
+        text = text.strip(PADDING)
+        if self.rule.format == "boolean":
+            if (state := BOOLEANS.get(text.lower())) is not None:
+                points.add("value", state)
+                return state, None, None
+        elif NUMBER.fullmatch(text) and math.isfinite(number := float(text)):
+            points.add("value", int(text) if text.lstrip("+-").isdigit() else number)
+            return number, None, None
+        if self.rule.fallback is None:
+            raise ValueError("not a number" if self.rule.format == "number" else "neither true nor false")
+        points.add("value", text)
+        return None, None, text
+
+
+class JsonReader(PayloadReader):
+    def __init__(self, rule: Rule, kind: Type) -> None:
+        super().__init__(rule, kind)
+        self.zone = configured_zone(rule.event_time.zone if rule.event_time else "UTC")
+        self.converter = Converter(coerce=True, zone=self.zone)
+        needs_all_digits = rule.schema is not None and "DECIMAL(" in write_type(kind).upper()
+        self.decoder = json.JSONDecoder(parse_float=Decimal if needs_all_digits else None, strict=False)
+
+    def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
+        text = decode_text(payload).strip(PADDING)
+        try:
+            document = parse_json(text, self.decoder)
+            value = document if self.rule.schema is None else self._declared(document)
+        except ValueError:
+            if self.rule.fallback is None or text.startswith(("{", "[")):
+                raise
+            return self._as_text(points, text)
+        if isinstance(value, list):
+            return value, self._add_array(points, value, received_at), None
+        time = self._event_time(document)
+        points.begin_group(time)
+        points.add_document(value)
+        return value, time, None
+
+    def _declared(self, document: Any) -> Any:
+        value = self.converter.convert(document, self.kind)
+        if self.converter.mismatch or document is None:
+            raise ValueError("JSON that does not fit the schema")
+        if value is None:
+            raise ValueError("no declared field is present")
+        return value
+
+    def _as_text(self, points: Points, text: str) -> Reading:
+        points.begin_group(None)
+        if self.rule.schema and isinstance(self.kind, dict) and list(self.kind.values()) == ["STRING"]:
+            value = dict.fromkeys(self.kind, text)
+            points.add_document(value)
+            return value, None, None
+        points.add("value", text)
+        return None, None, text
+
+    def _add_array(self, points: Points, items: list[Any], received_at: int) -> int | None:
+        """Return the latest time among the items. An item with its own time needs no index in its names."""
+        if senml.is_pack(items):
+            times = senml.add_pack(points, items, received_at)
+            self.unreadable_times += times.count(None)
+        else:
+            times = [self._event_time(item) for item in items]
+            is_series = None not in times and len(set(times)) == len(times)
+            for index, (item, time) in enumerate(zip(items, times, strict=True)):
+                points.begin_group(time)
+                points.add_document(item, "" if is_series else f"[{index}]")
+        return max((time for time in times if time is not None), default=None)
+
+    def _event_time(self, document: Any) -> int | None:
+        setting = self.rule.event_time
+        if setting is None:
+            return None
+        for key in setting.path:
+            document = document.get(key) if isinstance(document, dict) else None
+        if document is None:
+            return None
+        time = parse_time(document, setting.unit, self.zone)
+        if time is None:
+            self.unreadable_times += 1
+        return time

@@ -1,0 +1,113 @@
+"""Flatten values into points: one field name with a number, a text, or both."""
+
+from __future__ import annotations
+
+import math
+import re
+from decimal import Decimal
+from typing import Any
+
+from spark.silver.ddl import quoted
+from spark.silver.values import MAX_EXACT_INTEGER, to_text
+
+MAX_POINTS = 200_000  # of one message
+MAX_NESTING = 64
+MAX_NAME_CHARACTERS = 1024
+# Serial numbers such as "0316", "316E2" or twenty digits must not pass for measurements.
+NUMERIC_TEXT = re.compile(
+    r"\s*[-+]?((0|[1-9]\d{0,14})([eE][-+]\d\d?)?|\d{0,15}\.\d+([eE][-+]?\d\d?)?)\s*", re.ASCII
+)
+AMBIGUOUS_KEY = re.compile(r"[.\[`]|^$")
+
+Tags = tuple[tuple[str, str], ...]
+
+
+class Points:
+    """The points of many messages, by column. A group is a run with one message, time and set of tags."""
+
+    def __init__(self) -> None:
+        self.fields: list[str] = []
+        self.numbers: list[float | None] = []
+        self.texts: list[str | None] = []
+        self.groups: list[tuple[int, int, int | None, Tags]] = []  # first point, message, time, added tags
+        self.message = 0
+        self.message_start = 0
+
+    def begin_message(self, message: int) -> None:
+        self.message = message
+        self.message_start = len(self.fields)
+
+    def begin_group(self, event_time: int | None, tags: Tags = ()) -> None:
+        self.groups.append((len(self.fields), self.message, event_time, tags))
+
+    def discard_message(self) -> None:
+        self._truncate(self.message_start)
+        while self.groups and self.groups[-1][1] == self.message:
+            self.groups.pop()
+
+    def _truncate(self, count: int) -> None:
+        del self.fields[count:], self.numbers[count:], self.texts[count:]
+
+    def add_document(self, document: Any, prefix: str = "") -> None:
+        """Add every value in a JSON document. Keys are quoted only if two names would be equal otherwise."""
+        if not isinstance(document, (dict, list)):
+            self.add(prefix or "value", document)
+            return
+        start = len(self.fields)
+        self._add_children(prefix, document, 0, False)
+        if len(set(self.fields[start:])) < len(self.fields) - start:
+            self._truncate(start)
+            self._add_children(prefix, document, 0, True)
+
+    def add(self, name: str, value: Any) -> None:
+        """Add one point, or one for each value inside a list or dictionary."""
+        self._add_children("", {name: value}, 0, False)
+
+    def _add_children(self, path: str, parent: Any, depth: int, quote: bool) -> None:
+        if depth > MAX_NESTING:
+            raise ValueError(f"nested more than {MAX_NESTING} levels deep")
+        if len(self.fields) - self.message_start + len(parent) > MAX_POINTS:
+            raise ValueError(f"more than {MAX_POINTS} values")
+        if isinstance(parent, list):
+            children: Any = ((f"[{index}]", item) for index, item in enumerate(parent))
+        else:
+            path = path and f"{path}."
+            children = parent.items()
+            if quote:
+                children = [
+                    (quoted(key) if AMBIGUOUS_KEY.search(key) else key, item) for key, item in children
+                ]
+        for key, value in children:
+            name = path + key
+            if len(name) > MAX_NAME_CHARACTERS:
+                raise ValueError(f"field name longer than {MAX_NAME_CHARACTERS} characters")
+            kind = type(value)
+            number: float | None
+            if (kind is float or kind is int or kind is bool) and -1e15 < value < 1e15:
+                number, text = float(value), None
+            elif kind is str:
+                number, text = float(value) if NUMERIC_TEXT.fullmatch(value) else None, value
+            elif kind is dict or kind is list:
+                self._add_children(name, value, depth + 1, quote)
+                continue
+            elif value is None:
+                continue
+            else:
+                number, text = number_and_text(value)
+            self.fields.append(name)
+            self.numbers.append(number)
+            self.texts.append(text)
+
+
+def number_and_text(value: Any) -> tuple[float | None, str | None]:
+    """Return a finite number if *value* is one, and text if the number alone would lose something."""
+    if not isinstance(value, int | float | Decimal):
+        return None, to_text(value)
+    number = float(Decimal(value))
+    if not math.isfinite(number):
+        return None, to_text(value)
+    if isinstance(value, Decimal):
+        is_exact = Decimal(repr(number)) == value
+    else:
+        is_exact = isinstance(value, float) or abs(value) <= MAX_EXACT_INTEGER
+    return number, None if is_exact else str(value)

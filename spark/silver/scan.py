@@ -1,0 +1,150 @@
+"""Find and read ranges of log offsets in Parquet files, in chunks of bounded size."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import parquet
+
+from spark.silver.progress import Offsets, Plan, at
+from spark.storage import Location
+from spark.tables import Hour, Table, hour_in, settle
+
+T = TypeVar("T")
+
+IDENTITY = ("node", "epoch", "offset")
+TASK_ROWS = 100_000
+CHUNK_ROWS = 50_000
+CHUNK_BYTES = 16 << 20
+READ_ROWS = 8192
+BATCH_NAME = re.compile(r"(?:batch=|data/)([0-9a-f]{8}-\d+)")
+
+
+class RowGroup(NamedTuple):
+    file: Location
+    number: int
+    rows: int
+    bounds: dict[str, tuple[Any, Any]]  # minimum and maximum, for columns that have statistics
+
+    def may_contain(self, column: str, values: Iterable[Any]) -> bool:
+        bounds = self.bounds.get(column)
+        return bounds is None or any(bounds[0] <= value <= bounds[1] for value in values)
+
+    def overlaps(self, start: Offsets, end: Offsets) -> bool:
+        if not all(name in self.bounds for name in IDENTITY):
+            return True
+        low, high = zip(*(self.bounds[name] for name in IDENTITY), strict=True)
+        return any(
+            low[0] <= node <= high[0]
+            and low[1:] < at(stop)
+            and (node not in start or high[1:] >= at(start[node]))
+            for node, stop in end.items()
+        )
+
+
+def row_groups(files: Iterable[Location], columns: Sequence[str] = (*IDENTITY, "size")) -> list[RowGroup]:
+    """Read the footers of *files*, with the bounds of *columns*."""
+    found = []
+    for file in files:
+        with file.open("rb") as stream:
+            metadata = parquet.read_metadata(stream)
+        for number in range(metadata.num_row_groups):
+            group = metadata.row_group(number)
+            bounds = {}
+            for column in map(group.column, range(group.num_columns)):
+                if column.path_in_schema in columns and column.statistics and column.statistics.has_min_max:
+                    bounds[column.path_in_schema] = (column.statistics.min, column.statistics.max)
+            found.append(RowGroup(file, number, group.num_rows, bounds))
+    return found
+
+
+def files_by_hour(table: Table) -> dict[Hour, list[Location]]:
+    hours: dict[Hour, list[Location]] = {}
+    for file in sorted(table.files(), key=str):
+        hours.setdefault(hour_in(file), []).append(file)
+    return dict(sorted(hours.items()))
+
+
+def files_of_hour(table: Table, hour: Hour) -> list[Location]:
+    if table.layout != "parquet":
+        return files_by_hour(table).get(hour, [])
+    settle(table.path)
+    return sorted(table.path.glob(f"date={hour[0]}/hour={hour[1]}/batch=*/part-*"), key=str)
+
+
+class FooterCache:
+    """Finds the row groups of a plan. Files never change, so each footer is read once."""
+
+    def __init__(self) -> None:
+        self.footers: dict[Location, list[RowGroup]] = {}
+
+    def select(self, bronze: Table, plan: Plan) -> list[RowGroup]:
+        footers = {}
+        for file in sorted(bronze.files(), key=str):
+            batch = BATCH_NAME.search("/".join(file.parts[-5:]))
+            if plan.batches is None or batch is None or batch[1] in plan.batches:
+                footers[file] = self.footers.get(file) or row_groups([file])
+        self.footers = footers
+        groups = (group for groups in footers.values() for group in groups)
+        return [group for group in groups if group.overlaps(plan.start, plan.end)]
+
+
+def pack(items: Iterable[T], rows: Callable[[T], int]) -> list[list[T]]:
+    """Divide *items* among tasks of about TASK_ROWS rows."""
+    tasks: list[list[T]] = []
+    total = TASK_ROWS
+    for item in items:
+        if total >= TASK_ROWS:
+            tasks.append([])
+            total = 0
+        tasks[-1].append(item)
+        total += rows(item)
+    return tasks
+
+
+def before(end: Offsets) -> pc.Expression:
+    """Return the filter for records that precede *end*."""
+    epoch = pc.field("epoch")
+    found = pc.scalar(False)
+    for node, place in end.items():
+        earlier = (epoch < place["e"]) | ((epoch == place["e"]) & (pc.field("offset") < place["o"]))
+        found |= (pc.field("node") == node) & earlier
+    return found
+
+
+def topic_in(topics: Iterable[str]) -> pc.Expression:
+    return pc.field("topic").isin(pa.array(list(topics), pa.string()))
+
+
+def read_chunks(
+    groups: Iterable[RowGroup], columns: Sequence[str] | None, where: pc.Expression | None = None
+) -> Iterator[pa.Table]:
+    """Yield the matching rows. Small files are combined and large ones are split."""
+    waiting: list[pa.Table] = []
+    rows = size = 0
+    for group in groups:
+        largest_payload = group.bounds.get("size", (0, 0))[1]
+        batch_rows = min(READ_ROWS, 4 + 4 * CHUNK_BYTES // (largest_payload + 1))
+        with group.file.open("rb") as stream:
+            reader = parquet.ParquetFile(stream, coerce_int96_timestamp_unit="us", pre_buffer=False)
+            for batch in reader.iter_batches(batch_rows, [group.number], columns, use_threads=False):
+                table = pa.Table.from_batches([batch])
+                if where is not None:
+                    table = table.filter(where)
+                if not len(table):
+                    continue
+                if waiting and (
+                    rows >= CHUNK_ROWS or size >= CHUNK_BYTES or table.schema != waiting[0].schema
+                ):
+                    yield pa.concat_tables(waiting)
+                    waiting = []
+                    rows = size = 0
+                waiting.append(table)
+                rows += len(table)
+                size += table.nbytes
+    if waiting:
+        yield pa.concat_tables(waiting)

@@ -1,0 +1,125 @@
+"""Parse the times that devices put in payloads. Results are microseconds since 1970, UTC."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from decimal import Decimal
+from functools import lru_cache
+from zoneinfo import ZoneInfo
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MICROSECOND = timedelta(microseconds=1)
+FIRST_SECOND = -62_135_596_800  # of the year 1
+LAST_SECOND = 253_402_300_799  # of the year 9999
+PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
+# 1973 to 5138. The range spans a factor of 1,000, so at most one unit puts a number inside it.
+PLAUSIBLE_SECONDS = (10**8, 10**11)
+MAX_TIME_CHARACTERS = 100
+
+NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")
+OFFSET = re.compile(r"(?:UTC|GMT|UT)?([+-])(\d\d?)(?::?([0-5]\d))?")
+ZONE_SUFFIX = re.compile(r"(?<=\d) ?((?:UTC|GMT)[-+\d:]*|[A-Za-z]{2}[\w/+-]*)$")
+ORDINAL_DATE = re.compile(r"^(\d{4})-?(\d{3})(?=T|$)")
+LEAP_SECOND = re.compile(r"(?<=:59:)60")
+UNPADDED = re.compile(r"(?<=[-+T :])\d(?!\d)")
+# Short names that Spark accepts and the time zone database lacks.
+ZONE_ALIASES = {
+    "ACT": "Australia/Darwin",
+    "AET": "Australia/Sydney",
+    "AGT": "America/Argentina/Buenos_Aires",
+    "ART": "Africa/Cairo",
+    "AST": "America/Anchorage",
+    "BET": "America/Sao_Paulo",
+    "BST": "Asia/Dhaka",
+    "CAT": "Africa/Harare",
+    "CNT": "America/St_Johns",
+    "CST": "America/Chicago",
+    "CTT": "Asia/Shanghai",
+    "EAT": "Africa/Addis_Ababa",
+    "ECT": "Europe/Paris",
+    "IET": "America/Indiana/Indianapolis",
+    "IST": "Asia/Kolkata",
+    "JST": "Asia/Tokyo",
+    "MIT": "Pacific/Apia",
+    "NET": "Asia/Yerevan",
+    "NST": "Pacific/Auckland",
+    "PLT": "Asia/Karachi",
+    "PNT": "America/Phoenix",
+    "PRT": "America/Puerto_Rico",
+    "PST": "America/Los_Angeles",
+    "SST": "Pacific/Guadalcanal",
+    "VST": "Asia/Ho_Chi_Minh",
+}
+
+
+@lru_cache(maxsize=256)
+def parse_zone(name: str) -> tzinfo:
+    """Return the zone for an offset or an IANA name. Raise ValueError for anything else."""
+    if name.upper() in ("Z", "UT", "UTC", "GMT"):
+        return UTC
+    try:
+        if found := OFFSET.fullmatch(name):
+            offset = timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
+            return timezone(-offset if found[1] == "-" else offset)
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(f"unknown time zone {name!r}: write Europe/Berlin or +01:00") from None
+
+
+def configured_zone(name: str) -> tzinfo:
+    """Like `parse_zone`, but also accept Spark's short names, which are too ambiguous in a payload."""
+    return parse_zone(ZONE_ALIASES.get(name, name))
+
+
+def parse_time(value: object, unit: str, zone: tzinfo) -> int | None:
+    """Return the time in *value*, or None if there is none. *zone* applies to text that names no zone."""
+    if isinstance(value, str):
+        text = value.strip()
+        if len(text) > MAX_TIME_CHARACTERS:
+            return None
+        is_basic_date = unit == "iso" and len(text) == len("20260701")
+        if NUMBER.fullmatch(text) and not is_basic_date:
+            return from_number(Decimal(text), unit)
+        try:
+            microseconds = (from_text(text, zone) - EPOCH) // MICROSECOND
+        except (ValueError, OverflowError):
+            return None
+        return microseconds if FIRST_SECOND <= microseconds // 10**6 <= LAST_SECOND else None
+    if isinstance(value, int | float | Decimal) and not isinstance(value, bool):
+        return from_number(value, unit)
+    return None
+
+
+def from_number(number: int | float | Decimal, unit: str) -> int | None:
+    """Use *unit* if that gives a valid time; otherwise detect the unit from the magnitude."""
+    candidates = [(PER_SECOND[unit], FIRST_SECOND, LAST_SECOND)] if unit in PER_SECOND else []
+    candidates += [(scale, *PLAUSIBLE_SECONDS) for scale in PER_SECOND.values()]
+    for scale, first, last in candidates:
+        if first * scale <= number < last * scale:
+            return round(number * 10**6) // scale
+    return None
+
+
+def from_text(text: str, zone: tzinfo) -> datetime:
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        text, _, annotations = text.partition("[")  # RFC 9557
+        if suffix := ZONE_SUFFIX.search(text):
+            text = text[: suffix.start()]
+        moment = from_uncommon_text(text.upper())
+        named = suffix[1] if suffix else annotations.partition("]")[0].lstrip("!")
+        if moment.tzinfo is None and named:
+            zone = parse_zone(named)
+    return moment if moment.tzinfo else moment.replace(tzinfo=zone)
+
+
+def from_uncommon_text(text: str) -> datetime:
+    """Parse ordinal dates, leap seconds, 24:00 and numbers without leading zeros."""
+    if found := ORDINAL_DATE.match(text):
+        text = datetime.strptime(found[1] + found[2], "%Y%j").date().isoformat() + text[found.end() :]
+    text = re.sub(r" (?=[-+Z])", "", UNPADDED.sub(r"0\g<0>", text))
+    text, leap_seconds = LEAP_SECOND.subn("59", text)
+    text, days = re.subn(r"(?<=[T ])24(?=:00)", "00", text)
+    return datetime.fromisoformat(text) + timedelta(days=days, seconds=leap_seconds)
