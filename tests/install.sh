@@ -16,6 +16,7 @@ missing_packages() {
     has mosquitto_pub || echo mosquitto-clients
     PATH=$PATH:/usr/local/sbin:/usr/sbin has mosquitto || echo mosquitto
     has redis-server || echo redis-server
+    [ "$(uname)" != Linux ] || has systemd-analyze || echo systemd
     has node || echo nodejs
     has npm || echo npm
     has cc || printf '%s\n' gcc libc6-dev
