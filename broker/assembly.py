@@ -29,6 +29,7 @@ from broker.hook.dedup import Dedup
 from broker.hook.export import MessageLog
 from broker.hook.hooks import Hooks
 from broker.hook.inspection import check_hooks
+from broker.hook.payload_limit import PayloadLimit
 from broker.listeners import Listeners
 from broker.mqtt.client import Client
 from broker.mqtt.server import MqttServer
@@ -68,6 +69,7 @@ def build_services(core: MqttState) -> list[Service]:
     return [
         queues,
         BroadcastService(core, Queues(queues)),
+        *_bridge_services(core, queues),
         mqtt_server,
         *([CableService(core, queues.logs)] if core.config.cable.enabled else []),
         *([ChannelService(core)] if core.config.channels.enabled else []),
@@ -75,6 +77,14 @@ def build_services(core: MqttState) -> list[Service]:
         Housekeeping(core),
         Listeners(core, mqtt_server),
     ]
+
+
+def _bridge_services(core: Core, queues: QueueService) -> list[Service]:
+    if not core.config.bridges:
+        return []
+    from broker.bridge.service import BridgeService  # needs an optional package
+
+    return [BridgeService(core, queues.logs)]
 
 
 def build_core(
@@ -173,6 +183,8 @@ def configured_hooks(config: Config) -> list[HookBase]:
     hooks: list[HookBase] = []
     if config.acl.file:
         hooks.append(AclFile(config.acl.file))
+    if config.limits.maximum_payload_size:
+        hooks.append(PayloadLimit(config.limits.maximum_payload_size))
     if config.dedup.enabled:
         hooks.append(Dedup(config.dedup.maximum_producers))
     if config.message_log.path:

@@ -14,7 +14,7 @@ from broker.packet.message import Message
 log = logging.getLogger("broker.dropped")
 
 # Drops that a client or a hook asked for. They are logged as information, all others as warnings.
-EXPECTED_REASONS: Final = frozenset({"offline", "expired", "not_authorized", "not_routed"})
+EXPECTED_REASONS: Final = frozenset({"offline", "expired", "not_authorized", "not_routed", "bridge_offline"})
 # Drops that `DropLog.refused` reports together with their error.
 REFUSAL_REASONS: Final = frozenset({"refused", "will_refused"})
 LOCAL_QUEUE_FULL: Final = "the program is not reading fast enough (the maximum argument of Broker.subscribe)"
@@ -42,6 +42,10 @@ def drop_explanations(config: Config) -> dict[str, str]:
         "hook_failed": "an on_publish_deliver hook failed",
         "store_failed": "the message could not be written to disk (store.path, message_log.path)",
         "no_shared_member": f"no member of the shared subscription could take the message ({queue})",
+        "bridge_offline": "QoS 0 messages are not queued while the bridge is down",
+        "bridge_full": "the bridge's backlog is full (bridges.maximum_bytes)",
+        "bridge_refused": "the remote broker does not accept it",
+        "bridge_loop": "it has crossed this bridge before (bridges.loop_detection)",
         "retained_full": f"the message was routed but not retained ({retained})",
         "retained_failed": "the message was routed, but a store_retained hook failed",
     }

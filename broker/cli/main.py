@@ -24,6 +24,7 @@ COMMANDS = (
     "settings",
     "store",
     "bq",
+    "import-mosquitto",
 )
 
 EPILOG = """\

@@ -68,7 +68,9 @@ def _explain(error: Exception, text: str, path: str) -> str:
     if not path.lower().endswith(".toml") or "=" not in text:
         expected = "pybroker reads TOML (see `pybroker settings`)"
         if _MOSQUITTO_OPTION.search(text):
-            return f"this looks like a mosquitto configuration file; {expected}"
+            return (
+                "this looks like a mosquitto configuration file; convert it with `pybroker import-mosquitto`"
+            )
         if text.lstrip().startswith("{"):
             return f"this looks like JSON; {expected}"
         if re.search(r"^[\w-]+:\s", text, re.MULTILINE):

@@ -33,6 +33,8 @@ class Limits(Section):
     """Unacknowledged QoS 1 and 2 messages that an MQTT 5 client may send. More cause DISCONNECT 0x93."""
     maximum_packet_size: Annotated[int, Between(64, 268435460), BYTES] = 16 * MIB
     """Largest packet that a client may send. A larger one causes DISCONNECT 0x95."""
+    maximum_payload_size: Annotated[int, Between(0), BYTES] = 0
+    """Largest payload that a client may publish. A larger one is refused with 0x87. 0 means no limit."""
     topic_alias_maximum: UInt16 = 64
     """Topic Aliases a client may set."""
     maximum_qos: Annotated[int, Between(0, 2)] = 2

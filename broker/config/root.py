@@ -16,6 +16,8 @@ from broker.config.acl import Acl as Acl
 from broker.config.auth import Auth as Auth
 from broker.config.auth import HttpAuth as HttpAuth
 from broker.config.auth import JwtAuth as JwtAuth
+from broker.config.bridge import Bridge as Bridge
+from broker.config.bridge import BridgeTopic as BridgeTopic
 from broker.config.broadcast import Broadcast as Broadcast
 from broker.config.cable import Cable as Cable
 from broker.config.channels import Channels as Channels
@@ -85,6 +87,7 @@ class Config(Section):
     queues: Queues = field(default_factory=Queues)
     streams: Streams = field(default_factory=Streams)
     broadcast: Broadcast = field(default_factory=Broadcast)
+    bridges: tuple[Bridge, ...] = ()
     dedup: Dedup = field(default_factory=Dedup)
     message_log: MessageLog = field(default_factory=MessageLog)
     log: Log = field(default_factory=Log)
@@ -127,6 +130,9 @@ class Config(Section):
                 raise BadSetting("tls.crl", tls.crl, "empty, or tls.client_ca must be set")
         if self.http.encrypted and not self.tls.certificate:
             raise BadSetting("http.listen", self.http.listen, "unencrypted, or tls.certificate must be set")
+        names = [bridge.name for bridge in self.bridges]
+        if len(set(names)) < len(names):
+            raise BadSetting("bridges", names, "tables with unique names")
         if not (self.protocol.mqtt_3_1 or self.protocol.mqtt_3_1_1 or self.protocol.mqtt_5):
             raise BadSetting("protocol.mqtt_5", False, "true when the other MQTT versions are disabled")
 

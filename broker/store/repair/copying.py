@@ -63,11 +63,11 @@ def _renew_epochs(copy: sqlite3.Connection) -> None:
     """Give each log a new epoch, because a restored log reuses offsets. Positions in the copy stay valid."""
     old = dict(copy.execute("SELECT id, epoch FROM log"))
     copy.execute(RENEW_EPOCHS)
-    new = {old[row_id]: epoch for row_id, epoch in copy.execute("SELECT id, epoch FROM log")}
+    new: dict[str, str] = {old[row_id]: epoch for row_id, epoch in copy.execute("SELECT id, epoch FROM log")}
 
     def renew_in_json(value: bytes) -> bytes:
         text = value.decode("latin-1")
-        text = re.sub(r'("epoch": ?")(\w+)', lambda found: found[1] + new.get(found[2], found[2]), text)
+        text = re.sub(r'("epoch": ?")(\w+)', lambda found: f"{found[1]}{new.get(found[2], found[2])}", text)
         return text.encode("latin-1")
 
     copy.create_function("renew", 1, lambda epoch: new.get(epoch, epoch))

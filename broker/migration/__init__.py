@@ -1,0 +1,1 @@
+"""Translate mosquitto's configuration. `mosquitto.translate_file` is the entry point."""

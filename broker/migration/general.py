@@ -1,0 +1,122 @@
+"""Translate limits, persistence and logging."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import defaultdict
+from typing import Any
+
+from broker.config import DAY, every_setting
+from broker.config.paths import IN_MEMORY
+from broker.errors import ConfigError
+from broker.migration.parser import MosquittoConfig
+from broker.migration.scope import Scope, Table
+from broker.packet.reader import MAXIMUM_PACKET_SIZE
+
+NEVER_EXPIRES = 0xFFFFFFFF
+HEADER_ALLOWANCE_BYTES = 1 << 17  # for the topic and the properties
+SECONDS_PER_UNIT = {"h": 3600, "d": DAY, "w": 7 * DAY, "m": 30 * DAY, "y": 365 * DAY}
+
+# The setting for each numeric directive, and the value that 0 stands for. With None, the default stays.
+NUMBERS = {
+    "max_inflight_messages": ("limits.outbound_receive_maximum", 65535),
+    "max_keepalive": ("limits.server_keep_alive", 0),
+    "max_packet_size": ("limits.maximum_packet_size", MAXIMUM_PACKET_SIZE),
+    "max_queued_bytes": ("limits.maximum_queued_bytes", None),
+    "max_queued_messages": ("limits.maximum_queued_messages", 0),
+    "memory_limit": ("capacity.maximum_bytes", None),
+    "message_size_limit": ("limits.maximum_payload_size", 0),
+    "sys_interval": ("capacity.sys_interval", 0),
+    "websockets_headers_size": ("websocket.maximum_header_size", None),
+}
+FLAGS = {"queue_qos0_messages": "limits.queue_qos_0", "retain_available": "limits.retain_available"}
+LISTENER_NUMBERS = {"max_qos": "limits.maximum_qos", "max_topic_alias": "limits.topic_alias_maximum"}
+LOG_TYPES = {
+    "debug": {"all", "debug"},
+    "info": {"information", "notice", "subscribe", "unsubscribe", "websockets"},
+    "warning": {"warning"},
+    "error": {"error", "none"},
+}
+
+
+def translate_general(config: MosquittoConfig) -> Table:
+    general = config.general
+    table: Table = defaultdict(dict)
+    for name, (key, unlimited) in NUMBERS.items():
+        number = general.number(name)
+        if number == 0 and unlimited is None:
+            general.say("note", name, f"the default of {key} applies")
+        elif number is not None:
+            _put(table, key, number or unlimited, general, name)
+    for name, key in FLAGS.items():
+        if (flag := general.flag(name)) is not None:
+            _put(table, key, flag, general, name)
+    if general.number("sys_interval") == 0:
+        general.say(
+            "error", "sys_interval", "0 does not hide $SYS in pybroker; leave it out of an ACL instead"
+        )
+    limits = table["limits"]
+    if "maximum_payload_size" in limits:
+        needed = (limits["maximum_payload_size"] or MAXIMUM_PACKET_SIZE) + HEADER_ALLOWANCE_BYTES
+        if needed > every_setting()["limits.maximum_packet_size"].default:
+            limits.setdefault("maximum_packet_size", min(needed, MAXIMUM_PACKET_SIZE))
+    limits["session_expiry_interval"] = limits["session_expiry_interval_3x"] = _session_expiry(general)
+    _add_listener_limits(table, config)
+    return {**table, "store": {"path": _store_path(general)}, "log": {"level": _log_level(general)}}
+
+
+def _put(table: Table, key: str, value: Any, scope: Scope, name: str) -> None:
+    section, _, setting = key.partition(".")
+    try:
+        table[section][setting] = every_setting()[key].accept(value)
+    except ConfigError:
+        scope.say("error", name, f"{key} must be {every_setting()[key].allowed()}")
+
+
+def _add_listener_limits(table: Table, config: MosquittoConfig) -> None:
+    """pybroker has these limits once, not for each listener."""
+    listeners = config.listeners
+    for name, key in LISTENER_NUMBERS.items():
+        values = {each: value for each in listeners if (value := each.number(name)) is not None}
+        if values:
+            strictest = min(values, key=values.__getitem__)
+            _put(table, key, values[strictest], strictest, name)
+            if len(listeners) > 1:
+                strictest.say("warning", name, "applies to all listeners")
+    for security in map(config.security_of, listeners):
+        if security.flag("allow_zero_length_clientid") is False:
+            table["limits"]["zero_length_client_id"] = False
+    counts = {each: count for each in listeners if (count := each.number("max_connections"))}
+    outcome = "not applied, since another listener has no limit"
+    if len(counts) == len(listeners):
+        table["capacity"]["maximum_connections"] = sum(counts.values())
+        outcome = "the listeners share the sum of their limits"
+    if len(listeners) > 1:
+        for listener in counts:
+            listener.say("warning", "max_connections", f"{outcome} (capacity.maximum_connections)")
+
+
+def _session_expiry(general: Scope) -> int:
+    directive = general.last("persistent_client_expiration")
+    if directive is not None:
+        if found := re.fullmatch(r"([1-9][0-9]{0,9})([hdwmy])", directive.word):
+            return min(int(found[1]) * SECONDS_PER_UNIT[found[2]], NEVER_EXPIRES)
+        general.report.add("error", directive, "expected a number followed by h, d, w, m or y")
+    return NEVER_EXPIRES
+
+
+def _store_path(general: Scope) -> str:
+    if not general.flag("persistence"):
+        return IN_MEMORY
+    general.say("note", "persistence", "the new store starts empty; mosquitto's database is left alone")
+    return os.path.join(general.path("persistence_location") or general.folder, "pybroker.db")
+
+
+def _log_level(general: Scope) -> str | None:
+    types = set()
+    for directive in general.all("log_type"):
+        types.add(directive.word)
+        if not any(directive.word in names for names in LOG_TYPES.values()):
+            general.report.add("warning", directive, "unknown log type")
+    return next((level for level, names in LOG_TYPES.items() if names & types), None)

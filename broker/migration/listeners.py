@@ -1,0 +1,113 @@
+"""Translate listeners, TLS and access control."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+
+from broker.acl.file import read_rules
+from broker.auth.password_file import read_passwords
+from broker.errors import ConfigError
+from broker.migration.parser import MosquittoConfig
+from broker.migration.scope import Scope, Table, without_empty
+
+TLS_VERSIONS = {"tlsv1": "1.2", "tlsv1.1": "1.2", "tlsv1.2": "1.2", "tlsv1.3": "1.3"}
+
+
+def translate_listeners(config: MosquittoConfig) -> Table:
+    """Return the top-level settings for all listeners, in the short form if they share their settings."""
+    scopes = dict.fromkeys(map(config.security_of, config.listeners))
+    passwords = {scope: _checked_file(scope, "password_file", read_passwords) for scope in scopes}
+    acl = {"file": _shared_acl({scope: _checked_file(scope, "acl_file", read_rules) for scope in scopes})}
+    tables = []
+    for listener in config.listeners:
+        security = config.security_of(listener)
+        tables.append(_listener(listener, security, passwords[security]))
+    auth = tables[0]["auth"]
+    tls: Table = next((each["tls"] for each in tables if "tls" in each), {})
+    plain = {} if "client_certificates" in tls else tls  # server certificates do not affect plain listeners
+    if all(each["auth"] == auth and each.get("tls", plain) == tls for each in tables):
+        return {"listen": [each["address"] for each in tables], "auth": auth, "tls": tls, "acl": acl}
+    return {"listeners": tables, "auth": {"anonymous": "never"}, "acl": acl}
+
+
+def _checked_file(scope: Scope, name: str, read: Callable[[str], object]) -> str | None:
+    """A missing file is only a warning, because the broker does not start without it."""
+    path = scope.path(name)
+    if path and os.access(path, os.R_OK):
+        try:
+            read(path)
+        except ConfigError as error:
+            scope.say("error", name, str(error))
+    return path
+
+
+def _shared_acl(files: dict[Scope, str | None]) -> str | None:
+    paths = [path for path in files.values() if path]
+    for scope, path in files.items():
+        if paths and path is None:
+            scope.say(
+                "warning", "acl_file", f"pybroker has one ACL, so {paths[0]} restricts this listener too"
+            )
+        elif path and os.path.realpath(path) != os.path.realpath(paths[0]):
+            scope.say("error", "acl_file", f"pybroker has one ACL; merge this file with {paths[0]}")
+    return paths[0] if paths else None
+
+
+def _listener(listener: Scope, security: Scope, password_file: str | None) -> Table:
+    tls = _tls(listener)
+    is_implicit = listener.heading.name == "default listener"
+    allows_anonymous = security.flag("allow_anonymous")
+    anonymous = "everywhere" if allows_anonymous else "never"
+    if is_implicit and allows_anonymous is None and not (password_file or listener.directives):
+        anonymous = "loopback"
+    if anonymous == "never" and not password_file and "user_name" not in tls:
+        if "client_certificates" in tls:  # pybroker would admit every holder of a certificate
+            listener.say("error", "require_certificate", "needs use_identity_as_username or a password_file")
+        else:
+            listener.say("warning", "listener", "admits nobody without allow_anonymous or a password_file")
+    address = _address(listener, bool(tls), "localhost" if is_implicit else "")
+    auth = {"anonymous": anonymous, "password_file": password_file}
+    return without_empty({"address": address, "auth": auth, "tls": tls})
+
+
+def _address(listener: Scope, uses_tls: bool, default_host: str) -> str:
+    is_websocket = listener.choice("protocol", {"mqtt": False, "websockets": True})
+    scheme = ("wss" if uses_tls else "ws") if is_websocket else ("tls" if uses_tls else "tcp")
+    if listener.heading.name == "listener":
+        port, _, host = listener.heading.word.partition(" ")
+    else:
+        number = listener.number("port")
+        port = "1883" if number is None else str(number)
+        host = listener.text("bind_address") or default_host
+    if port == "0" and host and scheme == "tcp":
+        return "unix:" + os.path.join(listener.folder, host)
+    if not re.fullmatch(r"[0-9]{1,5} [\w.:%-]*", f"{port} {host}") or not 0 < int(port) < 65536:
+        listener.say("error", "listener", "expected a port from 1 to 65535 and an optional address")
+    host = host or listener.choice("socket_domain", {"ipv4": "0.0.0.0", "ipv6": "::"}) or "*"
+    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+
+
+def _tls(listener: Scope) -> Table:
+    tls: Table = {"certificate": listener.path("certfile"), "key": listener.path("keyfile")}
+    requires_certificate = listener.flag("require_certificate")
+    uses_identity = listener.flag("use_identity_as_username")
+    if not (any(tls.values()) or requires_certificate or uses_identity):
+        return {}
+    if not all(tls.values()):
+        listener.say("error", "listener", "TLS needs both certfile and keyfile")
+    tls["ciphers"] = listener.text("ciphers")
+    tls["minimum_version"] = listener.choice("tls_version", TLS_VERSIONS)
+    if listener.text("tls_version") in ("tlsv1", "tlsv1.1"):
+        listener.say("warning", "tls_version", "pybroker needs TLS 1.2 or later")
+    if requires_certificate:
+        tls["client_certificates"] = "required"
+        tls["client_ca"] = listener.path("cafile")
+        tls["crl"] = listener.path("crlfile")
+        tls["user_name"] = "common_name" if uses_identity else None
+        if listener.text("capath") or not tls["client_ca"]:
+            listener.say("error", "capath", "put the authorities for client certificates into one cafile")
+    elif uses_identity:
+        listener.say("error", "use_identity_as_username", "needs require_certificate true")
+    return without_empty(tls)

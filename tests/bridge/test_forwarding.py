@@ -1,0 +1,230 @@
+"""What a bridge forwards, drops and refuses."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from broker import Config, HookBase, QuotaExceeded, system
+from broker.cli.main import main
+from broker.config import MessageLog
+from tests.bridge.conftest import free_port, topic, wait_until
+from tests.end_to_end.process import ROOT
+from tests.support.tools import require_tool
+
+versions = pytest.mark.parametrize("version", ["3.1.1", "5"])
+
+
+class Drops(HookBase):
+    def __init__(self):
+        self.reasons = []
+
+    def on_dropped(self, client_id, message, reason):
+        self.reasons.append(reason)
+
+
+@versions
+def test_directions_and_prefixes_without_echo(site, version):
+    port = site.mosquitto()
+    rules = [topic(f"{way}/#", way, local_prefix="l/", remote_prefix="r/7/") for way in ("in", "out", "both")]
+    edge = site.bridged(port, *rules, version=version)
+    site.wait_for_log("r/7/both/#")
+    clients = {"l/": site.client(edge.port(), "#"), "r/7/": site.client(port, "#")}
+    steps = [("l/", "in", False), ("r/7/", "out", False), ("l/", "both", True), ("r/7/", "both", True)]
+    for qos in (0, 1, 2):
+        for origin, way, crosses in [*steps, ("l/", "out", True), ("r/7/", "in", True)]:
+            clients[origin].publish(f"{origin}{way}/ü", origin, qos)
+            for prefix in clients if crosses else [origin]:
+                (message,) = clients[prefix].take()
+                assert (message.topic, message.payload) == (f"{prefix}{way}/ü", origin.encode())
+                assert message.qos == min(qos, 1)
+    assert site.client(edge.port(), "$SYS/broker/bridges/up/connections").payloads(1) == [b"1"]
+
+
+def test_properties_cross_and_a_reply_may_copy_them(site, tmp_path):
+    port = site.mosquitto()
+    message_log = MessageLog(path=tmp_path / "log", compress=False)
+    edge = site.bridged(port, topic("ask"), topic("reply", "in"), config={"message_log": message_log})
+    site.wait_for_log("1 reply")
+    local, remote = site.client(edge.port(), "reply"), site.client(port, "ask")
+    sent = {"ResponseTopic": "reply", "CorrelationData": b"\0\xff", "ContentType": "text/plain"}
+    local.publish("ask", "?", 1, UserProperty=("a", "b"), MessageExpiryInterval=500, **sent)
+    request = remote.take()[0].properties
+    remote.publish("reply", "!", 1, UserProperty=request.UserProperty, MessageExpiryInterval=500, **sent)
+    for properties in (request, local.take()[0].properties):
+        assert {name: getattr(properties, name) for name in sent} == sent
+        assert properties.UserProperty[0] == ("a", "b")
+        assert 400 < properties.MessageExpiryInterval <= 500
+    edge.close()
+    assert any(b"$bridge/up" in path.read_bytes() for path in tmp_path.glob("log/**/*") if path.is_file())
+
+
+@versions
+def test_retained_messages_converge(site, version):
+    port = site.mosquitto()
+    relay = site.relay(port)
+    relay.muted.add("acks")
+    site.client(port).publish("s/shared", "old", 1, True)
+    edge = site.bridged(relay.port, topic("s/#", "both"), version=version)
+    edge.publish("s/shared", "new", retain=True)
+    site.client(port).publish("s/remote", "fetched", 1, True)
+    local = site.client(edge.port(), "s/remote")
+    relay.cut()
+    assert local.payloads(1) == [b"fetched"]
+    for each in (port, edge.port()):
+        assert sorted(site.client(each, "s/#").payloads(2)) == [b"fetched", b"new"]
+    edge.close()
+    empty = site.bridged(port, topic("s/#", "both"), version=version)
+    assert sorted(site.client(empty.port(), "s/#").payloads(2)) == [b"fetched", b"new"]
+
+
+def test_changed_rules_and_state_topic(site, tmp_path):
+    port = site.mosquitto()
+    states = site.client(port, "state")
+    first = site.bridged(port, topic("old", "in"), store=tmp_path / "db", state_topic="state")
+    assert states.payloads(1) == [b"1"]
+    first.publish("new", "retained earlier", qos=1, retain=True)
+    first.close()
+    assert states.payloads(1) == [b"0"]
+    site.bridged(port, topic("new"), store=tmp_path / "db")
+    assert site.client(port, "new").payloads(1) == [b"retained earlier"]
+    site.wait_for_log("edge old")  # the line for UNSUBSCRIBE
+
+
+def test_a_ring_ends(site):
+    drops = Drops()
+    port = free_port()
+    first = site.bridged(port, topic("#"), hooks=[drops])
+    site.bridged(first.port(), topic("#"), config={"listen": (f"tcp://127.0.0.1:{port}",)})
+    watcher = site.client(port, "t")
+    first.publish("t", "once", qos=1)
+    wait_until(lambda: drops.reasons == ["bridge_loop"])
+    first.publish("t", "next", qos=1)
+    assert watcher.payloads(2) == [b"once", b"next"]
+
+
+@pytest.mark.parametrize(
+    ("line", "settings"),
+    [
+        ("message_size_limit 500", {}),
+        ("max_packet_size 500", {}),
+        ("max_packet_size 500", {"version": "3.1.1", "maximum_packet_size": 500}),
+        ("acl_file {}/acl", {}),
+    ],
+)
+def test_a_refused_message_does_not_block_the_rest(site, tmp_path, line, settings):
+    (tmp_path / "acl").write_text("topic good\n")
+    port = site.mosquitto(line.format(tmp_path), "retain_available false")
+    remote = site.client(port, "#")
+    drops = Drops()
+    edge = site.bridged(port, topic("#"), hooks=[drops], **settings)
+    edge.publish("bad", bytes(1000), qos=1)
+    edge.publish("good", "ok", qos=1, retain=not settings)
+    assert remote.payloads(1) == [b"ok"]
+    wait_until(lambda: drops.reasons == ["bridge_refused"])
+
+
+@pytest.mark.parametrize("direction", ["in", "out"])
+def test_a_quota_delays_messages(site, direction):
+    class Full(HookBase):
+        refusals = 3
+
+        def on_taken(self, client, message, dup, origin):
+            if origin == "client" and self.refusals:
+                self.refusals -= 1
+                raise QuotaExceeded("full")
+
+    full = Full()
+    center = site.serve(Config(listen=("ws://127.0.0.1:0/mqtt", "tcp://127.0.0.1:0")), [full])
+    edge = site.bridged(0, topic("t", direction), hooks=[full], address=center.url("ws"))
+    source, target = (edge, center) if direction == "out" else (center, edge)
+    watcher = site.client(target.port(), "t")
+    source.publish("t", "kept", qos=1, retain=True)
+    assert watcher.payloads(1) == [b"kept"]
+    assert full.refusals == 0
+
+
+@pytest.mark.parametrize(("policy", "code"), [("refuse", 0x97), ("drop_newest", 0)])
+def test_full_backlog_and_expiry(site, policy, code):
+    port = site.mosquitto()
+    relay = site.relay(port)
+    relay.muted.add("acks")
+    edge = site.bridged(relay.port, topic("t"), maximum_bytes=1000, queue_full=policy)
+    local, remote = site.client(edge.port(), "t"), site.client(port, "t")
+    local.publish("t", "QoS 0")
+    assert local.publish("t", "expires", 1, MessageExpiryInterval=5) == 0
+    assert local.publish("t", bytes(1000), 1) == 0
+    assert local.publish("t", "no room", 1) == code
+    assert edge.run(edge.broker.streams.list()) == []
+    edge.advance(6)
+    relay.cut()
+    assert remote.payloads(1) == [bytes(1000)]
+    wait_until(lambda: local.publish("t", "room again", 1) == 0 and not remote.messages.empty())
+    assert remote.payloads(1) == [b"room again"]
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [({}, ""), ({"password": "wrong"}, "Not authorized"), ({"ca": ""}, "CERTIFICATE_VERIFY_FAILED")],
+)
+def test_tls_and_credentials(site, certificates, tmp_path, caplog, change, warning):
+    program = require_tool("mosquitto_passwd", install="mosquitto")
+    subprocess.run([program, "-b", "-c", tmp_path / "passwd", "ann", "secret"], check=True)
+    tls_port = free_port()
+    port = site.mosquitto(
+        f"password_file {tmp_path}/passwd\nlistener {tls_port} 127.0.0.1\nrequire_certificate true",
+        f"cafile {certificates.ca}\ncertfile {certificates.server}\nkeyfile {certificates.server}",
+    )
+    settings = {"ca": certificates.ca, "certificate": certificates.client, "password": "secret", **change}
+    rules = topic("up"), topic("down", "in")
+    edge = site.bridged(0, *rules, address=f"tls://127.0.0.1:{tls_port}", user_name="ann", **settings)
+    if warning:
+        wait_until(lambda: warning in caplog.text)
+        return
+    payload = bytes(range(256)) * 20_000
+    remote = site.client(port, "up")
+    edge.publish("up", payload, qos=1)
+    remote.publish("down", remote.payloads(1)[0], 1, True)
+    assert site.client(edge.port(), "down").payloads(1) == [payload]
+
+
+def test_fallback_from_a_silent_address_with_many_open_files(site):
+    port = site.mosquitto()
+    relay = site.relay(port)
+    relay.muted.add("acks")
+    remote = site.client(port, "t")
+    system.raise_descriptor_limit()
+    for _ in range(1030):
+        site.stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+    edge = site.bridged(relay.port, topic("t"), keep_alive=1, fallback_addresses=[f"127.0.0.1:{port}"])
+    edge.publish("t", "x", qos=1)
+    assert remote.payloads(1) == [b"x"]
+
+
+VALID = '[[bridges]]\nname = "a"\naddress = "tls://127.0.0.1"\n[[bridges.topics]]\nfilter = "#"\n'
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (VALID * 2, "unique"),
+        (VALID + 'remote_prefix = "site"', "'site#'"),
+        (VALID.replace("//", "//ann:secret@"), "without credentials"),
+        (VALID.replace('"a"', '"a"\nca = "missing.pem"'), "cannot load ca"),
+        (VALID.replace('"a"', '"a"\nca = "ca.pem"').replace("tls:", "tcp:"), "must be a tls://"),
+    ],
+)
+def test_invalid_settings(tmp_path, capsys, text, error):
+    (tmp_path / "broker.toml").write_text(text)
+    assert main(["check", str(tmp_path / "broker.toml"), "--set", "store.path=:memory:"]) == 2
+    message = capsys.readouterr().err
+    assert error in message and "secret" not in message
+
+
+def test_the_client_library_is_needed_only_with_a_bridge(tmp_path):
+    (tmp_path / "broker.toml").write_text(VALID)
+    command = [sys.executable, "-S", "-m", "broker", "check", "--set", "store.path=:memory:"]
+    assert subprocess.run(command, cwd=ROOT, capture_output=True).returncode == 0
+    done = subprocess.run([*command, tmp_path / "broker.toml"], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 2 and ".[bridge]" in done.stderr

@@ -1,0 +1,197 @@
+"""`pybroker import-mosquitto`. Only configurations on loopback ports are started."""
+
+import getpass
+import shutil
+import subprocess
+from operator import attrgetter
+from pathlib import Path
+
+import pytest
+
+from broker.cli.main import main
+from broker.config import load
+from tests.bridge.conftest import free_port
+from tests.end_to_end.paho import Paho
+from tests.support.tools import require_tool
+
+
+@pytest.fixture
+def convert(tmp_path, capsys):
+    """Import a sample file or some lines. Return the configuration and the report."""
+    shutil.copytree(Path(__file__).parent / "files", tmp_path, dirs_exist_ok=True)
+
+    def run(source, status=0, encoding="utf-8"):
+        if not source.endswith(".conf"):
+            (tmp_path / "m.conf").write_bytes(source.encode(encoding))
+            source = "m.conf"
+        result = main(["import-mosquitto", str(tmp_path / source)])
+        out, err = capsys.readouterr()
+        assert result == status, err
+        (tmp_path / "broker.toml").write_text(out, encoding="ascii")
+        return load(tmp_path / "broker.toml", {}), err
+
+    return run
+
+
+def test_container(convert):
+    config, report = convert("container.conf")
+    assert config.addresses == ("tcp://*:1883", "ws://*:9001")
+    assert (config.auth.anonymous, config.auth.password_file) == ("never", "/mosquitto/config/passwd")
+    assert config.acl.file == "/mosquitto/config/home.acl"
+    assert config.store.path == "/mosquitto/data/pybroker.db"
+    assert config.limits.maximum_queued_messages == config.limits.maximum_payload_size == 0
+    assert "container.conf:3: note: log_dest" in report
+
+
+def test_debian(convert, tmp_path):
+    config, _ = convert("debian.conf")
+    local, public = config.listener_settings
+    assert (local.address, local.auth.anonymous) == ("tcp://127.0.0.1:1883", "everywhere")
+    assert (public.address, public.auth.anonymous) == ("tls://*:8883", "never")
+    assert (local.auth.password_file, public.auth.password_file) == ("", f"{tmp_path}/passwd")
+    assert public.tls.certificate == f"{tmp_path}/certs/server.crt"
+    assert (public.tls.minimum_version, public.tls.client_certificates) == ("1.2", "none")
+    assert config.limits.session_expiry_interval_3x == 60 * 86400
+
+
+def test_bridge(convert, site, tmp_path):
+    remote_port, port = site.mosquitto(), free_port()
+    text = (tmp_path / "bridge.conf").read_text()
+    config, report = convert(text.replace(" 1883", f" {port}").replace(":1890", f":{remote_port}"))
+    assert "m.conf:4: note: retry_interval" in report
+    assert (config.addresses, config.store.path) == ((f"tcp://127.0.0.1:{port}",), ":memory:")
+    assert config.bridges[0].address == f"tcp://127.0.0.1:{remote_port}"
+    site.serve(config)
+    site.wait_for_log("plant-7 1 plant/7/down/#")
+    local, remote = site.client(port, "down/t"), site.client(remote_port, "plant/7/up/t")
+    for qos in (0, 1):
+        for size in (4097, 4096):
+            local.publish("up/t", bytes(size), qos)
+            remote.publish("plant/7/down/t", bytes(size), qos)
+        assert local.payloads(1) == remote.payloads(1) == [bytes(4096)]
+
+
+@pytest.mark.parametrize(
+    ("text", "key", "value"),
+    [
+        ("", "addresses", ("tcp://localhost:1883",)),
+        ("", "auth.anonymous", "loopback"),
+        ("", "limits.session_expiry_interval", 0xFFFFFFFF),
+        ("password_file p", "auth.anonymous", "never"),
+        ("listener 1 ::1 # local\nport 2", "addresses", ("tcp://*:2", "tcp://[::1]:1")),
+        ("listener 1\nsocket_domain ipv4", "addresses", ("tcp://0.0.0.0:1",)),
+        ("listener 0 /run/m.sock", "addresses", ("unix:/run/m.sock",)),
+        ("listener 1\nmax_connections 5", "capacity.maximum_connections", 5),
+        ("listener 1\nmax_qos 1\nlistener 2\nmax_qos 0", "limits.maximum_qos", 0),
+        ('password_file /a "b"\\ü😀 # c ', "auth.password_file", '/a "b"\\ü😀 # c'),
+        ("listener 1\n# off\rallow_anonymous true\n", "auth.anonymous", "never"),
+        ("use_username_as_clientid false\nlog_type error\nlog_type warning", "log.level", "warning"),
+    ],
+)
+def test_values(convert, text, key, value):
+    assert attrgetter(key)(convert(text)[0]) == value
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_untidy_file(convert, encoding):
+    untidy = "# Küche\r\n\r\n  listener\t1884  \r\n\t# note\r\nallow_anonymous   true # why"
+    assert convert(untidy, encoding=encoding) == convert("listener 1884\nallow_anonymous true\n")
+
+
+OPEN = "listener 1883\nallow_anonymous true\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "error"),
+    [
+        ("plugin.conf", "plugin.conf:3: error: plugin"),
+        (OPEN + "mount_point a/", ":3: error: mount_point"),
+        (OPEN + "bind_interface lo", ":3: error"),
+        (OPEN + "use_username_as_clientid true", ":3: error"),
+        (OPEN + "acl_fiel a", ":3: error: acl_fiel: unknown"),
+        (OPEN + "acl_file", ":3: error"),
+        (OPEN + "acl_file bad.acl", "bad.acl"),
+        (OPEN + "password_file bad.acl", ":3: error"),
+        (OPEN + "allow_anonymous no", ":3: error"),
+        (OPEN + "include_dir missing", ":3: error"),
+        (OPEN + "per_listener_settings true", ":3: error"),
+        (OPEN + "require_certificate true", "certfile"),
+        (OPEN + "listener 70000", ":3: error"),
+        (OPEN + "connection c\nremote_password=secret", ":4: error"),
+        (OPEN + "connection c\nremote_password secret\ntopic #", "address is required"),
+        (OPEN + "connection c\naddress 127.0.0.1\ntopic # sideways", ":5: error"),
+        ("per_listener_settings true\nacl_file a\n" + OPEN, ":2: error"),
+        ("per_listener_settings true\nlistener 1\nacl_file a\nlistener 2\nacl_file b", ":5: error"),
+        ("listener 1\ncertfile c\nkeyfile k\ncafile a\nrequire_certificate true", ":5: error"),
+    ],
+)
+def test_an_error_admits_nobody(convert, tmp_path, source, error):
+    (tmp_path / "bad.acl").write_text("topic write notes/bob # his own\n")
+    config, report = convert(source, status=1)
+    assert error in report and "secret" not in report
+    assert config == load(environ={}, sets=["auth.anonymous=never"])
+
+
+TLS = "certfile {0.server}\nkeyfile {0.server}\ncafile {0.ca}\n"
+LISTENERS = [
+    "",
+    "allow_anonymous true",
+    "password_file passwd",
+    "password_file passwd\nallow_anonymous true",
+    "include_dir more",  # its allow_anonymous does not belong to this listener
+    TLS + "password_file passwd",
+    TLS + "require_certificate true\npassword_file passwd",
+    TLS + "require_certificate true\nallow_anonymous true",
+    TLS + "require_certificate true\nuse_identity_as_username true",
+]
+
+
+def test_the_same_clients_are_admitted_as_by_mosquitto(convert, site, certificates, tmp_path):
+    mosquitto = require_tool("mosquitto")
+    pub = require_tool("mosquitto_pub", install="mosquitto-clients")
+    subprocess.run(["mosquitto_passwd", "-b", "-c", tmp_path / "passwd", "ann", "right"], check=True)
+    ports = {}
+    for lines in LISTENERS:
+        while (port := free_port()) in ports:
+            pass
+        ports[port] = lines
+    (tmp_path / "more").mkdir()
+    (tmp_path / "more" / "open.conf").write_text("allow_anonymous true\n")
+    blocks = [f"listener {port} 127.0.0.1\n{lines.format(certificates)}\n" for port, lines in ports.items()]
+    default = f"port {free_port()}\nbind_address 127.0.0.1\n"
+    config, _ = convert(f"user {getpass.getuser()}\nper_listener_settings true\n{default}" + "".join(blocks))
+    assert all("//127.0.0.1:" in address for address in config.addresses)
+
+    def admitted():
+        ca = ("--cafile", certificates.ca)
+        identities = (ca, (*ca, "--cert", certificates.client, "--key", certificates.client))
+        for port, lines in ports.items():
+            for tls in identities if lines.startswith(TLS) else [()]:
+                for login in ((), ("-u", "ann", "-P", "right"), ("-u", "ann", "-P", "wrong")):
+                    command = [pub, "-h", "127.0.0.1", "-p", str(port), "-t", "t", "-n", *tls, *login]
+                    if subprocess.run(command, capture_output=True, timeout=30).returncode == 0:
+                        yield lines, "--cert" in tls, login
+
+    with (
+        site.log.open("w") as log,
+        subprocess.Popen([mosquitto, "-c", "m.conf"], cwd=tmp_path, stderr=log) as server,
+    ):
+        try:
+            site.wait_for_log("running")
+            expected = set(admitted())
+        finally:
+            server.kill()
+    site.serve(load(tmp_path / "broker.toml", {}, ["auth.failure_delay=0"]))
+    assert set(admitted()) == expected != set()
+
+
+@pytest.mark.parametrize("path", ["/", "/mqtt"])
+def test_websocket_paths_and_acl(convert, site, path):
+    port = free_port()
+    text = f"listener {port} 127.0.0.1\nprotocol websockets\nallow_anonymous true\nacl_file home.acl"
+    site.serve(convert(text)[0])
+    client = Paho(transport="websockets")
+    client.client.ws_set_options(path)
+    assert client.connect("127.0.0.1", port).reason == 0
+    site.stack.callback(client.close)
+    assert client.publish("public/news", "x", 1) == 0x87
