@@ -17,6 +17,10 @@ missing_packages() {
     PATH=$PATH:/usr/local/sbin:/usr/sbin has mosquitto || echo mosquitto
     has redis-server || echo redis-server
     [ "$(uname)" != Linux ] || has systemd-analyze || echo systemd
+    PATH=$PATH:/usr/local/sbin:/usr/sbin has haproxy || echo haproxy
+    case ${CI:-} in # Debian starts nginx on port 80 of every interface, which a developer may not want
+    [Tt]rue | TRUE | 1) PATH=$PATH:/usr/local/sbin:/usr/sbin has nginx || echo nginx ;;
+    esac
     has node || echo nodejs
     has npm || echo npm
     has cc || printf '%s\n' gcc libc6-dev
