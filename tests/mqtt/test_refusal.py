@@ -199,6 +199,7 @@ def test_silent_refusal_is_silent_about_credentials_alone(code: int, version: Ve
 
 
 WHAT_HAPPENED = (AcknowledgeOnly, DisconnectedByClient, errors.ProbeEnded, StreamEnded)  # never sent
+NAMED_AFTER_CAUSE = (errors.Conflict, errors.SessionActive, StoreUnavailable, UnknownProtocol)
 
 
 def test_every_error_class_has_its_code() -> None:
@@ -207,7 +208,7 @@ def test_every_error_class_has_its_code() -> None:
         if (
             isinstance(kind, type)
             and issubclass(kind, MqttError)
-            and kind not in (MqttError, UnknownProtocol, StoreUnavailable, *WHAT_HAPPENED)
+            and kind not in (MqttError, *NAMED_AFTER_CAUSE, *WHAT_HAPPENED)
         ):
             words = "".join(f"_{letter}" if letter.isupper() else letter.upper() for letter in name).strip(
                 "_"
