@@ -30,7 +30,7 @@ MAX_LISTED_FILTERS = 5
 MAX_PACKET_BYTES = 268_435_455
 SUMMARIES = {
     "yes": "The client receives this topic.",
-    "later": "Messages on this topic are waiting for the client.",
+    "later": "The client will receive new messages on this topic later.",
     "no": "The client does not receive this topic.",
 }
 ADVICE = {

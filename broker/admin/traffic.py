@@ -1,7 +1,7 @@
 """Samples live messages for the dashboard's topic tree, for as long as a page keeps asking.
 
 The sampler is a sink rather than a subscriber, so delivery hooks and subscription counts do not see it.
-Watched topics leave the fast lane.
+Watched topics leave the fast lane, so each request pays for only a limited number of messages.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from broker.topic.name import check_topic_filter
 
 WATCH_SECONDS = 5  # after the last request
 MAX_WATCHES = 8
+MESSAGES_PER_REQUEST = 3000
 MAX_TOPICS = 2000  # per watch
 MAX_TAIL_MESSAGES = 100
 MAX_NAME_CHARACTERS = 256
@@ -48,11 +49,13 @@ class Watch:
 
     def __init__(self) -> None:
         self.ends_at = 0.0
+        self.allowance = 0  # messages to take before the next request
         self.latest: OrderedDict[str, Sample] = OrderedDict()  # by topic, least recent first
         self.tail: deque[Sample] = deque(maxlen=MAX_TAIL_MESSAGES)
         self.overflowed = False
 
     def add(self, sample: Sample) -> None:
+        self.allowance -= 1
         self.tail.append(sample)
         self.latest[sample.topic] = sample
         self.latest.move_to_end(sample.topic)
@@ -62,9 +65,12 @@ class Watch:
 
 
 class TrafficSampler(TopicSink):
+    retries_release = True  # it stores nothing, so a failed commit must not route a QoS 2 message twice
+
     def __init__(self, core: Core) -> None:
         self._core = core
         self._watches: dict[str, Watch] = {}  # by filter
+        self._active: dict[str, Watch] = {}  # those with some allowance left
         self._sequence = 0
         self.watches_ordinary_topics = False
         core.publishing.add_sink(self)
@@ -72,7 +78,9 @@ class TrafficSampler(TopicSink):
     @route(
         "GET",
         f"{API}/topics",
-        record(sequence=INTEGER, topics=array(SAMPLE), tail=array(SAMPLE), overflowed=BOOLEAN),
+        record(
+            sequence=INTEGER, topics=array(SAMPLE), tail=array(SAMPLE), overflowed=BOOLEAN, sampled=BOOLEAN
+        ),
         Field("filter", "The topic filter to watch.", "#"),
         Field("after", "The `sequence` of the previous response.", 0),
     )
@@ -80,17 +88,21 @@ class TrafficSampler(TopicSink):
         """Watch a filter for five more seconds. Return each topic's last value, and the latest messages."""
         check_topic_filter(filter)
         watch = self._watches.get(filter)
+        sampled = watch is not None and not watch.allowance
         if watch is None:
             if len(self._watches) == MAX_WATCHES:
                 del self._watches[min(self._watches, key=lambda each: self._watches[each].ends_at)]
             watch = self._watches[filter] = Watch()
-            self._update_routes()
         watch.ends_at = self._core.clock() + WATCH_SECONDS
+        watch.allowance = MESSAGES_PER_REQUEST
+        if filter not in self._active:
+            self._update_routes()
         return {
             "sequence": self._sequence,
             "topics": [sample.to_json() for sample in watch.latest.values() if sample.sequence > after],
             "tail": [sample.to_json() for sample in watch.tail if sample.sequence > after],
             "overflowed": watch.overflowed,
+            "sampled": sampled,
         }
 
     def sweep(self, now: float) -> None:
@@ -100,11 +112,12 @@ class TrafficSampler(TopicSink):
                 self._update_routes()
 
     def _update_routes(self) -> None:
-        self.watches_ordinary_topics = any(not each.startswith("$") for each in self._watches)
+        self._active = {each: watch for each, watch in self._watches.items() if watch.allowance}
+        self.watches_ordinary_topics = any(not each.startswith("$") for each in self._active)
         self._core.publishing.invalidate_routes()
 
     def handles(self, topic_name: str) -> bool:
-        return bool(self._watches) and any(match(each, topic_name) for each in self._watches)
+        return any(match(each, topic_name) for each in self._active)
 
     def opens_to_clients(self, topic_name: str) -> bool:
         return False
@@ -121,9 +134,11 @@ class TrafficSampler(TopicSink):
             message.payload[:PREVIEW_BYTES],
             len(message.payload),
         )
-        for topic_filter, watch in self._watches.items():
+        for topic_filter, watch in self._active.items():
             if match(topic_filter, message.topic_name):
                 watch.add(sample)
+                if not watch.allowance:
+                    self._update_routes()
         return message, UNMATCHED
 
 

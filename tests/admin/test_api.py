@@ -1,3 +1,4 @@
+import asyncio
 import socket
 from urllib.parse import quote
 
@@ -129,6 +130,21 @@ def test_topics_are_sampled_only_while_watched(site):
     assert site.get("topics", filter="a/#")["topics"] == []
 
 
+def test_heavy_traffic_is_sampled_and_still_delivered(site):
+    subscriber = site.connect("subscriber", "a", qos=0)
+    publisher = site.connect("publisher")
+    payloads = [b"%d" % number for number in range(3500)]
+
+    async def transfer():
+        publisher.send(*(Publish("a", payload) for payload in payloads))
+        return [(await subscriber.expect(Publish)).payload for _ in payloads]
+
+    assert not site.get("topics")["sampled"]
+    for sequence in (3000, 6000):
+        assert site.run(transfer()) == payloads
+        assert site.get("topics").items() >= {"sampled": True, "sequence": sequence}.items()
+
+
 def test_watching_changes_neither_queues_nor_reserved_topics(site):
     peer = site.connect("sensor")
     for topic_name, reason_code, samples in [("$private/a", 0x90, 0), ("$queue/jobs", 0, 1)]:
@@ -149,6 +165,21 @@ def test_readiness_follows_the_store(start, tmp_path):
     site.run(recovered(site.broker))
     assert site.get("/ready") == {"status": "ready"}
     assert "no room" in site.log.lines.pop()
+
+
+def test_not_ready_while_stopping(start):
+    answers = []
+
+    class Probe(HookBase):
+        async def on_disconnect(self, client, reason, text):
+            for method, path in [("GET", "/ready"), ("POST", "reload")]:
+                answers.append(await asyncio.to_thread(site.request, method, path))
+
+    site = start(hooks=[Probe()])
+    site.connect("c")
+    site.run(site.broker.stop())
+    assert answers == [(503, {"error": "the broker is stopping"})] * 2
+    assert site.broker.http_address is None
 
 
 BAD_REQUESTS = [

@@ -56,7 +56,7 @@ function drawChart(card, title, counter, format) {
     html("span", { class: `badge ${name.toLowerCase()}` }, `${name} ${points.length ? format(points.at(-1).rate) : "–"}`));
   const attributes = { class: "chart", viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": title };
   render(card, [
-    html("div", { class: "row heading" }, html("h2", {}, title), legend),
+    html("div", { class: "row heading" }, html("h2", { class: "own-line" }, title), legend),
     svg("svg", attributes, grid, times, lines),
   ]);
 }
@@ -81,7 +81,7 @@ export function refresh(status) {
     tile("MQTT clients", total("clients/connected"), `${total("clients/disconnected")} more offline`),
     tile("Subscriptions", total("subscriptions/count"), `Retained topics: ${total("retained messages/count")}`),
     tile("Messages received", compact(values["publish/messages/received"]), `${total("publish/messages/dropped")} dropped`),
-    tile("Memory in use", bytes(values["store/messages/bytes"]), `of ${bytes(status.memory_limit)}`),
+    tile("Memory budget", bytes(values["store/messages/bytes"]), `used of ${bytes(status.memory_limit)}`),
   ]);
   drawChart(byId("message-chart"), "Messages per second", "publish/messages", compact);
   drawChart(byId("byte-chart"), "Bytes per second", "bytes", bytes);

@@ -18,7 +18,7 @@ let selected = null;
 let paused = false;
 
 function newWatch(filter) {
-  return { filter, latest: new Map(), tail: [], sequence: 0, incomplete: false, polledAt: 0, uptime: 0 };
+  return { filter, latest: new Map(), tail: [], sequence: 0, incomplete: false, sampled: false, polledAt: 0, uptime: 0 };
 }
 
 async function poll(target) {
@@ -36,6 +36,7 @@ async function poll(target) {
   target.incomplete ||= live.overflowed || latest.size > MAX_TOPICS;
   [...latest.keys()].slice(0, -MAX_TOPICS).forEach(topic => latest.delete(topic));
   target.tail = [...target.tail, ...live.tail].slice(-MAX_TAIL_MESSAGES);
+  target.sampled ||= live.sampled;
   target.sequence = live.sequence;
   target.polledAt = Date.now();
 }
@@ -129,7 +130,8 @@ function draw() {
   render(byId("tree"), rows.length ? rows : [empty("No retained or live message matches the filter yet.")]);
   byId("tree-note").textContent =
     (watch.incomplete ? "There are too many topics to show them all. " : "") +
-    "Watching costs CPU time and the tail shows up to 100 messages a second, so narrow the filter on a busy broker.";
+    (watch.sampled ? "Heavy traffic was sampled, so some values may be out of date. " : "") +
+    (watch.incomplete || watch.sampled ? "Try a narrower filter." : "");
   drawSelected();
   drawTail();
 }
