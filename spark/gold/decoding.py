@@ -20,6 +20,8 @@ from spark.silver.scan import IDENTITY, RowGroup, before, read_chunks, row_group
 from spark.storage import Location, remove_tree
 from spark.tables import Hour
 
+Sources = Mapping[str, Sequence[Location]]
+
 OUTCOMES = ("decoded", "quarantined", "unmatched")
 COUNTS = ("bronze", *OUTCOMES, "pending")
 SERIES = ("rule", "topic", "field")
@@ -27,7 +29,12 @@ STATISTICS = {"count": "sum", "sum": "sum", "min": "min", "max": "max"}  # and h
 MULTIPLIER = 0x9E3779B97F4A7C15  # odd, so multiplication permutes 64-bit integers
 
 
-def compute_hour(gold: Location, hour: Hour, files: Mapping[str, Sequence[Location]], end: Offsets) -> None:
+def compute_hours(gold: Location, hours: Iterable[tuple[Hour, Sources]], end: Offsets) -> None:
+    for hour, files in hours:
+        compute_hour(gold, hour, files, end)
+
+
+def compute_hour(gold: Location, hour: Hour, files: Sources, end: Offsets) -> None:
     """Write the tables of one hour. *files* has the keys `bronze`, `points` and OUTCOMES."""
     groups = {name: row_groups(each) for name, each in files.items()}
     unmatched = (

@@ -52,6 +52,7 @@ HOUR, DAY = ("date", "hour"), ("date",)
 LATE_TYPES = {"received_at": "timestamp", "event_time": "timestamp", "date": "date", "hour": "int"}
 LATE_COLUMNS = tuple(Column("", name, type) for name, type in LATE_TYPES.items())
 NO_CLIENT_HOURS = "date DATE, hour INT, client_id STRING, messages BIGINT, bytes BIGINT"
+MAX_TASKS = 24  # for the hourly tables about decoding; a task costs more than a quiet hour
 DROPPED_WITHIN = 1  # hours after its message that a dropped delivery still finds it
 
 
@@ -170,7 +171,8 @@ class Gold:
                 for hour, found in files_by_hour(open_table(self.out, name)).items():
                     if hour in files:
                         files[hour][role] += found
-        tasks = [partial(decoding.compute_hour, self.path, hour, files[hour], end) for hour in files]
+        shares = (list(files.items())[start::MAX_TASKS] for start in range(MAX_TASKS))
+        tasks = [partial(decoding.compute_hours, self.path, share, end) for share in shares if share]
         run_tasks(self.session, tasks)
 
     def bronze(self, kind: str, where: str) -> DataFrame:

@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import parquet
 
+from spark.silver.scan import without_views
 from spark.storage import Location
 
 FILE = "part-00000.parquet"
@@ -34,7 +35,7 @@ def pieces(files: Iterable[Location], *columns: str) -> Iterator[pa.Table]:
             parquet.ParquetFile(stream, coerce_int96_timestamp_unit="us", pre_buffer=False) as opened,
         ):
             for batch in opened.iter_batches(PIECE, columns=list(columns), use_threads=False):
-                yield pa.Table.from_batches([batch]).select(columns)
+                yield without_views(batch).select(columns)
 
 
 def rows(files: Iterable[Location], *columns: str) -> Iterator[dict[str, Any]]:

@@ -98,7 +98,10 @@ class Decoder:
         """Decode one batch. Return False if there was nothing new."""
         began = time.monotonic()
         done = self._prepare()
-        plan = next_plan(done, list(self.bronze.progress()), self.max_records)
+        ingested = list(self.bronze.progress())
+        if ingested and not all(isinstance(place, dict) for place in ingested[-1]["end"].values()):
+            raise Refused("decoding needs log offsets, which spark.ingest --source files does not record")
+        plan = next_plan(done, ingested, self.max_records)
         if plan is None:
             return False
         groups = sorted(self.footers.select(self.bronze, plan), key=lambda group: hour_in(group.file))

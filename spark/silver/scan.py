@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import pyarrow as pa
@@ -12,7 +14,7 @@ from pyarrow import parquet
 
 from spark.silver.progress import Offsets, Plan, at
 from spark.storage import Location
-from spark.tables import Hour, Table, hour_in, settle
+from spark.tables import Hour, Table, hour_in, locked, settle
 
 T = TypeVar("T")
 
@@ -62,9 +64,18 @@ def row_groups(files: Iterable[Location], columns: Sequence[str] = (*IDENTITY, "
     return found
 
 
+def list_files(table: Table) -> list[Location]:
+    """List a table at a moment when compaction is not swapping its folders, which would hide rows."""
+    with ExitStack() as lock:
+        if table.layout == "parquet" and isinstance(table.path, Path) and table.path.is_dir():
+            lock.enter_context(locked(table.path))
+            settle(table.path, alone=True)
+        return sorted(table.files(), key=str)
+
+
 def files_by_hour(table: Table) -> dict[Hour, list[Location]]:
     hours: dict[Hour, list[Location]] = {}
-    for file in sorted(table.files(), key=str):
+    for file in list_files(table):
         hours.setdefault(hour_in(file), []).append(file)
     return dict(sorted(hours.items()))
 
@@ -84,7 +95,7 @@ class FooterCache:
 
     def select(self, bronze: Table, plan: Plan) -> list[RowGroup]:
         footers = {}
-        for file in sorted(bronze.files(), key=str):
+        for file in list_files(bronze):
             batch = BATCH_NAME.search("/".join(file.parts[-5:]))
             if plan.batches is None or batch is None or batch[1] in plan.batches:
                 footers[file] = self.footers.get(file) or row_groups([file])
@@ -120,6 +131,24 @@ def topic_in(topics: Iterable[str]) -> pc.Expression:
     return pc.field("topic").isin(pa.array(list(topics), pa.string()))
 
 
+def without_views(batch: pa.RecordBatch) -> pa.Table:
+    """Convert the view types of files that deltalake compacted; most Arrow functions reject them."""
+    table = pa.Table.from_batches([batch])
+    schema = pa.schema(map(plain_field, table.schema))
+    return table if schema == table.schema else table.cast(schema)
+
+
+def plain_field(field: pa.Field) -> pa.Field:
+    kind = field.type
+    if pa.types.is_struct(kind):
+        return field.with_type(pa.struct(map(plain_field, kind)))
+    if pa.types.is_map(kind):
+        return field.with_type(pa.map_(plain_field(kind.key_field), plain_field(kind.item_field)))
+    if pa.types.is_list(kind):
+        return field.with_type(pa.list_(plain_field(kind.value_field)))
+    return field.with_type({pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}.get(kind, kind))
+
+
 def read_chunks(
     groups: Iterable[RowGroup], columns: Sequence[str] | None, where: pc.Expression | None = None
 ) -> Iterator[pa.Table]:
@@ -132,7 +161,7 @@ def read_chunks(
         with group.file.open("rb") as stream:
             reader = parquet.ParquetFile(stream, coerce_int96_timestamp_unit="us", pre_buffer=False)
             for batch in reader.iter_batches(batch_rows, [group.number], columns, use_threads=False):
-                table = pa.Table.from_batches([batch])
+                table = without_views(batch)
                 if where is not None:
                     table = table.filter(where)
                 if not len(table):

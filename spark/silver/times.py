@@ -13,8 +13,7 @@ MICROSECOND = timedelta(microseconds=1)
 FIRST_SECOND = -62_135_596_800  # of the year 1
 LAST_SECOND = 253_402_300_799  # of the year 9999
 PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
-# 1973 to 5138. The range spans a factor of 1,000, so at most one unit puts a number inside it.
-PLAUSIBLE_SECONDS = (10**8, 10**11)
+CURRENT_SECONDS = (946_684_800, 4_102_444_800)  # 2000 to 2100; at most one unit puts a number inside
 MAX_TIME_CHARACTERS = 100
 
 NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")
@@ -92,9 +91,10 @@ def parse_time(value: object, unit: str, zone: tzinfo) -> int | None:
 
 
 def from_number(number: int | float | Decimal, unit: str) -> int | None:
-    """Use *unit* if that gives a valid time; otherwise detect the unit from the magnitude."""
-    candidates = [(PER_SECOND[unit], FIRST_SECOND, LAST_SECOND)] if unit in PER_SECOND else []
-    candidates += [(scale, *PLAUSIBLE_SECONDS) for scale in PER_SECOND.values()]
+    """Use *unit*, unless another unit gives a time in this century."""
+    candidates = [(scale, *CURRENT_SECONDS) for scale in PER_SECOND.values()]
+    if unit in PER_SECOND:
+        candidates.append((PER_SECOND[unit], FIRST_SECOND, LAST_SECOND))
     for scale, first, last in candidates:
         if first * scale <= number < last * scale:
             return round(number * 10**6) // scale

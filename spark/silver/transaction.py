@@ -8,6 +8,7 @@ other rules. After that `recover` finishes the job; each of its steps can be rep
 from __future__ import annotations
 
 import json
+import re
 import sys
 import time
 from collections.abc import Iterable
@@ -27,11 +28,12 @@ from spark.silver.staging import POINTS_TABLE, SHARED_TABLES, StagedFile, file_s
 from spark.silver.tables import wide_table
 from spark.silver.tasks import Rewrite, rewrite
 from spark.storage import Location, move, remove_tree, sync, write_whole
-from spark.tables import Batch, Hour, ParquetTable, Staged, Table, open_table
+from spark.tables import Batch, DeltaLakeTable, Hour, ParquetTable, Staged, Table, delta_lake, open_table
 from spark.tasks import run_tasks
 
 JOURNAL = "silver/_journal.json"
 STAGING = "_staging/decode"
+LOCAL_TIMESTAMP = re.compile(r'"(type|elementType|valueType)":"timestamp_ntz"')  # in a Spark schema as JSON
 
 
 class Catalog:
@@ -174,7 +176,17 @@ def publish(catalog: Catalog, entry: dict[str, Any], batch: Batch) -> None:
             crash_point("after one is moved")
     for folder in changed:
         sync(folder)
+    if replace and isinstance(table, DeltaLakeTable) and LOCAL_TIMESTAMP.search(entry["schema"]):
+        allow_local_timestamps(table)
     table.commit(Staged(entry["place"], entry["schema"]), batch, replace=replace)
+
+
+def allow_local_timestamps(table: DeltaLakeTable) -> None:
+    """deltalake enables TIMESTAMP_NTZ when it creates a table, but not when it changes the schema."""
+    delta = table.table()
+    if delta is not None and "timestampNtz" not in (delta.protocol().reader_features or ()):
+        feature = delta_lake().TableFeatures.TimestampWithoutTimezone
+        delta.alter.add_feature(feature, allow_protocol_versions_increase=True)
 
 
 def write_text(file: Location, text: str) -> None:

@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import suppress
+from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import count
 
@@ -13,6 +14,7 @@ import pytest
 from deltalake import DeltaTable
 from pyarrow import parquet
 
+from spark import compact
 from spark.silver import scan, transaction, worker
 from spark.silver.tables import POINTS, points_table, read_wide, wide_table
 from spark.storage import locate
@@ -78,9 +80,9 @@ def test_changing_a_declared_schema_keeps_old_values(lake):
     lake.publish(("t", '{"a":1,"m":{"x":2}}'))
     lake.decode(RULE | {"schema": "a INT, m MAP<STRING, INT>"})
     lake.publish(("t", '{"a":2.5}'))
-    lake.decode(RULE | {"schema": "a DOUBLE"})
-    found = [(row["value"], row["extra"]) for row in lake.rows("r")]
-    assert found == [({"a": 1.0}, '{"a":1,"m":{"x":2}}'), ({"a": 2.5}, None)]
+    lake.decode(RULE | {"schema": "a DOUBLE, local TIMESTAMP_NTZ"})
+    found = [(row["value"]["a"], row["extra"]) for row in lake.rows("r")]
+    assert found == [(1, '{"a":1,"m":{"x":2}}'), (2.5, None)]
 
 
 def test_spark_decodes_and_reads_the_tables(spark, lake):
@@ -111,6 +113,25 @@ def test_results_do_not_depend_on_how_work_is_divided(tmp_path, monkeypatch):
     assert divided.rows("silver/points") == whole.rows("silver/points")
     assert divided.balance() == whole.balance()
     assert len({parquet.read_schema(file) for file in wide_table(divided.out, "zigbee").files()}) == 1
+
+
+@pytest.mark.parametrize("layout", [pytest.param("parquet", marks=pytest.mark.full), "delta"])
+def test_compacted_tables_are_decoded_and_rewritten(shared_session, tmp_path, layout):
+    lake = Lake(None, tmp_path, layout)
+    for number in range(6):
+        lake.publish(("t", '{"a":[1],"s":"x"}' if number < 5 else '{"a":[1.5]}'), ("t", "{"), ("$x", ""))
+        if number < 3:
+            lake.decode(RULE | {"tags": ["root"]})
+    session = shared_session.get() if layout == "parquet" else None
+    for table in compact.tables_below(lake.out):
+        [work] = compact.plan(table, datetime.max.replace(tzinfo=UTC))
+        assert compact.compact(session, table, work)
+    lake.decode(RULE)
+    assert lake.balance() == (6, 6, 6)
+    assert lake.gold().quarantine() == [{"rule": "r", "reason": "not JSON", "count": 6}]
+    lake.decoder(SPARKPLUG, RULE).redo(["plant"])
+    assert [value["a"] for value in lake.values("r")] == [[1]] * 5 + [[1.5]]
+    assert lake.balance() == (6, 6, 6)
 
 
 def crash_at(monkeypatch, step):

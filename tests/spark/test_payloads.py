@@ -166,7 +166,7 @@ def clock_times(rows):
     return [row["event_time"] and row["event_time"].time().isoformat() for row in rows]
 
 
-@pytest.mark.parametrize("unit", ["iso", "s"])
+@pytest.mark.parametrize("unit", ["iso", "s", "ms"])
 def test_event_times(lake, capsys, unit):
     noon = int(datetime(2026, 7, 1, 12, tzinfo=UTC).timestamp())
     readable = [
@@ -208,10 +208,11 @@ DOCUMENTS = st.recursive(
 )
 
 
+@pytest.mark.parametrize("layout", ["parquet", pytest.param("delta", marks=pytest.mark.full)])
 @settings(max_examples=30)
-@given(st.lists(st.lists(DOCUMENTS, min_size=1, max_size=4), min_size=2, max_size=3))
-def test_any_json_is_decoded(tmp_path_factory, batches):
-    lake = Lake(None, tmp_path_factory.mktemp("any"))
+@given(batches=st.lists(st.lists(DOCUMENTS, min_size=1, max_size=4), min_size=2, max_size=3))
+def test_any_json_is_decoded(tmp_path_factory, layout, batches):
+    lake = Lake(None, tmp_path_factory.mktemp("any"), layout)
     for documents in batches:
         lake.publish(*(("t", json.dumps(document)) for document in documents))
         lake.decode(RULE | {"event_time": {"path": "t"}})
