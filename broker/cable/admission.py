@@ -37,7 +37,7 @@ class Admission:
         self._hub = socket.hub
         self._request = request
         user_name, password = credentials(request)
-        self._connect = Connect(client_id=socket.connection.sid, user_name=user_name, password=password)
+        self._connect = Connect(client_id=socket.connection.client_id, user_name=user_name, password=password)
         self._hub.core.access.apply_certificate_name(socket.peer, self._connect)
         self.old_sid = request.only("x-anycable-restore-sid") or request.parameters().get("sid", "")
         self.session: Session | None = None  # the session to restore
@@ -55,18 +55,19 @@ class Admission:
             self._report(refusal)
             raise
         if verified:  # nothing has checked the credentials in the request, so the hooks must not see them
-            self._connect = Connect(client_id=connection.sid, user_name=connection.user_name)
+            self._connect = Connect(client_id=connection.client_id, user_name=connection.user_name)
         client = await socket.authenticate(self._connect, verified=verified)
         if not verified:
             can_be_revoked = hub.core.access.has_login_rules or client.info.login is not None
             socket.needs_on_connect = can_be_revoked or (
                 hub.core.hooks.authenticates
-                and (bool(client.info.attributes) or client.client_id != connection.sid)
+                and (bool(client.info.attributes) or client.client_id != connection.client_id)
             )
             if self.session is not None and self.session.user_name != client.user_name:
                 self.session = None
             connection.user_name = client.user_name
             connection.identity = client.user_name or ""
+        connection.client_id = client.client_id  # `on_connect` may have changed it
         if self.session is not None:
             connection.identity = self.session.identity
             connection.state = self.session.state
@@ -94,7 +95,7 @@ class Admission:
             connection.identity = token.identity
             connection.user_name = token.user_name
         elif hub.controller.authenticates:
-            hub.core.access.check_quota(connection.sid, None)  # spare the application a useless call
+            hub.core.access.check_quota(connection.client_id, None)  # spare the application a useless call
             self.has_remote_reply = hub.controller.is_remote
             await hub.call(hub.controller, "connect", connection)
             self._socket.owes_disconnect = True

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from broker.cable.protocol import parse_object
-from broker.cable.signing import verify_stream_name
+from broker.cable.signing import sid_digest, verify_stream_name
 from broker.config import Cable
 from broker.errors import NotAuthorized
 from broker.web.json_text import dump
@@ -39,6 +39,10 @@ class Connection:
     state: dict[str, Any] = field(default_factory=dict)
     channels: dict[str, dict[str, Any]] = field(default_factory=dict)  # state of each accepted identifier
     transmissions: list[str] = field(default_factory=list)  # complete messages to send after `connect`
+    client_id: str = field(init=False)  # for hooks and logs, where the sid must not appear
+
+    def __post_init__(self) -> None:
+        self.client_id = sid_digest(self.sid)
 
 
 class Channel:

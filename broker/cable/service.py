@@ -13,6 +13,7 @@ from broker.cable.broadcaster import publish
 from broker.cable.controller import Controller
 from broker.cable.endpoints import Endpoints
 from broker.cable.hub import Hub
+from broker.cable.protocol import BROADCASTER
 from broker.cable.publications import RemoteDisconnect, parse_publication
 from broker.cable.socket import CableSocket
 from broker.core.state import Core
@@ -35,6 +36,7 @@ class CableService(WebService):
         self.require_listener()
         if settings.history and not core.config.queues.enabled:
             raise ConfigError("cable.history needs queues.enabled; enable that, or set cable.history = false")
+        core.access.reserved_client_ids.add(BROADCASTER)  # its messages can carry a broadcast's `meta`
         self.hub = Hub(core, logs)
         self.loop: asyncio.AbstractEventLoop | None = None  # set while the broker runs
         self._clients: list[Callable[[], AbstractAsyncContextManager[None]]] = []  # of other servers

@@ -39,5 +39,5 @@ def verify_stream_name(signed: object, secret: str) -> str | None:
 
 
 def sid_digest(sid: str) -> str:
-    """Return a name for a connection that, unlike its sid, is safe to show to other clients."""
+    """Return a name for a connection that, unlike its sid, is safe to log and to show to others."""
     return hashlib.sha256(sid.encode()).hexdigest()[:32]

@@ -14,7 +14,6 @@ from broker.cable.controller import Connection, Controller, ControllerError
 from broker.cable.hub import Hub
 from broker.cable.protocol import EXTENDED, SUBPROTOCOLS, CommandError, frame
 from broker.cable.sessions import Owner, Session
-from broker.cable.signing import sid_digest
 from broker.cable.subscription import Command, Subscription
 from broker.cable.tokens import TokenExpired
 from broker.errors import MqttError, ReasonCode
@@ -64,7 +63,7 @@ class CableSocket(WebSocket):
         super().__init__(group, raw, peer)
         self.hub = hub
         self.connection = Connection(secrets.token_urlsafe(16), peer.address, peer.local)
-        self.digest = sid_digest(self.connection.sid)
+        self.digest = self.connection.client_id
         self.subscriptions: dict[str, Subscription] = {}
         self.feed_count = 0
         self.extended = False

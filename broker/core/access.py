@@ -111,6 +111,7 @@ class Access:
         self._clock = clock
         self._mqtt_clients = mqtt_clients  # maintained by the MQTT front end
         self._gateway_clients: dict[str, GatewayClient] = {}
+        self.reserved_client_ids: set[str] = set()  # services publish under these
         self._wall = wall
         self._next_expiry = inf  # no connected client's login expires earlier
         self.policies: dict[str, ListenerPolicy] = {}  # by bound URL; these two are set by `Listeners`
@@ -339,6 +340,8 @@ class Access:
             return
         if client_id in self._gateway_clients:
             raise ClientIdentifierNotValid("the ClientID is in use by a client that does not speak MQTT")
+        if client_id in self.reserved_client_ids:
+            raise ClientIdentifierNotValid("the ClientID is reserved for the broker's own use")
         maximum = self._capacity.maximum_connections
         if len(self._mqtt_clients) + len(self._gateway_clients) >= maximum:
             raise QuotaExceeded(f"too many connections (capacity.maximum_connections = {maximum})")

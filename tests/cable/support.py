@@ -1,6 +1,7 @@
 """A broker with cable, a client that speaks raw frames, and a proxy that cuts connections."""
 
 import asyncio
+import hashlib
 import json
 from contextlib import asynccontextmanager, suppress
 from urllib.parse import urlsplit
@@ -51,6 +52,10 @@ class Client:
     @property
     def sid(self):
         return self.first["sid"]
+
+    @property
+    def client_id(self):
+        return hashlib.sha256(self.sid.encode()).hexdigest()[:32]
 
     def send(self, command, identifier=None, **members):
         self.socket.send(json.dumps({"command": command, "identifier": identifier or pubsub(), **members}))

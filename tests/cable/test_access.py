@@ -8,11 +8,11 @@ import jwt
 import pytest
 
 from broker import Broker, CableConfig, Config, ConfigError, HookBase, NotAuthorized, Protocol, WebSocket
-from broker.cable import sign_stream_name
+from broker.cable import Controller, sign_stream_name
 from broker.config import Acl
 from broker.web.client import UpgradeRefused
 from tests.cable.support import EXTENDED, PROXIED, SECRET, goodbye, pubsub, serve, summary, until
-from tests.support.peer import run_async
+from tests.support.peer import Peer, run_async
 
 UNAUTHORIZED = goodbye("unauthorized", False)
 ADA = "username=ada&password=right"
@@ -204,9 +204,9 @@ async def test_restore_skips_authentication_but_applies_new_subscription_rules()
         assert new.first["restored_ids"] == [pubsub("t")]
         assert rules.events == [
             "authenticate",
-            ("cable", old.sid, "ada"),
+            ("cable", old.client_id, "ada"),
             "disconnect",
-            ("cable", new.sid, "ada"),
+            ("cable", new.client_id, "ada"),
         ]
 
 
@@ -240,7 +240,7 @@ async def test_remote_disconnect_deletes_earlier_sessions_too(way):
             "http": lambda: server.post(command, BASIC),
             "identity": lambda: server.broker.cable.disconnect("ada"),
             "user": lambda: server.broker.cable.disconnect_user("ada"),
-            "client_id": lambda: server.broker.disconnect(client.sid),
+            "client_id": lambda: server.broker.disconnect(client.client_id),
         }[way]()
         assert await client.receive() == goodbye("remote", way in ("http", "client_id"))
         assert await client.close_code() == 1000
@@ -265,3 +265,28 @@ def test_missing_extra_is_named_and_secrets_are_hidden(setting, value, module, e
     assert "hunter2" not in repr(config)
     with pytest.raises(ConfigError, match=rf"cable.{setting} .*\[{extra}\]"):
         Broker(config)
+
+
+@run_async
+async def test_hooks_and_logs_see_nothing_that_restores_a_session(caplog):
+    class Names(Controller):
+        async def connect(self, connection):
+            self.client_id = connection.client_id
+
+    caplog.set_level("DEBUG")
+    rules, names = Rules(), Names()
+    async with serve(rules, controller=names) as server:
+        client = await server.subscriber(pubsub("read-only"), query=ADA)
+        client.send("whisper", pubsub("read-only"), data="refused and logged")
+        await client.drain()
+        assert (await server.connect(f"sid={names.client_id}")).first == UNAUTHORIZED
+        assert (await server.connect(f"sid={client.sid}")).first["restored"]
+    for shown in (caplog.text, repr(rules.events)):
+        assert names.client_id in shown
+        assert client.sid not in shown
+
+
+@run_async
+async def test_mqtt_client_cannot_pose_as_the_broadcaster():
+    async with serve() as server:
+        assert (await Peer(server.broker).connect("$broadcast")).reason_code == 0x85
