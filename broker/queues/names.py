@@ -23,6 +23,7 @@ from broker.topic.name import has_wildcard, split_share
 QUEUE = "$queue/"
 STREAM = "$stream/"
 GROUP = "$share/"
+NEVER_STREAMS = (STREAM, GROUP, "$SYS/", "$channels/")  # channel requests are private
 MAX_QUEUES_PER_PUBLISH = 1000
 MAX_IN_FLIGHT = 65535
 MILLISECONDS_FROM = 10**11  # a larger Unix time is in milliseconds
@@ -101,7 +102,7 @@ def stream_target(topic_name: str) -> Target:
     """Return the target that replays an ordinary topic or `$queue/<name>`."""
     if topic_name.startswith(QUEUE):
         queue_log_name(topic_name.removeprefix(QUEUE), TopicFilterInvalid)
-    elif not topic_name or f"{topic_name}/".startswith((STREAM, GROUP, "$SYS/")):
+    elif not topic_name or f"{topic_name}/".startswith(NEVER_STREAMS):
         raise refusal(TopicFilterInvalid, f"the topic {topic_name!r:.60} cannot have a stream")
     return Target(topic_name, is_stream=True)
 

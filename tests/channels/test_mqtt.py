@@ -139,3 +139,17 @@ async def test_an_offline_session_keeps_its_channels_and_confirmed_messages():
         assert [(await receive(peer))["payload"] for _ in range(3)] == [0, 1, 2]
         peer.send(Disconnect())
         assert (await web.next())["type"] == "channel_closed_notification"
+
+
+@pytest.mark.parametrize("topic_filter", ["$stream/$channels/message", "$stream/@earliest/$channels/message"])
+@run_async
+async def test_bridged_messages_cannot_be_read_as_a_stream(topic_filter):
+    async with serving("channels.bridge=true") as scene:
+        web, peer, channel = await bridged_pair(scene)
+        third = Peer(scene.broker)
+        await third.connect("third")
+        await third.subscribe(topic_filter)
+        await ask(peer, "message", channelId=channel, payload="private")
+        assert (await web.next())["payload"] == "private"
+        await third.expect_nothing()
+        assert await scene.broker.streams.list() == []
