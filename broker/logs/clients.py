@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
@@ -48,10 +47,13 @@ class QueueClients:
         self._cursor_interval = cursor_interval
         self._maximum = maximum
         self._clients: dict[str, QueueClient] = {}
-        self._cursor_counts: Counter[str] = Counter()  # by log name
+        self._cursors: dict[str, set[Cursor]] = {}  # by log name
+        self._trimmable: set[str] = set()  # logs whose cursors have changed since `_trim_acknowledged`
         self._moved: set[Cursor] = set()
         self._flush_timer: asyncio.TimerHandle | None = None
         leases.on_release = self.flush
+        if not storage.is_durable:
+            storage.on_full = self._trim_acknowledged
 
     def __iter__(self) -> Iterator[QueueClient]:
         return iter(tuple(self._clients.values()))
@@ -139,23 +141,38 @@ class QueueClients:
         cursor = client.cursors.pop(log_name, None)
         if cursor is None:
             return False
-        self._cursor_counts[log_name] -= 1
-        if not self._cursor_counts[log_name]:
-            del self._cursor_counts[log_name]
+        self._cursors[log_name].remove(cursor)
+        if self._cursors[log_name]:
+            self._trimmable.add(log_name)
+        else:
+            del self._cursors[log_name]
+            self._trimmable.discard(log_name)
         self._storage.budget.release(CURSOR_OVERHEAD_BYTES)
         self._delete(Table.CURSOR, cursor.row_id)
         return True
 
     def has_cursor_on(self, log_name: str) -> bool:
-        return log_name in self._cursor_counts
+        return log_name in self._cursors
 
     def _add_cursor(self, row_id: int, client: QueueClient, log: Log, start: int) -> Cursor:
         self.delete_cursor(client, log.name)
         cursor = client.cursors[log.name] = Cursor(row_id, client.name, log, start, self._on_cursor_moved)
-        self._cursor_counts[log.name] += 1
+        self._cursors.setdefault(log.name, set()).add(cursor)
         self._storage.budget.reserve(CURSOR_OVERHEAD_BYTES)
         log.is_provisional = False
         return cursor
+
+    def _trim_acknowledged(self) -> None:
+        """Delete the records that every cursor has acknowledged, from logs that drop records when full.
+
+        Without a store, memory can run out before any log reaches its own limit.
+        """
+        while self._trimmable:
+            if cursors := self._cursors.get(self._trimmable.pop()):
+                slowest = min(cursors, key=lambda cursor: cursor.ack_floor)
+                retention = slowest.log.retention
+                if (retention.maximum_bytes or retention.maximum_messages) and not retention.reject:
+                    slowest.log.trim_cached(slowest.ack_floor + 1)
 
     # ---- the store
 
@@ -172,6 +189,7 @@ class QueueClients:
 
     def _on_cursor_moved(self, cursor: Cursor) -> None:
         if not self._storage.is_durable:
+            self._trimmable.add(cursor.log.name)
             return
         self._moved.add(cursor)
         if not self._cursor_interval:

@@ -271,6 +271,12 @@ class Log:
         """Delete the records below *before_offset*."""
         self._drop_before(await self._find(LogPoint(before_offset, 0, 0)))
 
+    def trim_cached(self, before_offset: int) -> None:
+        """Like `trim`, but do nothing if that would need the store."""
+        point = self._find_in_memory(LogPoint(before_offset, 0, 0))
+        if point is not None:
+            self._drop_seen_before(point)
+
     async def enforce_retention(self) -> None:
         """Delete old records until the log is within its limits."""
         self._drop_seen_before(await self._find(self._retention_point()))

@@ -57,6 +57,7 @@ class LogStorage:
         self.memory_bytes = 0  # committed and uncommitted records
         self.tail_bytes = 0  # committed records only
         self.tails: OrderedDict[CachedTail, None] = OrderedDict()  # least recently appended first
+        self.on_full: Callable[[], None] = lambda: None  # may free memory to avoid a refusal
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -65,7 +66,10 @@ class LogStorage:
     def check_memory(self, size: int) -> None:
         """Raise QuotaExceeded if logs would use over half the budget. Their readers need the rest."""
         budget = self.budget
-        if self.memory_bytes + size > budget.maximum // 2 or not budget.has_room(size):
+        limit = budget.maximum // 2
+        if self.memory_bytes + size > limit:
+            self.on_full()
+        if self.memory_bytes + size > limit or not budget.has_room(size):
             raise QuotaExceeded(
                 f"no memory left for queues and streams (capacity.maximum_bytes = {budget.maximum})",
                 reason_string="memory limit reached",
