@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 
 from broker.core.state import Core
 from broker.errors import MqttError
@@ -87,11 +88,12 @@ class Consumer:
         self._assigned: dict[int, Assignment] = {}
         self._builder = MessageBuilder(cursor.log, self._settings.properties)
         self._backlog = self._new_backlog()
+        self._is_exhausted = False  # the backlog has run empty since it last reported new records
         self._known_oldest = 0
         self._generation = 0  # grows when earlier assignments can no longer be acknowledged
 
     def _new_backlog(self) -> Backlog:
-        return Backlog(self.cursor, self.lease, self._assigned, self._core.budget, self.wake)
+        return Backlog(self.cursor, self.lease, self._assigned, self._core.budget, self._wake_enough)
 
     # ---- members
 
@@ -116,6 +118,21 @@ class Consumer:
         for member in self.members:
             member.wake(member)
 
+    def _wake_enough(self) -> None:
+        """Wake one member for each new record, so that a message costs no more in a large group."""
+        wanted = self.log.newest + 2 - self.cursor.next_offset  # the extra member finds the backlog empty
+        if wanted >= len(self.members):
+            self.wake()
+            return
+        self._is_exhausted = False
+        for member in islice((each for each in self.members if len(each.assigned) < each.window), wanted):
+            member.wake(member)
+        asyncio.get_running_loop().call_soon(self._wake_unless_exhausted)  # runs after those members
+
+    def _wake_unless_exhausted(self) -> None:
+        if not self._is_exhausted:
+            self.wake()
+
     def close(self) -> None:
         self._generation += 1
         self._backlog.close()
@@ -133,6 +150,7 @@ class Consumer:
                 return None
             record = self._backlog.pop()
             if record is None:
+                self._is_exhausted = True
                 return None
             assignment = self._assign(member, record)
             if assignment is not None:
