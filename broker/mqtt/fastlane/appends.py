@@ -17,13 +17,15 @@ MAX_RUN_MESSAGES: Final = 1000  # bounds the time of one call
 
 
 class AppendPath:
-    """Handles packets without properties, on a broker without hooks."""
+    """Handles packets without properties, unless a hook has to see each message."""
 
     def __init__(self, core: MqttState, route_cache: RouteCache) -> None:
         self._publishing = core.publishing
         self._stats = core.stats
         self._route_cache = route_cache
-        self.enabled = not core.hooks.has_hooks
+        self._permissions = core.access.permissions
+        hooks = core.hooks
+        self.enabled = not (hooks.inspects_publish or hooks.has_on_taken or hooks.has_on_taken_run)
 
     def consume(self, client: Client, data: bytes, offset: int) -> int:
         """Handle the whole run that starts at *offset*, or none of it."""
@@ -34,6 +36,8 @@ class AppendPath:
         if data[start + 2] != DOLLAR or client.needs_own_encoding or session.inflight.held:
             return offset
         topic = data[start : start + 2 + (data[start] << 8 | data[start + 1])]
+        if self._permissions is not None and topic not in self._permissions.allowed_topics(client.info):
+            return offset  # the handler asks `may_publish`, which caches a permission
         topic_name = self._route_cache.decode_topic(topic)
         sink = self._publishing.run_sink(topic_name) if topic_name else None
         if sink is None:
