@@ -26,7 +26,7 @@ class TopicSink:
         raise NotImplementedError
 
     def opens_to_clients(self, topic_name: str) -> bool:
-        """Return False to keep a handled `$` topic reserved, because the sink only records it."""
+        """Return False to keep a handled `$` topic reserved, or raise MqttError if it is invalid."""
         return True
 
     def permission_topics(self, topic_name: str) -> Sequence[str]:

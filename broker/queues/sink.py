@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from broker.config.queues import parse_rule
 from broker.core.receipt import UNMATCHED, Receipt
 from broker.core.sink import TopicSink
-from broker.core.source import Source
+from broker.core.source import PROGRAM, Source
 from broker.core.state import Core
 from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
 from broker.hook.base import ClientInfo, Origin
@@ -107,15 +107,25 @@ class LogSink(TopicSink):
         return bool(self._log_names(topic_name)) if self._has_filters else topic_name in self._streams
 
     def opens_to_clients(self, topic_name: str) -> bool:
-        return topic_name.startswith(QUEUE)
+        return topic_name.startswith(QUEUE) and bool(self._log_names(topic_name))
 
     def permission_topics(self, topic_name: str) -> Sequence[str]:
         return self._log_names(topic_name) if topic_name.startswith(QUEUE) else (topic_name,)
 
     def retains(self, topic_name: str) -> bool:
-        return not topic_name.startswith(QUEUE)
+        return not topic_name.startswith(QUEUE) or self._is_invalid_queue(topic_name)
+
+    def _is_invalid_queue(self, topic_name: str) -> bool:
+        """Such a topic is refused, except that `Broker.publish` may use any topic as an ordinary one."""
+        try:
+            self._log_names(topic_name)
+        except MqttError:
+            return True
+        return False
 
     def check(self, source: Source, message: Message) -> None:
+        if source is PROGRAM and self._is_invalid_queue(message.topic_name):
+            return
         names = self._log_names(message.topic_name)
         for name in names:
             policy = self._policies.get(name)
@@ -124,11 +134,15 @@ class LogSink(TopicSink):
                 if not is_trusted and source.client_id not in policy.publishers:
                     raise refusal(NotAuthorized, f"this client may not publish to {name}")
         # In the other cases nothing happens before `write`, which makes the same checks.
-        if (message.qos == 2 or self._core.hooks.has_hooks) and not _is_best_effort(message):
+        if (message.qos == 2 or message.retain or self._core.hooks.has_on_taken) and not _is_best_effort(
+            message
+        ):
             self._logs.check_append(names, _stored_form(message, names), _expected_index(source, message))
 
     def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:
         if type(source) is StreamPublisher and source.transient:
+            return message, UNMATCHED
+        if source is PROGRAM and self._is_invalid_queue(message.topic_name):
             return message, UNMATCHED
         names = self._log_names(message.topic_name)
         # PUBREC has accepted a released message, so quotas no longer apply to it.

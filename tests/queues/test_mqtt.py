@@ -5,7 +5,7 @@ import json
 import pytest
 
 from broker import HookBase, NotAuthorized, SessionActive, Version
-from broker.packet.packets import Pubcomp, Publish, Pubrec, Pubrel, Unsuback, Unsubscribe, Will
+from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel, Unsuback, Unsubscribe, Will
 from broker.queues.policy import QueuePolicy
 from tests.queues.helpers import (
     KEEP,
@@ -19,7 +19,7 @@ from tests.queues.helpers import (
     user_properties,
 )
 from tests.support.broker_scenes import config
-from tests.support.peer import Clock, memory_broker, run_async
+from tests.support.peer import Clock, Peer, memory_broker, run_async
 from tests.support.wire import turns
 
 
@@ -397,3 +397,42 @@ async def test_sys_documents():
         changed = {packet.topic_name: packet.payload for packet in await client.take(2)}
         assert json.loads(changed["$SYS/queues/a/b"])["indexes"]["newest"] == 3
         assert changed["$SYS/streams/t"] == b""
+
+
+@run_async
+async def test_will_for_an_invalid_queue_is_refused_at_connect():
+    async with memory_broker() as broker:
+        assert (await Peer(broker).connect("c", will=Will("$queue/a b", b"gone"))).reason_code == 0x90
+
+
+@run_async
+async def test_large_group_shares_evenly_and_passes_over_blocked_members():
+    async with memory_broker() as broker:
+        blocked = [await connect(broker, f"b{n}", properties={"receive_maximum": 1}) for n in range(5)]
+        free = [await connect(broker, f"f{n}") for n in range(3)]
+        for client in blocked + free:
+            await client.read("$share/g/$queue/q")
+        for offset, client in enumerate(blocked + free + free, 1):
+            await fill(broker, "q", 1)
+            assert offsets(await client.take(1)) == [offset]
+        await fill(broker, "q", 9)
+        assert sorted([n for each in free for n in offsets(await each.take(3))]) == list(range(12, 21))
+
+
+@run_async
+async def test_bursts_follow_changes_of_permission():
+    class Gate(HookBase):
+        def may_publish(self, client, topic_name):
+            return self.is_open
+
+    gate = Gate()
+    async with memory_broker(hooks=[gate]) as broker:
+        client = await connect(broker)
+        for is_open in (True, False, True):
+            gate.is_open = is_open
+            broker.ask_again()
+            for _ in range(3):
+                client.send(*(Publish("$queue/q", b"x", 1, packet_id=n) for n in range(1, 11)))
+                codes = {(await client.expect(Puback)).reason_code for _ in range(10)}
+                assert codes == {0 if is_open else 0x87}
+        assert (await broker.queues.describe("q")).newest == 60

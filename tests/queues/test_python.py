@@ -7,6 +7,7 @@ import pytest
 from broker import ConfigError, Conflict, LeaseLost, Queues, QuotaExceeded, SessionActive, TopicNameInvalid
 from broker.errors import ClientIdentifierNotValid
 from tests.queues.helpers import fill, is_idle, progress, settings, take
+from tests.support.broker_scenes import config
 from tests.support.durable import Machine
 from tests.support.peer import Clock, memory_broker, run_async
 
@@ -181,3 +182,34 @@ async def test_bad_publish_arguments(arguments, error):
 def test_bad_rules(key, value):
     with pytest.raises(ConfigError, match=f"queues.{key}"):
         Queues(**{key: (value,)})
+
+
+@pytest.mark.parametrize("name", ["", "a b", "ü", "@a", "a,", "x" * 256, "a," * 1000 + "a"], ids=range(7))
+@run_async
+async def test_broker_publish_treats_an_invalid_queue_name_as_an_ordinary_topic(name):
+    async with memory_broker() as broker:
+        await broker.publish(f"$queue/{name}", "retained", retain=True)
+        async with broker.subscribe("$queue/#") as messages:
+            for qos in range(3):
+                await broker.publish(f"$queue/{name}", str(qos), qos=qos)
+            assert [each.payload for each in await take(messages, 4)] == [b"retained", b"0", b"1", b"2"]
+        assert await broker.queues.list() == []
+
+
+@run_async
+async def test_acknowledged_messages_do_not_exhaust_memory_without_a_store():
+    async with memory_broker(config(maximum_bytes=16 << 20)) as broker:
+        await broker.queues.publish("p", ["unread", "half-read"], "kept")
+        for name in ("slow", "fast"):
+            async with broker.queues.subscribe(name, "half-read") as session:
+                (delivery,) = await take(session, 1)
+                if name == "fast":
+                    await delivery.ack()
+        async with broker.queues.subscribe("c", "q") as session:
+            for _ in range(200):
+                await broker.queues.publish("p", "q", bytes(100_000))
+                await (await anext(session)).ack()
+        assert [(await broker.queues.describe(name)).oldest for name in ("unread", "half-read")] == [1, 1]
+        with pytest.raises(QuotaExceeded):
+            await asyncio.gather(*(broker.queues.publish("p", "q", bytes(100_000)) for _ in range(100)))
+        assert (await broker.queues.describe("q")).oldest <= 201
