@@ -237,7 +237,7 @@ async def test_slow_client_is_dropped_without_affecting_others():
         for offset in range(1, 61):
             await server.broadcast("s", "x" * 400_000)
             assert (await fast.receive())["offset"] == offset
-        assert ended == [(slow.sid, "too_slow")]
+        assert ended == [(slow.client_id, "too_slow")]
 
 
 @run_async
