@@ -181,7 +181,7 @@ def build() -> tuple[Path, bool]:
     program = CACHE / "mqttload"
     if not program.exists() or program.stat().st_mtime < SOURCE.stat().st_mtime:
         fresh = CACHE / f"mqttload.{os.getpid()}"
-        base = ["cc", "-O2", "-o", str(fresh), str(SOURCE)]
+        base = ["cc", "-O2", "-o", str(fresh), str(SOURCE), "-lm"]
         with_tls = subprocess.run([*base, "-DMQTTLOAD_TLS", "-lssl", "-lcrypto"], capture_output=True)
         if with_tls.returncode:
             subprocess.run(base, check=True)
