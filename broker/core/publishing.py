@@ -626,7 +626,12 @@ class PublishPipeline:
 
     def can_bypass(self, topic_name: str) -> bool:
         """Return False if the topic needs the pipeline: it is refused, or a sink handles it."""
-        if not topic_name or self._sinks_for(topic_name):
+        if not topic_name:
+            return False
+        is_ordinary = topic_name[0] != "$" and len(topic_name) <= self._short_topic_length
+        if is_ordinary and not self.sinks_watch_ordinary_topics:
+            return True
+        if self._sinks_for(topic_name):
             return False
         try:
             self.check_topic(topic_name)
@@ -638,7 +643,7 @@ class PublishPipeline:
         """Return the recipients if `can_bypass`. The answer holds until `tree.generation` changes."""
         if not self.can_bypass(topic_name):
             return None
-        route = self._tree.match(topic_name)  # `Router.recipients`, inlined for topics that are used once
+        route = self._tree.match_uncached(topic_name)
         permissions = self._router.read_permissions
         return route if permissions is None else permissions.restrict(route, topic_name)
 

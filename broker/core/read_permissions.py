@@ -76,8 +76,10 @@ class ReadPermissions:
         generation = self._tree.generation
         direct = [each for each in route.direct if self.allows(each.subscriber, topic_name)]
         groups = [group.subset(lambda member: self.allows(member, topic_name)) for group in route.groups]
+        if route.is_common and len(direct) == len(route.direct) and tuple(groups) == route.groups:
+            return route
         permitted = Route(tuple(direct), tuple(filter(len, groups)), route.size)
-        if generation == self._tree.generation:
+        if generation == self._tree.generation and not route.is_common:  # the answer is for one topic
             route.permitted = permitted
         return permitted
 

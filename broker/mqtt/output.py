@@ -493,6 +493,8 @@ class OutputQueue:
         if info is not None:
             info.bytes_sent += len(data)
         self._connection.write(data)
+        if self.backpressure is NO_BACKPRESSURE and not self._connection.pending():
+            return
         pending_bytes = self._reserve_pending()
         if pending_bytes and not self.blocked:
             if pending_bytes >= context.limits.maximum_outbound_bytes or context.budget.is_low:

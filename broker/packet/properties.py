@@ -125,7 +125,7 @@ STAYS_BEHIND: Final = frozenset({"topic_alias", "subscription_identifier", "will
 _BY_IDENTIFIER: Final = {
     place: {row.identifier: row for row in PROPERTIES if place in row.where} for place in Place
 }
-# What `_read_block` needs of a row, ready to be unpacked; None in place of `anything`.
+# What `read_block` needs of a row, ready to be unpacked; None in place of `anything`.
 _READING: Final = {
     place: {
         number: (row.name, row.type.read, None if row.valid is anything else row.valid, place in row.repeats)
@@ -151,10 +151,10 @@ def read_properties(
         raise MalformedPacket("properties run past the end of the packet")
     if length == 0:
         return NO_PROPERTIES, at
-    return _read_block(buffer[at:stop], where, strict), stop
+    return read_block(buffer[at:stop], where, strict), stop
 
 
-def _read_block(block: bytes, where: Place, strict: bool) -> Properties:
+def read_block(block: bytes, where: Place, strict: bool) -> Properties:
     """All of *block*: with the bytes behind it cut away, no value can reach past its end."""
     rows, at, size = _READING[where], 0, len(block)
     found: dict[str, Any] = {}
@@ -279,7 +279,7 @@ class PropertyBlocks(dict[bytes, PropertyBlock]):
         self.strict = strict
 
     def __missing__(self, raw: bytes) -> PropertyBlock:
-        block = publish_block(_read_block(raw, PUBLISH, self.strict), raw)
+        block = publish_block(read_block(raw, PUBLISH, self.strict), raw)
         if len(raw) <= self.LONGEST:
             if len(self) >= self.MAXIMUM:
                 self.clear()

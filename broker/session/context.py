@@ -128,4 +128,4 @@ class SessionContext:
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages
     queue_full: str = "drop_newest"
     queue_qos_0: bool = False
-    connection_generation: int = 0  # incremented on every attach and detach, to invalidate caches
+    connection_generation: int = 0  # incremented when a subscriber attaches or detaches, to expire caches

@@ -127,6 +127,9 @@ class Inflight:
             self.last_packet_id = 0
             self._unused_to = 0
         if self.last_packet_id + 1 >= self._unused_to:
+            if not self.entries and self.qos1_runs is None and self.qos2_runs is None:
+                self._unused_to = MAX_PACKET_ID + 1
+                return MAX_PACKET_ID - self.last_packet_id
             run_starts = (run.first_packet_id for run in self.all_runs())
             ahead = (used for used in chain(self.entries, run_starts) if used > self.last_packet_id)
             self._unused_to = min(ahead, default=MAX_PACKET_ID + 1)

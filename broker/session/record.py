@@ -291,6 +291,9 @@ class StoredRunPart:
         """Remove the first *count* messages."""
         if count == self.count:
             self.delete()
+            stored_run = self.stored_run
+            if not stored_run.references and not any(part._successors for part in stored_run.parts):
+                stored_run.parts.clear()  # nothing is left to revoke, and this ends a reference cycle
             return
         self.first_index += count
         self.packet_id += count

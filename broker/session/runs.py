@@ -70,7 +70,7 @@ class SentRun:
 
     __slots__ = (
         "acked_count", "client_id", "cost", "count", "first_packet_id", "is_v5", "next", "packets",
-        "sent_at", "sequence", "stored_part",
+        "sent_at", "sequence", "shared_filters", "stored_part",
     )  # fmt: skip
 
     def __init__(
@@ -92,6 +92,8 @@ class SentRun:
         self.is_v5 = is_v5
         self.sent_at = sent_at  # the start of any Message Expiry Interval in the packets
         self.sequence = 0  # `Delivery.sequence` of the first message
+        # `Delivery.shared_filter` of the messages that have one, by their index in `packets`.
+        self.shared_filters: dict[int, str] | None = None
         self.stored_part: RunRecorder | None = None
         self.next: SentRun | None = None
 
@@ -126,7 +128,8 @@ class SentRun:
         """Yield a Delivery for each unacknowledged message."""
         packets = decode_publishes(self.packets, self.is_v5)
         unacknowledged = islice(packets, self.acked_count, self.acked_count + self.count)
-        for sequence, packet in enumerate(unacknowledged, self.sequence):
+        shared_filters = self.shared_filters or {}
+        for index, packet in enumerate(unacknowledged):
             properties = packet.properties
             message = Message(
                 packet.topic_name, packet.payload, packet.qos, properties=properties, client_id=self.client_id
@@ -137,10 +140,11 @@ class SentRun:
                 message,
                 packet.qos,
                 False,
+                shared_filter=shared_filters.get(self.acked_count + index, ""),
                 packet_id=packet.packet_id,
                 state=state,
                 holds_slot=True,
-                sequence=sequence,
+                sequence=self.sequence + index,
             )
 
 

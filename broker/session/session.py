@@ -80,7 +80,8 @@ class Session(SessionQueue):
         if self.optional is not EMPTY_SESSION_STATE:
             self.will_due = NEVER
             self.disconnect_slow = False  # an earlier overflow is not this connection's fault
-        self.context.connection_generation += 1
+        if self._subscriptions:
+            self.context.connection_generation += 1
         self.expand_runs()
         self.inflight = self.inflight.open(window)
         flow = self.context.flow
@@ -96,7 +97,8 @@ class Session(SessionQueue):
         if self.client is not client:
             return False
         self.client = None
-        self.context.connection_generation += 1
+        if self._subscriptions:
+            self.context.connection_generation += 1
         self.inflight = self.inflight.close()
         source = self.optional.source
         if source is not None:
@@ -220,9 +222,6 @@ class Session(SessionQueue):
             else:
                 self._send(delivery)
                 delivery.message.forget_frames()
-        self._resume_source()
-
-    def _resume_source(self) -> None:
         source = self.optional.source
         if source is not None:
             source.resume()
@@ -385,20 +384,19 @@ class Session(SessionQueue):
     def track_sent_run(self, run: SentRun, qos: int = 1) -> None:
         """Put a run in flight. The caller checks the limits and sends the packets."""
         self.reserve_bytes(run.cost)
+        inflight = self.ensure_inflight() if self.inflight.is_shared_empty else self.inflight
         if qos == 1:
-            self.ensure_inflight().add_qos1_run(run)
+            inflight.add_qos1_run(run)
         else:
-            self.ensure_inflight().add_qos2_run(run)
+            inflight.add_qos2_run(run)
 
     def complete_qos1_run(self, count: int) -> None:
         """Apply *count* PUBACKs to the oldest QoS 1 run. The caller must then call `send_pending`."""
         self._release_bytes(self.inflight.complete_qos1_run(count))
-        self._resume_source()
 
     def complete_qos2_run(self, count: int) -> None:
         """Apply *count* PUBCOMPs to the oldest QoS 2 run. The caller must then call `send_pending`."""
         self._release_bytes(self.inflight.complete_qos2_run(count))
-        self._resume_source()
 
     def expand_runs(self) -> None:
         """Expand in-flight runs into one `Delivery` per message."""
@@ -507,6 +505,8 @@ class Session(SessionQueue):
 
     def pop_unacknowledged_shared(self) -> list[Delivery]:
         """Remove and return the in-flight QoS 1 deliveries of shared subscriptions."""
+        if any(run.shared_filters for run in self.inflight.qos1_runs or ()):
+            self.expand_runs()
         in_flight = self.inflight.entries.values()
         removed = [entry for entry in in_flight if entry.shared_filter and entry.state is WAIT_PUBACK]
         for delivery in removed:

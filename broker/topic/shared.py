@@ -31,14 +31,14 @@ class SharedGroup(Generic[S]):
     that only grows or gets holes, and a race of two threads can at worst give one member two turns.
     """
 
-    __slots__ = ("_next", "_places", "_ring", "_whole", "share_name", "topic_filter")
+    __slots__ = ("_places", "_ring", "_whole", "next_place", "share_name", "topic_filter")
 
     def __init__(self, share_name: str, topic_filter: str) -> None:
         self.share_name = share_name
         self.topic_filter = topic_filter  # without the share prefix
         self._ring: list[tuple[S, Subscription] | None] = []  # None: a hole where a member left
         self._places: dict[S, int] = {}
-        self._next = 0
+        self.next_place = 0  # in the ring; the search for the next member starts here
         self._whole: SharedGroup[S] | None = None  # the group of which this is a subset
 
     def __len__(self) -> int:
@@ -95,17 +95,30 @@ class SharedGroup(Generic[S]):
                 if turn == MemberReadiness.READY:
                     break
         if chosen is not None:
-            self._next = place + 1
+            self.next_place = place + 1
             if self._whole is not None:  # a subset may be used only once, and the next must continue here
-                self._whole._next = place + 1
+                self._whole.next_place = place + 1
         return chosen
+
+    def rotation(self) -> list[tuple[Subscription, int]]:
+        """For each value of `next_place`, return the round-robin choice and the value that follows it.
+
+        This assumes that the member is ready. A subset has no rotation, because it also moves its group.
+        """
+        members = [(entry[1], place + 1) for place, entry in enumerate(self._ring) if entry is not None]
+        if self._whole is not None or not members:
+            return []
+        turns: list[tuple[Subscription, int]] = []
+        for member in members:
+            turns += [member] * (member[1] - len(turns))
+        return turns + [members[0]] * (len(self._ring) + 1 - len(turns))
 
     def _start(self, choice: Choice, key: str) -> int:
         if choice == "sticky":
-            return max(self._next - 1, 0)
+            return max(self.next_place - 1, 0)
         if choice == "hash" and self._ring:
             return crc32(key.encode()) % len(self._ring)
-        return self._next
+        return self.next_place
 
     def subset(self, includes: Callable[[S], bool]) -> SharedGroup[S]:
         """Return a group of only some members. It is valid until a member joins or leaves."""
@@ -115,7 +128,7 @@ class SharedGroup(Generic[S]):
         subset: SharedGroup[S] = SharedGroup(self.share_name, self.topic_filter)
         subset._ring = [entry if entry is not None and entry[0] in places else None for entry in self._ring]
         subset._places = places
-        subset._next = self._next
+        subset.next_place = self.next_place
         subset._whole = self
         return subset
 
@@ -126,7 +139,7 @@ class SharedGroup(Generic[S]):
                 yield member
 
     def _close_holes(self) -> None:
-        before = sum(member is not None for member in self._ring[: self._next])
+        before = sum(member is not None for member in self._ring[: self.next_place])
         self._ring = [member for member in self._ring if member is not None]
         self._places = {member[0]: place for place, member in enumerate(self)}
-        self._next = before
+        self.next_place = before

@@ -18,6 +18,8 @@ S = TypeVar("S", bound=Subscriber)
 CACHED_NAMES: Final = 16_384  # Topic Names whose Route is remembered
 CACHED_NAME_LENGTH: Final = 1024  # characters; longer names are matched each time
 CACHED_SUBSCRIPTIONS = 1 << 18  # in all remembered Routes together
+MAX_COMMON_ROUTES: Final = 1024
+MAX_COMMON_ROUTE_SIZE: Final = 256  # subscriptions; matching is a small part of the cost of a larger Route
 SCANNED_NAMES: Final = 512  # up to so many are looked through when a wildcard filter changes
 
 
@@ -32,7 +34,7 @@ class Route(Generic[S]):
     `valid` turns False once a subscription changed that could matter: whoever keeps a Route checks it.
     """
 
-    __slots__ = ("direct", "groups", "permitted", "size", "valid")
+    __slots__ = ("direct", "groups", "is_common", "permitted", "size", "valid")
 
     def __init__(
         self, direct: tuple[Subscription, ...], groups: tuple[SharedGroup[S], ...], size: int
@@ -41,6 +43,7 @@ class Route(Generic[S]):
         self.groups = groups  # each gives one copy to the member it chooses
         self.size = size  # subscriptions and groups that it is made of
         self.valid = True
+        self.is_common = False  # it serves every name that matches the same wildcard filters
         self.permitted: Route[S] | None = None  # cached by `ReadPermissions.restrict`
 
 
@@ -75,6 +78,7 @@ class SubscriptionTree(Generic[S]):
         # By filter without share prefix. Most filters have one subscription: it stands here itself.
         self._held: dict[str, Subscription | _Crowd[S]] = {}
         self._wildcards = WildcardFilters()
+        self._common_routes: dict[tuple[str, ...], Route[S]] = {}  # by the matching wildcard filters
 
     def __len__(self) -> int:
         return self.count
@@ -143,14 +147,13 @@ class SubscriptionTree(Generic[S]):
             with self._lock:
                 route = self.routes.get(topic_name)  # another thread may have been faster
                 if route is None:
-                    route = self._route(topic_name)
-                    self._remember(topic_name, route)
+                    route = self._remember(topic_name, self._route(topic_name))
         return route
 
-    def is_heard(self, topic_name: str) -> bool:
-        """Whether any subscription matches *topic_name*, which must be valid. Remembers nothing."""
+    def match_uncached(self, topic_name: str) -> Route[S]:
+        """Like `match`, for a caller with its own cache. The result holds until `generation` changes."""
         with self._lock:
-            return topic_name in self._held or bool(self._wildcards.find(topic_name))
+            return self._route(topic_name)
 
     def _put(self, topic_filter: str, subscription: Subscription) -> bool:
         held, subscriber = self._held.get(topic_filter), subscription.subscriber
@@ -208,6 +211,7 @@ class SubscriptionTree(Generic[S]):
         if not has_wildcard(topic_filter):
             self._forget(topic_filter)
             return
+        self._common_routes.clear()
         prefix = topic_filter.partition("#")[0].partition("+")[0].removesuffix("/")  # a/# matches a
         if len(self.routes) > SCANNED_NAMES:
             self._forget_all()
@@ -227,28 +231,45 @@ class SubscriptionTree(Generic[S]):
         self.routes.clear()
         self._cached_subscriptions = 0
 
-    def _remember(self, topic_name: str, route: Route[S]) -> None:
+    def _remember(self, topic_name: str, route: Route[S]) -> Route[S]:
+        """Cache *route* if the name is worth it, and return the Route to use."""
         if len(topic_name) > CACHED_NAME_LENGTH or not self._came_before(topic_name):
             route.valid = False  # nobody will tell it of a change
-            return
+            return route
+        if route.is_common:
+            route = Route(route.direct, route.groups, route.size)
         self._cached_subscriptions += route.size
         if self._cached_subscriptions > CACHED_SUBSCRIPTIONS or len(self.routes) >= self._cached_names:
             self._forget_all()
             self._cached_subscriptions = route.size
         self.routes[topic_name] = route
+        return route
 
     def _route(self, topic_name: str) -> Route[S]:
+        """Match a name. A fleet has many names but few wildcard filters, so its names share a Route."""
+        filters = tuple(self._wildcards.find(topic_name))
+        if topic_name in self._held:
+            return self._build_route((topic_name, *filters))
+        route = self._common_routes.get(filters)
+        if route is None:
+            route = self._build_route(filters)
+            if route.size <= MAX_COMMON_ROUTE_SIZE:
+                if len(self._common_routes) >= MAX_COMMON_ROUTES:
+                    self._common_routes.clear()
+                route.is_common = True
+                self._common_routes[filters] = route
+        return route
+
+    def _build_route(self, filters: tuple[str, ...]) -> Route[S]:
         found: list[Collection[Subscription]] = []
         groups: list[SharedGroup[S]] = []
-        for topic_filter in (topic_name, *self._wildcards.find(topic_name)):
+        for topic_filter in filters:
             held = self._held.get(topic_filter)
             if isinstance(held, _Crowd):
                 found.append(held.direct.values())
                 groups.extend(held.groups.values())
             elif held is not None:
                 found.append((held,))
-        if not found:  # as for most of what is only retained: 1.3 -> 0.6 us
-            return Route((), (), 0)
         size = sum(map(len, found)) + len(groups)
         if self._merges and len(found) > 1:
             found = [_merge_overlaps(found)]
@@ -342,41 +363,38 @@ class WildcardFilters:
             node = parent
 
     def find(self, topic_name: str) -> list[str]:
-        """The filters that match. Level by level, so each node is visited at most once."""
+        """Return the filters that match, in an order that depends only on the filters."""
         root = self._root
-        if root.children is None and root.plus is None and root.rest is None:
-            return []
-        levels = topic_name.split("/")
         found: list[str] = []
-        nodes = [root]
-        if topic_name.startswith("$"):  # not for + and # at the root
-            child = (root.children or {}).get(levels.pop(0))
-            nodes = [child] if child else []
-        for level in levels:
-            if not nodes:
-                return found
-            nodes = _step(nodes, level, found)
-        for node in nodes:
-            if node.here is not None:
-                found.append(node.here)
-            if node.rest is not None:  # a/# matches a
+        if root.children is None and root.plus is None and root.rest is None:
+            return found
+        levels = topic_name.split("/")
+        level_count = len(levels)
+        node: _Node | None = root
+        depth = 0
+        if topic_name[:1] == "$":  # not for + and # at the root
+            node = (root.children or {}).get(levels[0])
+            depth = 1
+        branches: list[tuple[_Node, int]] = []  # still to be visited, with their depths
+        while node is not None:
+            if node.rest is not None:  # a/# also matches a
                 found.append(node.rest)
+            below = None
+            if depth < level_count:
+                if node.children is not None:
+                    below = node.children.get(levels[depth])
+                depth += 1
+                if below is None:
+                    below = node.plus
+                elif node.plus is not None:
+                    branches.append((below, depth))
+                    below = node.plus
+            elif node.here is not None:
+                found.append(node.here)
+            if below is None and branches:
+                below, depth = branches.pop()
+            node = below
         return found
-
-
-def _step(nodes: list[_Node], level: str, found: list[str]) -> list[_Node]:
-    """The nodes below *nodes* for one more *level*; filters that match whatever follows go to *found*."""
-    below: list[_Node] = []
-    for node in nodes:
-        if node.rest is not None:
-            found.append(node.rest)
-        if node.plus is not None:
-            below.append(node.plus)
-        if node.children is not None:
-            child = node.children.get(level)
-            if child is not None:
-                below.append(child)
-    return below
 
 
 def _child(node: _Node, level: str) -> _Node:

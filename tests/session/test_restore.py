@@ -355,7 +355,7 @@ def begin_turns_anew(world: World) -> None:
     for topic_name in ("a", "a/b", "c"):
         for group in world.core.tree.match(topic_name).groups:
             group._close_holes()
-            group._next = 0
+            group.next_place = 0
 
 
 async def refuse(world: World, message: Message, before: int) -> None:

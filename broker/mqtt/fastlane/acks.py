@@ -29,6 +29,8 @@ from broker.stats import Stats
 
 CONNECTED: Final = Phase.CONNECTED
 WORK_PER_ACK: Final = 20
+# A client that has had only this many messages frees its in-flight table at once. Others wait for the sweep.
+IDLE_CLIENT_MESSAGES: Final = 8
 EXPECTED_STATES: Final = {
     PUBACK: DeliveryState.WAIT_PUBACK,
     PUBREC: DeliveryState.WAIT_PUBREC,
@@ -47,19 +49,21 @@ class AckPath:
         """Handle the PUBACK packets from *offset* on, and return the offset after them."""
         session = client.session
         assert session is not None
-        inflight = session.inflight
-        start = offset
-        while (run := inflight.qos1_runs) is not None:
-            count = count_acknowledged(data, offset, PUBACK, run)
-            if not count:
-                break
-            session.complete_qos1_run(count)
-            offset += ACK_BYTES * count
-        if offset > start:
-            self._resume_sending(client, session, (offset - start) // ACK_BYTES)
-        if offset < len(data) and not client.output.backpressure.gate:
-            offset = self._consume_individual(client, session, data, offset, PUBACK)
-        return offset
+        size = len(data)
+        while True:  # runs and individual messages may alternate
+            start = offset
+            while offset < size and (run := session.inflight.qos1_runs) is not None:
+                count = count_acknowledged(data, offset, PUBACK, run)
+                if not count:
+                    break
+                session.complete_qos1_run(count)
+                offset += ACK_BYTES * count
+            if offset > start:
+                self._resume_sending(client, session, (offset - start) // ACK_BYTES)
+            if offset < size:
+                offset = self._consume_individual(client, session, data, offset, PUBACK)
+            if offset in (start, size) or client.is_closing:
+                return offset
 
     def consume_qos2_acks(self, client: Client, data: bytes, offset: int) -> int:
         """Handle the PUBREC or the PUBCOMP packets from *offset* on, and return the offset after them."""
@@ -107,7 +111,7 @@ class AckPath:
     def _resume_sending(self, client: Client, session: Session, completed_count: int) -> None:
         """Count the acknowledgements that completed messages in runs, and use the freed slots."""
         self._stats.messages_received += completed_count
-        if completed_count == 1:  # typical of a mostly idle client, which should not keep its table
+        if completed_count == 1 and session.inflight.last_packet_id <= IDLE_CLIENT_MESSAGES:
             session.release_empty_inflight()
         session.send_pending()
         client.output.resume_retained_feeds()

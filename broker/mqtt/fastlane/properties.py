@@ -11,8 +11,8 @@ from typing import Final
 from broker.config import Config
 from broker.errors import MqttError
 from broker.mqtt.fastlane.runs import MAX_LANE_PACKET_BYTES, PUBLISH_0, PUBLISH_1
-from broker.packet.dialect import MQTT_5, dialect_of
 from broker.packet.message import ENCODED_TOPICS
+from broker.packet.properties import PUBLISH, publish_block, read_block
 from broker.packet.wire import TopicNames, varint_bytes
 
 MAX_CACHED_PROPERTY_BLOCKS: Final = 4096
@@ -27,7 +27,7 @@ class PropertyBlockCache(dict[bytes, bytes]):
     def __init__(self, config: Config, names: TopicNames) -> None:
         super().__init__()
         self._aliased_blocks: dict[bytes, tuple[int, bytes]] = {}
-        self._decoded_blocks = dialect_of(MQTT_5, names.strict, True, names).blocks
+        self._strict = names.strict
         self._max_user_properties = config.limits.maximum_user_properties
         self._validates_payload = config.protocol.validate_payload_format
 
@@ -49,15 +49,19 @@ class PropertyBlockCache(dict[bytes, bytes]):
         if received[0] > 0x7F:  # the callers assume a Property Length of one byte
             return b""
         try:
-            block = self._decoded_blocks[received[1:]]
+            properties = read_block(received[1:], PUBLISH, self._strict)
         except MqttError:
             return b""
-        if block.expiry == 0 or "subscription_identifier" in block.properties:
+        expiry = properties.get("message_expiry_interval")
+        if expiry == 0 or "subscription_identifier" in properties:
             return b""
-        if block.user_properties > self._max_user_properties:
+        if len(properties.get("user_property", ())) > self._max_user_properties:
             return b""
-        if self._validates_payload and block.properties.get("payload_format_indicator") == 1:
+        if self._validates_payload and properties.get("payload_format_indicator") == 1:
             return b""
+        if expiry is None and "topic_alias" not in properties:
+            return received
+        block = publish_block(properties, received[1:])
         forwarded = block.head if block.expiry is None else block.head + block.expiry.to_bytes(4, "big")
         if block.topic_alias:
             self._aliased_blocks[received] = (block.topic_alias, forwarded)

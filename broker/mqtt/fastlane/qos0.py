@@ -35,6 +35,7 @@ class Qos0Path:
         allowed_topics = read.allowed_topics
         routes = self._route_cache.qos_0[is_v5]
         size = len(data)
+        pass_number = self._pass_number
         collecting: list[Recipient] = []
         recipients: Qos0Recipients | None = None
         previous_topic = b""
@@ -70,17 +71,23 @@ class Qos0Path:
                 if allowed_topics is not None and topic not in allowed_topics:
                     read.unchecked_topic = topic
                     break
-                found = routes.get(topic) or self._route_cache.find_qos0(topic, is_v5)
-                if found is None or read.work_left <= 0:
+                entry = routes.get(topic) or self._route_cache.find_qos0(topic, is_v5)
+                if entry is None or read.work_left <= 0:
                     break
-                if found.checked_in_pass != self._pass_number and not self.start_collecting(
-                    found, collecting
-                ):
-                    break
+                if isinstance(entry, Qos0Recipients):
+                    found = entry
+                    previous_topic = topic
+                    if found.checked_in_pass != pass_number and not self.start_collecting(found, collecting):
+                        break
+                else:
+                    found, next_place = entry.turns[entry.group.next_place]
+                    previous_topic = b""  # the next packet goes to another member
+                    if found.checked_in_pass != pass_number and not self.start_collecting(found, collecting):
+                        break
+                    entry.group.next_place = next_place
                 if slice_start < offset and recipients is not None:
                     collect_slice(recipients, data, slice_start, offset, is_v5)
                 recipients = found
-                previous_topic = topic
                 slice_start = offset
                 fanout = found.size
                 read.work_left -= fanout

@@ -13,7 +13,7 @@ from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.current_read import CurrentRead
 from broker.mqtt.fastlane.properties import PropertyBlockCache
-from broker.mqtt.fastlane.recipients import AckedRecipients
+from broker.mqtt.fastlane.recipients import AckedRecipients, Rotation
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import ACK_BYTES, MQTT_5, PUBLISH_1, MixedRun, UniformRun
 from broker.packet.raw import convert_publishes
@@ -88,14 +88,18 @@ class Qos1Path:
                     self._read.unchecked_topic = topic
                     break
                 found = routes.get(topic) or self._route_cache.find_acked(topic, is_v5, 1)
-                if found is None:
+                if isinstance(found, AckedRecipients):
+                    if found is not recipients and not self._switch_to(
+                        found, client, size, collecting, packet_ids
+                    ):
+                        break
+                    recipients = found
+                    previous_topic = topic
+                elif found is not None:
+                    recipients = self._take_turn(found, client, size, collecting, packet_ids)
+                    previous_topic = b""  # the next packet goes to another member
+                else:
                     break
-                if found is not recipients and not self._switch_to(
-                    found, client, size, collecting, packet_ids
-                ):
-                    break
-                recipients = found
-                previous_topic = topic
 
             if recipients is None or not recipients.free_slots:
                 break
@@ -108,6 +112,26 @@ class Qos1Path:
             offset = end
         self._flush_and_acknowledge(client, collecting, packet_ids)
         return offset
+
+    def _take_turn(
+        self,
+        rotation: Rotation[AckedRecipients],
+        client: Client,
+        total_bytes: int,
+        collecting: list[AckedRecipients],
+        packet_ids: list[bytes],
+    ) -> AckedRecipients | None:
+        """Return the group's next member, which must then get the packet, or None if it is not ready."""
+        member, next_place = rotation.turns[rotation.group.next_place]
+        if not (member.is_collecting or self._switch_to(member, client, total_bytes, collecting, packet_ids)):
+            return None
+        if member.queuing_count or not member.free_slots:
+            return None
+        rotation.group.next_place = next_place
+        if member.shared_filters is None:
+            member.shared_filters = {}
+        member.shared_filters[len(member.heads)] = rotation.topic_filter
+        return member
 
     def _switch_to(
         self,
@@ -158,6 +182,7 @@ class Qos1Path:
                 recipients.tails = []
                 self._read.work_left -= len(recipients.acked_members) * run.count // QOS1_PACKETS_PER_WORK
                 stored_run = self.forward(recipients, run)
+                recipients.shared_filters = None
         collecting.clear()
         return stored_run
 
@@ -200,6 +225,7 @@ class Qos1Path:
                 encodings[is_v5, first_id] = packets
             cost = len(packets) + count * overhead
             sent_run = SentRun(first_id, count, packets, cost, run.client_id, is_v5, now)
+            sent_run.shared_filters = recipients.shared_filters
             if recorder is not None:
                 sent_run.stored_part = recorder.add_run(run.to_queued_run(overhead), stored_run, first_id)
                 stored_run = sent_run.stored_part.stored_run

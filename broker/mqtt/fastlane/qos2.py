@@ -110,7 +110,8 @@ class Qos2Path:
                     if not heads and self._can_hold(client, session, {packet_id}):
                         self._read.unchecked_topic = topic
                     break
-                recipients = routes.get(topic) or self._route_cache.find_acked(topic, is_v5, 2)
+                entry = routes.get(topic) or self._route_cache.find_acked(topic, is_v5, 2)
+                recipients = entry if isinstance(entry, AckedRecipients) else None
                 previous_topic = topic
                 if recipients is not None:
                     cost_without_tail = topic_size(topic[2:]) + overhead - is_v5
@@ -194,7 +195,7 @@ class Qos2Path:
         for head in run.heads:
             topic = head[3:] if head[1] > 0x7F else head[2:]
             recipients = self._route_cache.find_acked(topic, run.is_v5, 2)
-            if recipients is None:
+            if not isinstance(recipients, AckedRecipients):
                 return False
             recipient_lists.append(recipients)
         run.recipient_lists = recipient_lists

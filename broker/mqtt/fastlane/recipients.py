@@ -8,16 +8,19 @@ that could be refused, or could slow its publisher down, therefore always reache
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final, Generic, TypeVar
 
 from broker.mqtt.client import Client
 from broker.mqtt.output import NO_BACKPRESSURE, OutputQueue
 from broker.packet.enums import Version
 from broker.session.context import SessionContext
 from broker.session.session import Session
+from broker.topic.shared import SharedGroup
 from broker.topic.subscription import Subscription
 
 MAX_FANOUT_PACKETS: Final = 200_000  # messages times recipients in one run, to bound its processing time
+
+R = TypeVar("R")
 
 
 class Recipient:
@@ -103,7 +106,7 @@ class AckedRecipients:
 
     __slots__ = (
         "acked_members", "free_slots", "has_durable_member", "heads", "is_collecting", "is_disjoint",
-        "members", "qos0_members", "qos2_members", "queuing_count", "tails",
+        "members", "qos0_members", "qos2_members", "queuing_count", "shared_filters", "tails",
     )  # fmt: skip
 
     def __init__(self, grants: list[tuple[Recipient, int]], qos: int, is_disjoint: bool) -> None:
@@ -118,6 +121,7 @@ class AckedRecipients:
         self.is_collecting = False
         self.heads: list[bytes] = []
         self.tails: list[bytes] = []
+        self.shared_filters: dict[int, str] | None = None  # see `SentRun.shared_filters`
 
         # Set by `update_free_slots`.
         self.free_slots = 0
@@ -149,6 +153,20 @@ class AckedRecipients:
                     self.has_durable_member = True
         self.free_slots = slots
         return slots > 0
+
+
+class Rotation(Generic[R]):
+    """The recipients of a topic whose only subscriber is a shared group. They differ for each message.
+
+    If the next member is not ready, the message is left to the handlers, which look for another.
+    """
+
+    __slots__ = ("group", "topic_filter", "turns")
+
+    def __init__(self, group: SharedGroup[Any], topic_filter: str, turns: list[tuple[R, int]]) -> None:
+        self.group = group
+        self.topic_filter = topic_filter  # including the "$share/" prefix
+        self.turns = turns  # see `SharedGroup.rotation`
 
 
 def find_eligible_sessions(

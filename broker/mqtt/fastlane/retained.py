@@ -11,7 +11,7 @@ from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.current_read import CurrentRead
 from broker.mqtt.fastlane.qos0 import Qos0Path, collect_slice
-from broker.mqtt.fastlane.recipients import Recipient
+from broker.mqtt.fastlane.recipients import Qos0Recipients, Recipient
 from broker.mqtt.fastlane.route_cache import MAX_CACHED_TOPIC_BYTES, RouteCache
 from broker.mqtt.fastlane.runs import MQTT_5, PUBLISH_RETAINED
 from broker.packet.message import Plain
@@ -63,7 +63,7 @@ class RetainedPath:
             if not topic_name:
                 break
             recipients = routes.get(topic) or self._route_cache.find_retained(topic, topic_name, is_v5)
-            if recipients is None:
+            if not isinstance(recipients, Qos0Recipients):
                 break
             if recipients.size:
                 if not self._qos0.start_collecting(recipients, collecting):

@@ -2,27 +2,41 @@
 
 All recipients come from `PublishPipeline.bypass_route`. The keys are encoded topics, so a hit needs no UTF-8
 decoding. A cached None means that the topic's messages must go through the handlers. The whole cache is
-dropped when a subscription or sink changes, or when a session gains or loses its connection.
+dropped when a subscription or sink changes, or when a subscriber gains or loses its connection.
+
+A miss must be cheap too, because a fleet can have more topics than any cache holds. Topics that match the
+same wildcard filters have a common Route, whose recipients are built only once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from broker.core.state import Core
 from broker.errors import MqttError
-from broker.mqtt.fastlane.recipients import AckedRecipients, Qos0Recipients, Recipient, find_eligible_sessions
-from broker.packet.wire import Seen, TopicNames
+from broker.mqtt.fastlane.recipients import (
+    AckedRecipients,
+    Qos0Recipients,
+    Recipient,
+    Rotation,
+    find_eligible_sessions,
+)
+from broker.packet.wire import Seen, TopicNames, decode_text
 from broker.session.session import Session
+from broker.topic.subscription import Subscription
+from broker.topic.tree import Route
 
 MAX_CACHED_TOPICS = 16_384  # in each table
 MAX_CACHED_TOPIC_BYTES: Final = 256
+MAX_ROTATION_MEMBERS: Final = 64  # a Rotation is rebuilt whenever the cache is dropped
 MATCH_SECONDS_PER_READ: Final = 0.002  # after this, the handlers match uncached topics, in time slices
 
 T = TypeVar("T")
 Grant = tuple[Recipient, int]  # a recipient and the maximum QoS of its subscription
+Qos0Entry: TypeAlias = "Qos0Recipients | Rotation[Qos0Recipients] | None"
+AckedEntry: TypeAlias = "AckedRecipients | Rotation[AckedRecipients] | None"
 
 
 class RouteCache:
@@ -32,7 +46,8 @@ class RouteCache:
         self._publishing = core.publishing
         self._tree = core.tree
         self._session_context = core.sessions.context
-        self._names = names
+        self._strict = names.strict
+        self._is_round_robin = core.config.protocol.shared_choice == "round_robin"
         self.clock: Callable[[], float] = monotonic
         self._match_deadline = 0.0  # 0 until the first miss of a read
 
@@ -41,10 +56,14 @@ class RouteCache:
         self.clear_count = 0  # lets a held QoS 2 run detect that its recipients are out of date
 
         # Each pair of tables is indexed by whether the publisher uses MQTT 5.
-        self.qos_0: tuple[dict[bytes, Qos0Recipients | None], ...] = ({}, {})
-        self.qos_1: tuple[dict[bytes, AckedRecipients | None], ...] = ({}, {})
-        self.qos_2: tuple[dict[bytes, AckedRecipients | None], ...] = ({}, {})
-        self.retained: tuple[dict[bytes, Qos0Recipients | None], ...] = ({}, {})
+        self.qos_0: tuple[dict[bytes, Qos0Entry], ...] = ({}, {})
+        self.qos_1: tuple[dict[bytes, AckedEntry], ...] = ({}, {})
+        self.qos_2: tuple[dict[bytes, AckedEntry], ...] = ({}, {})
+        self.retained: tuple[dict[bytes, Qos0Entry], ...] = ({}, {})
+
+        # For common Routes. The keys are the arguments of `_build_qos0` and `_build_acked`.
+        self._qos0_by_route: dict[tuple[Route[Any], bool, bool], Qos0Entry] = {}
+        self._acked_by_route: dict[tuple[Route[Any], bool, int], AckedEntry] = {}
 
         self._recipients: dict[Session, Recipient] = {}
         self._no_recipients = Qos0Recipients((), False)
@@ -75,6 +94,8 @@ class RouteCache:
         self.qos_1 = ({}, {})
         self.qos_2 = ({}, {})
         self.retained = ({}, {})
+        self._qos0_by_route.clear()
+        self._acked_by_route.clear()
         self._recipients.clear()
         self._recipient_lists.clear()
         self._first_list_of.clear()
@@ -82,27 +103,27 @@ class RouteCache:
     def decode_topic(self, topic: bytes) -> str:
         """Return the Topic Name in an encoded topic, or "" if it is invalid."""
         try:
-            return self._names[topic[2:]]
+            name = decode_text(topic[2:], self._strict)
         except MqttError:
             return ""
+        return "" if "+" in name or "#" in name else name
 
     def can_bypass(self, topic: bytes) -> bool:
         """Return True if messages on an encoded topic may skip the pipeline, whoever receives them."""
         return self._publishing.can_bypass(self.decode_topic(topic))
 
-    def find_qos0(self, topic: bytes, is_v5: bool, retain: bool = False) -> Qos0Recipients | None:
+    def find_qos0(self, topic: bytes, is_v5: bool) -> Qos0Entry:
         """Return the recipients of a QoS 0 message, or None if it needs the handlers."""
-        table = (self.retained if retain else self.qos_0)[is_v5]
+        table = self.qos_0[is_v5]
         if topic in table:
             return table[topic]
         if not self._has_time_to_match():
             return None
-        grants = self._find_grants(topic, 0, retain=retain)
-        recipients = None if grants is None else Qos0Recipients([member for member, _ in grants], is_v5)
-        self._store(table, topic, recipients)
-        return recipients
+        entry = self._match_qos0(self.decode_topic(topic), is_v5, False)
+        self._store(table, topic, entry)
+        return entry
 
-    def find_retained(self, topic: bytes, topic_name: str, is_v5: bool) -> Qos0Recipients | None:
+    def find_retained(self, topic: bytes, topic_name: str, is_v5: bool) -> Qos0Entry:
         """Like `find_qos0`, for a retained message whose *topic_name* is known to be within the limits.
 
         Topics without subscribers are not cached, because most retained topics are rarely published.
@@ -115,11 +136,12 @@ class RouteCache:
             return self._no_recipients
         if not self._has_time_to_match():
             return None
-        if not self._tree.is_heard(topic_name):
-            return self._no_recipients
-        return self.find_qos0(topic, is_v5, retain=True)
+        entry = self._match_qos0(topic_name, is_v5, True)
+        if entry is not self._no_recipients:
+            self._store(self.retained[is_v5], topic, entry)
+        return entry
 
-    def find_acked(self, topic: bytes, is_v5: bool, qos: int) -> AckedRecipients | None:
+    def find_acked(self, topic: bytes, is_v5: bool, qos: int) -> AckedEntry:
         """Return the recipients of a QoS 1 or 2 message, or None if it needs the handlers.
 
         A topic is cached on its second use, so that topics used only once take no memory.
@@ -130,14 +152,75 @@ class RouteCache:
         if not self._has_time_to_match():
             return None
         seen_before = self._seen_topics.add(topic)
-        grants = self._find_grants(topic, qos, cache_recipients=seen_before)
-        if is_v5 and not grants:
-            grants = None  # the handler must reply "No matching subscribers"
-        if not seen_before:
-            return None if grants is None else AckedRecipients(grants, qos, is_disjoint=False)
-        recipients = None if grants is None else self._intern_list(grants, qos)
-        self._store(table, topic, recipients)
-        return recipients
+        route = self._publishing.bypass_route(self.decode_topic(topic))
+        entry: AckedEntry = None
+        if route is not None and route.is_common:
+            key = (route, is_v5, qos)
+            try:
+                entry = self._acked_by_route[key]
+            except KeyError:
+                entry = self._build_acked(route, is_v5, qos, True)
+                self._acked_by_route[key] = entry
+                self._limit_size(len(self._acked_by_route))
+        elif route is not None:
+            entry = self._build_acked(route, is_v5, qos, seen_before)
+        if seen_before:
+            self._store(table, topic, entry)
+        return entry
+
+    def _match_qos0(self, topic_name: str, is_v5: bool, retain: bool) -> Qos0Entry:
+        route = self._publishing.bypass_route(topic_name)
+        if route is None:
+            return None
+        key = (route, is_v5, retain)
+        try:
+            return self._qos0_by_route[key]
+        except KeyError:
+            entry = self._build_qos0(route, is_v5, retain)
+        if route.is_common:
+            self._qos0_by_route[key] = entry
+            self._limit_size(len(self._qos0_by_route))
+        return entry
+
+    def _build_qos0(self, route: Route[Any], is_v5: bool, retain: bool) -> Qos0Entry:
+        if not route.size:
+            return self._no_recipients
+        if retain and (route.groups or any(each.retain_as_published for each in route.direct)):
+            return None
+        if route.groups:
+            return self._build_rotation(route, 0, lambda grant: Qos0Recipients([grant[0]], is_v5))
+        grants = self._find_grants(route.direct, 0)
+        return None if grants is None else Qos0Recipients([member for member, _ in grants], is_v5)
+
+    def _build_acked(self, route: Route[Any], is_v5: bool, qos: int, is_cached: bool) -> AckedEntry:
+        if route.groups:
+            if qos == 2 or not is_cached:
+                return None
+            return self._build_rotation(route, 1, lambda grant: self._intern_list([grant], 1))
+        grants = self._find_grants(route.direct, qos, is_cached)
+        if grants is None or (is_v5 and not grants):  # the handler must reply "No matching subscribers"
+            return None
+        return (
+            self._intern_list(grants, qos) if is_cached else AckedRecipients(grants, qos, is_disjoint=False)
+        )
+
+    def _build_rotation(self, route: Route[Any], qos: int, build: Callable[[Grant], T]) -> Rotation[T] | None:
+        """Return None unless *route* is a single group and the lane can serve each of its members."""
+        group = route.groups[0]
+        if route.size > 1 or len(group) > MAX_ROTATION_MEMBERS or not self._is_round_robin:
+            return None
+        order = group.rotation()
+        turns: list[tuple[T, int]] = []
+        for subscription, next_place in order:
+            grants = self._find_grants([subscription], qos)
+            if grants is None:
+                return None
+            member = grants[0][0]
+            # Queued and stored runs do not record the group, which must take back a leaver's messages.
+            if member.client is None or (qos and member.session.state_recorder is not None):
+                return None
+            turns.append((build(grants[0]), next_place))
+        return Rotation(group, order[0][0].topic_filter, turns) if order else None
 
     def _intern_list(self, grants: list[Grant], qos: int) -> AckedRecipients:
         """Return the list that all topics with these recipients share, so their packets form one run."""
@@ -154,15 +237,10 @@ class RouteCache:
         return recipients
 
     def _find_grants(
-        self, topic: bytes, qos: int, retain: bool = False, cache_recipients: bool = True
+        self, subscriptions: Iterable[Subscription], qos: int, cache_recipients: bool = True
     ) -> list[Grant] | None:
-        """Ask the pipeline for the route. Return None unless the lane can serve all of its subscribers."""
-        route = self._publishing.bypass_route(self.decode_topic(topic))
-        if route is None or route.groups:
-            return None
-        if retain and any(subscription.retain_as_published for subscription in route.direct):
-            return None
-        sessions = find_eligible_sessions(route.direct, qos)
+        """Return None unless the lane can serve all of the subscribers."""
+        sessions = find_eligible_sessions(subscriptions, qos)
         if sessions is None:
             return None
         grants = []
@@ -181,10 +259,12 @@ class RouteCache:
             self._match_deadline = now + MATCH_SECONDS_PER_READ
         return now <= self._match_deadline
 
-    def _store(self, table: dict[bytes, T | None], topic: bytes, recipients: T | None) -> None:
-        if len(topic) > MAX_CACHED_TOPIC_BYTES:
-            return
-        if len(table) < MAX_CACHED_TOPICS:
-            table[topic] = recipients
-        else:
+    def _store(self, table: dict[bytes, T], topic: bytes, entry: T) -> None:
+        if len(table) >= MAX_CACHED_TOPICS:
+            self._limit_size(len(table))
+        elif len(topic) <= MAX_CACHED_TOPIC_BYTES:
+            table[topic] = entry
+
+    def _limit_size(self, size: int) -> None:
+        if size >= MAX_CACHED_TOPICS:
             self.tree_generation = -1  # clear before the next read; this one is still using the entries

@@ -239,7 +239,9 @@ def count_matching_acks(data: bytes, offset: int, expected: bytes) -> int:
 
 def count_acknowledged(data: bytes, offset: int, first_byte: int, run: SentRun) -> int:
     """Return how many leading messages of *run* the packets at *offset* acknowledge, in order."""
-    limit = min(run.count, (len(data) - offset) // ACK_BYTES)
+    limit = (len(data) - offset) // ACK_BYTES
+    if run.count < limit:
+        limit = run.count
     if not limit or data[offset] != first_byte:
         return 0
     first_id = run.first_packet_id

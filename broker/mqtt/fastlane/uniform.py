@@ -2,7 +2,7 @@
 
 Most reads have a single packet. The general paths could handle these too, but with only one topic there is
 nothing to collect, and one parsed header describes every packet. The shortcut applies only to packets without
-properties whose route and permission are already cached.
+properties whose permission is already cached.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.qos1 import Qos1Path
+from broker.mqtt.fastlane.recipients import AckedRecipients, Qos0Recipients
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import MQTT_5, PUBACK, PUBLISH_0, UniformRun, count_uniform, slice_or_view
 from broker.mqtt.output import NO_BACKPRESSURE
@@ -62,7 +63,10 @@ class UniformPath:
 
     def _forward_qos0(self, data: bytes, topic: bytes, topic_end: int, packet_size: int, is_v5: bool) -> int:
         recipients = self._route_cache.qos_0[is_v5].get(topic)
-        if recipients is None:
+        if recipients is None and packet_size == len(data):
+            self._route_cache.begin_read()
+            recipients = self._route_cache.find_qos0(topic, is_v5)
+        if not isinstance(recipients, Qos0Recipients):
             return 0
         for member in recipients.members:
             if member.session.optional.queued_qos_0:
@@ -90,7 +94,10 @@ class UniformPath:
         self, client: Client, data: bytes, topic: bytes, topic_end: int, packet_size: int, is_v5: bool
     ) -> int:
         recipients = self._route_cache.qos_1[is_v5].get(topic)
-        if recipients is None or not self.qos1.accepts_from(client):
+        if recipients is None and packet_size == len(data):
+            self._route_cache.begin_read()
+            recipients = self._route_cache.find_acked(topic, is_v5, 1)
+        if not isinstance(recipients, AckedRecipients) or not self.qos1.accepts_from(client):
             return 0
         if not recipients.update_free_slots(len(data), self._session_context):
             return 0

@@ -20,6 +20,12 @@ PUBREL: Final = 0x62  # the packet's first byte
 def handle_puback(core: MqttState, client: Client, packet: Puback) -> None:
     """Complete a QoS 1 delivery, whatever the Reason Code [MQTT-4.4.0-2]. Ignore an unknown identifier."""
     assert client.session is not None
+    run = client.session.inflight.qos1_runs
+    if run is not None and run.first_packet_id == packet.packet_id:  # in order, so no run has to be expanded
+        client.session.complete_qos1_run(1)
+        client.session.send_pending()
+        client.output.resume_retained_feeds()
+        return
     delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBACK, packet.reason_code)
     if delivery is not None and core.hooks.has_on_acknowledged:
         core.hooks.on_acknowledged(client.client_id, delivery.message, 1, packet.reason_code)

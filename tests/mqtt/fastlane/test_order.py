@@ -156,7 +156,7 @@ async def test_one_who_was_away_is_served_again() -> None:
         ({}, {"maximum_packet_size": 1000}),
         ({}, {"topic_alias_maximum": 5}),
         ({"identifier": 7}, {}),
-        ({"share": True}, {}),
+        ({"share": True, "identifier": 7}, {}),
     ],
 )
 @run_async
