@@ -35,6 +35,8 @@ from broker.errors import BrokerError, ConfigError, StoreError
 
 log = logging.getLogger("broker")
 
+GC_THRESHOLD_OBJECTS = 5000  # most messages in flight are freed before a collection has to look at them
+
 BIND_ADVICE = {
     errno.EADDRINUSE: "; stop the program that uses it, or choose another address with --listen",
     errno.EACCES: "; choose a port above 1023 or a writable path with --listen",
@@ -49,6 +51,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     config = load_config(args)
     system.raise_descriptor_limit()
+    gc.freeze()  # modules stay for good, and scanning them would lengthen every full collection
+    gc.set_threshold(GC_THRESHOLD_OBJECTS)
     system.grow_descriptor_table()
     gc.freeze()  # a full collection would otherwise pause all clients to scan the imported modules
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from broker.config import Config
 from broker.core.access import Access
+from broker.core.fan_out import FanOut
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_holds, combine_receipts
 from broker.core.router import Router
 from broker.core.sink import TopicSink
@@ -47,6 +48,7 @@ from broker.session.session import Session
 from broker.store.journal import FutureWaiter, Journal
 from broker.topic.match import match
 from broker.topic.name import check_topic_name, levels
+from broker.topic.subscription import Subscription
 from broker.topic.tree import Route
 
 Sinks = tuple[TopicSink, ...]
@@ -298,7 +300,9 @@ class PublishPipeline:
                 self._router.retain_builtin(message, False)
             except QuotaExceeded:  # the outcome depends on the origin
                 return self._commit_in_steps(source, message, dup, acknowledged, sinks)
-        receipt = MATCHED if self._router.route(message) else UNMATCHED
+        receipt = MATCHED if self._router.route(message, True) else UNMATCHED
+        if self._router.deferred is not None:
+            receipt = Receipt(True, 0, self._start_fan_out(message), NO_PROPERTIES, message)
         return self._slow_down(source, receipt) if self._overflowed else receipt
 
     def _commit_in_steps(
@@ -379,13 +383,28 @@ class PublishPipeline:
             hold = self._hooks.on_taken(source.info, message, dup, source.origin)
         if sinks:
             return self._take_with_sinks(source, message, acknowledged, sinks, changes, hold)
-        matched = self.distribute(message) if message.retain else self._router.route(message)
+        matched = self.distribute(message, True) if message.retain else self._router.route(message, True)
+        if self._router.deferred is not None:
+            hold = combine_holds(hold, self._start_fan_out(message))
         batch = self._journal.require_commit(changes, message.topic_name) if acknowledged else 0
         if batch or hold is not None:
             receipt = Receipt(matched, batch, hold, NO_PROPERTIES, message)
         else:
             receipt = MATCHED if matched else UNMATCHED
         return self._slow_down(source, receipt) if self._overflowed else receipt
+
+    def _start_fan_out(self, message: Message) -> Hold:
+        """Take over the deliveries that the router has deferred. Return what the publisher must wait for."""
+        router = self._router
+        subscriptions = router.deferred or []
+        router.deferred = None
+        fan_out = FanOut(message, subscriptions, self._deliver_deferred, self._journal, router.fan_outs)
+        return Hold(fan_out.done, fan_out.done)
+
+    def _deliver_deferred(self, message: Message, subscription: Subscription) -> None:
+        session = subscription.subscriber
+        if self._sessions.get(session.client_id) is session:  # it may have ended since the message was routed
+            self._router.deliver(subscription.subscriber, message, subscription)
 
     def _take_with_sinks(
         self,
@@ -405,14 +424,14 @@ class PublishPipeline:
         receipt = Receipt(matched, batch, hold, written.properties, routed or message)
         return self._slow_down(source, receipt) if self._overflowed and routed is not None else receipt
 
-    def distribute(self, message: Message) -> bool:
+    def distribute(self, message: Message, may_defer: bool = False) -> bool:
         """Retain and route a message that has been taken. Return True if a subscription matched.
 
         A sink that kept a message from being routed can call this later.
         """
         if message.retain and not self._hooks.has_store_retained:
             self._router.retain_builtin(message)
-        return self._router.route(message)
+        return self._router.route(message, may_defer)
 
     def distribute_for(self, source: Source, message: Message) -> Receipt:
         """Like `distribute`, but return what *source* has to wait for: the store and slow subscribers."""
@@ -641,7 +660,7 @@ class PublishPipeline:
 
     def bypass_route(self, topic_name: str) -> Route[Any] | None:
         """Return the recipients if `can_bypass`. The answer holds until `tree.generation` changes."""
-        if not self.can_bypass(topic_name):
+        if not self.can_bypass(topic_name) or topic_name in self._router.fan_outs:
             return None
         route = self._tree.match_uncached(topic_name)
         permissions = self._router.read_permissions
@@ -650,7 +669,7 @@ class PublishPipeline:
     def run_sink(self, topic_name: str) -> TopicSink | None:
         """Return the sink whose `write_run` can replace the pipeline, because nothing else would act."""
         sinks = self._sinks_for(topic_name)
-        if len(sinks) != 1 or self._hooks.has_hooks:
+        if len(sinks) != 1 or self._hooks.inspects_publish or self._hooks.has_on_taken:
             return None
         try:
             self.check_topic(topic_name)

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
+from broker.core.fan_out import FanOut
 from broker.core.read_permissions import ReadPermissions
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained
 from broker.session.flow_control import FlowControl
+from broker.session.session import Session
 from broker.store.base import RetainedStore
 from broker.topic.shared import Choice, SharedGroup
 from broker.topic.subscription import Subscriber, Subscription
 from broker.topic.tree import Route, SubscriptionTree
 
 DropCallback = Callable[[str, Message | None, str], None]  # client_id, message, reason
+
+MAX_OFFLINE_AT_ONCE: Final = 1024  # a message for more offline sessions is queued by a FanOut
 
 
 class Router:
@@ -40,13 +44,18 @@ class Router:
         self._shared_choice: Choice = shared_choice
         self._has_delivery_hooks = hooks.inspects_delivery
         self._overflowed = set() if flow is None else flow.overflowed
+        self.deferred: list[Subscription] | None = None  # see `route`
+        self.fan_outs: dict[str, FanOut] = {}  # the unfinished ones, by topic
 
-    def route(self, message: Message) -> bool:
+    def route(self, message: Message, may_defer: bool = False) -> bool:
         """Deliver the message to every matching subscriber. Return False if there is none [MQTT5 3.3.4].
 
-        Only the publish pipeline calls this. When it returns, the message is in every session.
+        Only the publish pipeline calls this. When it returns, the message is in every session, except that
+        *may_defer* allows it to leave offline sessions in `deferred`, which the caller must take.
         """
         topic_name = message.topic_name
+        if self.fan_outs and topic_name in self.fan_outs:
+            self.fan_outs[topic_name].finish()
         route = self.tree.routes.get(topic_name)
         if route is None:
             route = self.tree.match(topic_name)
@@ -55,7 +64,11 @@ class Router:
         if self._overflowed:
             self._overflowed.clear()
         has_hooks = self._has_delivery_hooks
-        for subscription in route.direct:
+        direct = route.direct
+        deferred = None
+        if route.size > MAX_OFFLINE_AT_ONCE and may_defer and message.qos:
+            direct, deferred = _split_offline(direct, message.client_id)
+        for subscription in direct:
             subscriber = subscription.subscriber
             if subscription.options.no_local and subscriber.client_id == message.client_id:
                 overlapping = subscription.own  # its other filters, without No Local [MQTT-3.8.3-3]
@@ -69,6 +82,7 @@ class Router:
             self._deliver_to_group(group, message)
         if message.qos:
             message.forget_frames()
+            self.deferred = deferred
         return route.size > 0
 
     def recipients(self, topic_name: str) -> Route[Any]:
@@ -192,3 +206,20 @@ class Router:
             for message in messages
             if (isinstance(message, Message) and not message.retain) or self.retained.is_current(message)
         ]
+
+
+def _split_offline(
+    subscriptions: tuple[Subscription, ...], publisher_id: str
+) -> tuple[tuple[Subscription, ...], list[Subscription] | None]:
+    """Return the subscriptions to serve now, and those of offline sessions if there are too many."""
+    immediate = []
+    offline = []
+    for subscription in subscriptions:
+        session = subscription.subscriber
+        if isinstance(session, Session) and session.client is None and session.client_id != publisher_id:
+            offline.append(subscription)
+        else:
+            immediate.append(subscription)
+    if len(offline) <= MAX_OFFLINE_AT_ONCE:
+        return subscriptions, None
+    return tuple(immediate), offline

@@ -36,6 +36,7 @@ from broker.errors import (
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import PendingResult
+from broker.log_limiter import quote
 from broker.mqtt.client_state import (
     EMPTY_CLIENT_STATE,
     OPTIONS_BEFORE_CONNECT,
@@ -103,8 +104,8 @@ class Client:
 
     __slots__ = (
         "_client_id", "_connection", "_context", "_user_name", "cached_info", "close_reason",
-        "last_packet_at", "optional", "options", "output", "phase", "quota_user_name", "read_state", "reader",
-        "session", "task", "version",
+        "last_packet_at", "optional", "options", "output", "parked_in", "phase", "quota_user_name",
+        "read_state", "reader", "session", "task", "version",
     )  # fmt: skip
 
     origin: Final = "client"  # for the publish pipeline
@@ -127,6 +128,7 @@ class Client:
         self.reader: PacketReader | None = None  # borrowed from a pool while there is input to decode
         self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
         self.last_packet_at = 0.0  # before CONNECT, the time at which the connection was accepted
+        self.parked_in: list[Client] | None = None  # owned by the server's SweepSchedule
         self.output = OutputQueue(connection, context, self)
         self.record_activity()
 
@@ -335,7 +337,7 @@ class Client:
             if task := asyncio.current_task():
                 task.uncancel()  # `end` only meant to stop the loop; the task still has to clean up
         except Exception:
-            log.exception("client %r from %s: unexpected error", self.client_id, self.peer.address)
+            log.exception("client %s from %s: unexpected error", quote(self.client_id), self.peer.address)
             self.fail(ImplementationSpecificError("unexpected error in the read loop"))
         finally:
             self.task = None
@@ -438,6 +440,7 @@ class Client:
             optional.partial_since = None
         elif completed_packet or optional.partial_since is None:
             optional.partial_since = self._context.clock()
+            self._context.watch_client(self)
         elif self._is_steady_upload(size):
             optional.partial_since = self._context.clock()
             self.record_activity()
@@ -707,7 +710,9 @@ class Client:
 
     def abort_on_internal_error(self, error: Exception, where: str) -> None:
         """Log an unexpected exception from outside the read loop, and drop this connection only."""
-        log.error("client %r from %s: unexpected error", self.client_id, self.peer.address, exc_info=error)
+        log.error(
+            "client %s from %s: unexpected error", quote(self.client_id), self.peer.address, exc_info=error
+        )
         self.abort(MqttError(f"unexpected error in the {where}: {error}"))
         self.cancel()
 

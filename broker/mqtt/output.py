@@ -20,12 +20,13 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from broker.config import Limits
 from broker.hook.base import ClientInfo
 from broker.hook.validation import future_error
 from broker.packet.message import Message
+from broker.session.context import ignore
 from broker.session.record import StoredRun
 from broker.stats import Stats
 from broker.store.budget import ByteBudget
@@ -166,6 +167,7 @@ class OutputContext:
     stats: Stats
     budget: ByteBudget
     journal: Journal
+    watch_client: Callable[[Any], None] = ignore  # see `SweepSchedule.watch`
     flusher: Flusher = field(default_factory=lambda: Flusher(LoopIteration()))
 
 
@@ -229,6 +231,11 @@ class OutputQueue:
         if self.backpressure is NO_BACKPRESSURE:
             self.backpressure = Backpressure()
         return self.backpressure
+
+    def _watch(self) -> None:
+        """Have the sweep apply the send timeout and free the backpressure state."""
+        if self.owner is not None:
+            self._context.watch_client(self.owner)
 
     def release_idle_state(self) -> None:
         """Free the backpressure state if nothing is delayed."""
@@ -302,6 +309,7 @@ class OutputQueue:
         """Delay PUBACK and PUBCOMP packets to slow the client down. Other packets overtake them."""
         if not self.closed:
             self._ensure_backpressure().withheld = bytearray()
+            self._watch()
             until.add_done_callback(lambda _: self.release_acknowledgements())
 
     def release_acknowledgements(self) -> None:
@@ -354,6 +362,7 @@ class OutputQueue:
         if batch > 0:
             self._context.journal.add_waiter(self)
         elif len(state.gate) == 1:
+            self._watch()
             self._open_gate(self._context.journal.committed_batch)
 
     def cork(self, batch: int) -> None:
@@ -368,7 +377,10 @@ class OutputQueue:
         self._open_gate(number)
         if 0 < self.backpressure.cork_batch <= number:
             self._uncork()
-        return self._waits_for_commit()
+        if self._waits_for_commit():
+            return True
+        self.release_idle_state()
+        return False
 
     def on_commit_failed(self, number: int, failure: Exception) -> bool:
         """Handle a failed disk write. Return True if output is still waiting.
@@ -383,6 +395,7 @@ class OutputQueue:
         owner = self.owner  # a refusal may close the queue, but the other messages must still be revoked
         if owner is None:
             return False
+        self._watch()
         remaining: deque[GateEntry] = deque()
         for entry in tuple(self.gate or ()):
             if 0 < entry.batch <= number and entry.data[0] in REFUSABLE_ACKS:
@@ -564,6 +577,7 @@ class OutputQueue:
         state = self._ensure_backpressure()
         if not state.write_loop_running and self.owner is not None:
             state.write_loop_running = True
+            self._watch()
             self.owner.start_write_loop()
         else:
             _wake(state.write_waker)

@@ -13,12 +13,12 @@ from broker.core.service import Service
 from broker.errors import QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import ResumedCoroutine
-from broker.log_limiter import LogLimiter
+from broker.log_limiter import LogLimiter, quote
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
 from broker.mqtt.client_state import ReadState
 from broker.mqtt.fastlane.connect import ConnectPath
 from broker.mqtt.fastlane.lane import FastLane
-from broker.mqtt.handlers.deadlines import check_deadlines
+from broker.mqtt.handlers.deadlines import check_deadlines, is_at_rest, keep_alive_deadline
 from broker.mqtt.handlers.disconnect import handle_empty_disconnect, serve_client
 from broker.mqtt.handlers.dispatch import make_dispatcher
 from broker.mqtt.handlers.publish import handle_publish, reject_unstored_publish
@@ -26,6 +26,7 @@ from broker.mqtt.output import Flusher
 from broker.mqtt.pacing import paced
 from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_tasks
 from broker.mqtt.state import MqttState
+from broker.mqtt.sweep_schedule import SweepSchedule
 from broker.packet.reader import Readers, TopicNames
 from broker.session.session import Session
 from broker.transport.base import Connection, Peer
@@ -47,6 +48,9 @@ class MqttServer(Service):
         self._context = build_client_context(core, names, lane, self._serve, self._handle_disconnect)
         core.flush_pending.register(lane.precheck.flush_pending)
         self._tasks: dict[Client, asyncio.Task[bool] | None] = {}
+        self._schedule = SweepSchedule()
+        self._context.watch_client = self._schedule.watch
+        core.sessions.context.watch_client = self._schedule.watch
         self._addresses = core.access.addresses
         self._refusal_log = LogLimiter(log, core.clock)
         self.accepting = False
@@ -72,6 +76,8 @@ class MqttServer(Service):
     async def stop(self) -> None:
         """Close every connection. Abort those that remain after `capacity.grace_time`."""
         grace_time = self._core.config.capacity.grace_time
+        for fan_out in tuple(self._core.router.fan_outs.values()):
+            fan_out.finish()
         await self._core.journal.drain(grace_time)
         deadline = asyncio.get_running_loop().time() + grace_time
         pending = {asyncio.create_task(_close_gracefully(client)) for client in self}
@@ -90,8 +96,13 @@ class MqttServer(Service):
 
     def sweep(self, now: float) -> list[Coroutine[Any, Any, None]]:
         limits = self._core.config.limits
-        for client in self:
+        for client in self._schedule.due(now):
             check_deadlines(client, limits, now)
+            if is_at_rest(client):
+                self._schedule.unwatch(client)
+                if client.options.keep_alive:
+                    self._schedule.park(client, keep_alive_deadline(client))
+                continue
             session = client.session
             if session is None or session.client is not client:
                 continue
@@ -143,6 +154,7 @@ class MqttServer(Service):
             client.create_info(peer)
         self._count_connection(client, 1)
         self._tasks[client] = None
+        self._schedule.watch(client)
         connection.attach(client)
         if connection.has_unread():
             client.left()
@@ -234,11 +246,12 @@ class MqttServer(Service):
             self._tasks[client] = None
 
     def _on_task_failed(self, client: Client, error: BaseException) -> None:
-        log.error("client %r: unexpected error", client.client_id, exc_info=error)
+        log.error("client %s: unexpected error", quote(client.client_id), exc_info=error)
         self._forget(client)
 
     def _forget(self, client: Client) -> None:
         del self._tasks[client]
+        self._schedule.remove(client)
         self._count_connection(client, -1)
         if self._core.access.permissions is not None:
             self._core.access.invalidate(client.info)

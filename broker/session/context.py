@@ -109,8 +109,8 @@ class SessionRecorder(Protocol):
     def delete_held(self, packet_id: int, message: Message) -> None: ...
 
 
-def _ignore_queue_expiry(session: object) -> None:
-    """Do nothing. SessionManager replaces this callback."""
+def ignore(subject: object) -> None:
+    """Do nothing. This is the default of callbacks that are set later."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -122,7 +122,9 @@ class SessionContext:
     flow: FlowControl
     dropped: Callable[[str, Message | None, str], None]  # called with client_id, message and reason
     # Called with a session whose `queue_expires_at` has changed.
-    schedule_queue_expiry: Callable[[Any], None] = _ignore_queue_expiry
+    schedule_queue_expiry: Callable[[Any], None] = ignore
+    # Called with the client of a session that may no longer be at rest; see `SweepSchedule.watch`.
+    watch_client: Callable[[Any], None] = ignore
     overhead: int = 0  # bytes budgeted for the Python objects around each message or subscription
     maximum_queued_messages: int = 1000
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages

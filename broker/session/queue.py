@@ -99,13 +99,28 @@ class SessionQueue:
         """Return the optional state for writing, allocating it on first use."""
         if self.optional is EMPTY_SESSION_STATE:
             self.optional = OptionalSessionState()
+            self._watch_client()
         return self.optional
 
     def ensure_inflight(self) -> Inflight:
         """Return the in-flight table for writing, allocating it on first use."""
         if self.inflight.is_shared_empty:
             self.inflight = Inflight(self.inflight.window, self.last_packet_id)
+            self._watch_client()
         return self.inflight
+
+    @property
+    def is_at_rest(self) -> bool:
+        """True if the session has no messages and no tables for them, so the sweep can skip its client."""
+        if self.message_bytes or self.optional.disconnect_slow:
+            return False
+        if self.optional is not EMPTY_SESSION_STATE and self.optional.is_empty:
+            return False
+        return self.inflight.is_shared_empty and self.queue is NO_DELIVERIES
+
+    def _watch_client(self) -> None:
+        if self.client is not None:
+            self.context.watch_client(self.client)
 
     def release_empty_inflight(self) -> None:
         """Free the in-flight table if it is empty."""
@@ -159,6 +174,7 @@ class SessionQueue:
     def disconnect_slow(self, disconnect_slow: bool) -> None:
         if disconnect_slow != self.optional.disconnect_slow:
             self.ensure_optional().disconnect_slow = disconnect_slow
+            self._watch_client()
 
     # ---- the Backlog protocol of flow control
 
@@ -185,6 +201,7 @@ class SessionQueue:
         """Append a delivery whose cost is already reserved, without checking limits."""
         if self.queue is NO_DELIVERIES:
             self.queue = deque()
+            self._watch_client()
         self.queue.append(delivery)
         if self.optional.queued_qos_0:
             self.optional.qos_0_span += 1
@@ -207,6 +224,7 @@ class SessionQueue:
         self.reserve_bytes(run.cost)
         if self.queue is NO_DELIVERIES:
             self.queue = deque()
+            self._watch_client()
         last = self.queue[-1] if self.queue else None
         if isinstance(last, QueuedRun) and last.extend(run):
             self.ensure_optional().extra_run_messages += run.count

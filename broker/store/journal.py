@@ -7,6 +7,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
+from time import monotonic
 from typing import Any, TypeVar
 
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
@@ -22,6 +23,7 @@ from broker.store.base import (
     StoreClock,
     Table,
 )
+from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread
 
@@ -37,6 +39,8 @@ GIL_YIELD_SECONDS = 0.0001  # and for how long
 # Tables whose rows make the broker treat a resent message as a duplicate after a restart.
 DEDUPLICATING_TABLES = frozenset({Table.HELD, Table.NOTE})
 MESSAGE = Table.MESSAGE  # avoids a slow enum lookup on the hot path
+DELIVERY = Table.DELIVERY
+PART = Table.PART
 TABLES = tuple(Table)
 
 T = TypeVar("T")
@@ -57,9 +61,9 @@ class MessageRecord:
 class Journal:
     """Collects changes in an open batch while the writer thread commits the previous one.
 
-    A batch closes as soon as the writer is free, so batches grow with the load. A row that is created and
-    deleted within one batch is never written. To delay an acknowledgement, get the batch number from
-    `require_commit` and wait with `add_waiter` or `wait_committed`.
+    A batch closes when the writer is free, or slightly later (see pacing.py), so batches grow with the load.
+    A row that is created and deleted within one batch is never written. To delay an acknowledgement, get the
+    batch number from `require_commit` and wait with `add_waiter` or `wait_committed`.
 
     The changes of a failed batch are retried, except those that the `participant` rolls back. Use the
     journal only in the event loop's thread. Without a store, callers make no changes.
@@ -105,6 +109,11 @@ class Journal:
         self._hook_writes: asyncio.Future[None] | None = None
         self._hand_over_scheduled = False
         self._is_yielding_gil = False
+        self._pacer = CommitPacer()
+        self._is_urgent = False  # the open batch changes a table that is not paced
+        self._close_at = 0.0  # the `monotonic` time until which the open batch is kept open, or 0
+        self._close_timer: asyncio.TimerHandle | None = None
+        self._completed_deliveries = 0  # since the latest commit, before their rows were stored
 
     # ---- starting and stopping
 
@@ -127,6 +136,7 @@ class Journal:
         """Commit the open batch and close the store. Failures are logged."""
         writer, self._writer = self._writer, None
         self.ready = False
+        self._cancel_close_timer()
         if writer is None:
             return
         try:
@@ -191,7 +201,9 @@ class Journal:
         self._open[table][number] = (encode, source)
         self.change_count += 1
         self.pending_batch = self.open_batch
-        if not (self._hand_over_scheduled or self._busy):
+        if table not in PACED_TABLES:
+            self._is_urgent = True
+        if not (self._hand_over_scheduled or self._busy) and (self._is_urgent or not self._close_at):
             self._schedule()
 
     def delete(self, table: Table, number: int) -> None:
@@ -201,7 +213,13 @@ class Journal:
             unwritten.remove(number)
             del self._open[table][number]
             self.change_count += 1
+            if table in DELIVERY_TABLES:
+                self._completed_deliveries += 1
+                if self._close_at and not unwritten:
+                    self._schedule()
             return
+        if table not in PACED_TABLES:
+            self._is_urgent = True
         self._open[table][number] = None
         self.change_count += 1
         self.pending_batch = self.open_batch
@@ -271,6 +289,7 @@ class Journal:
             and abs(self._wall() - self._clock() - self._wall_offset) > CLOCK_RECORD_SECONDS
         ):
             self._clock_record_due = True
+            self._is_urgent = True
             self._schedule()
 
     async def wait_committed(self, number: int, message: Message | None = None) -> None:
@@ -306,19 +325,67 @@ class Journal:
             self._queries -= 1
 
     def _schedule(self) -> None:
-        """Arrange for `_hand_over` to run in the next loop iteration, if the writer is free."""
-        if not (self._hand_over_scheduled or self._busy or self.failure or self._loop is None):
+        """If the writer is free, run `_hand_over` in the next loop iteration or after the pacer's delay."""
+        if self._hand_over_scheduled or self._busy or self.failure or self._loop is None:
+            return
+        if not self._may_stay_open():
             self._hand_over_scheduled = True
             self._loop.call_soon(self._hand_over)
+        elif not self._close_at:
+            self._close_at = monotonic() + self._pacer.delay_seconds
+            if self._close_timer is None:
+                self._close_timer = self._loop.call_later(self._pacer.delay_seconds, self._on_close_timer)
+
+    def _may_stay_open(self) -> bool:
+        if self._is_urgent or not self._pacer.is_sustained:
+            return False
+        if not self._waiting:
+            return True
+        return self._pacer.subscribers_are_faster and bool(self._unwritten[PART] or self._unwritten[DELIVERY])
+
+    def _on_close_timer(self) -> None:
+        """Close a batch that has waited long enough. Most close earlier, so they share one timer."""
+        self._close_timer = None
+        remaining = self._close_at - monotonic()
+        if remaining > 0:
+            self._close_timer = asyncio.get_running_loop().call_later(remaining, self._on_close_timer)
+        elif self._close_at:
+            self._hand_over()
+
+    def _cancel_close_timer(self) -> None:
+        if self._close_timer is not None:
+            self._close_timer.cancel()
+            self._close_timer = None
+
+    def _update_pacer(self, written: Changes | None) -> None:
+        """Tell the pacer whether the subscribers or the disk finished first."""
+        completed = self._completed_deliveries
+        outstanding = 0
+        self._completed_deliveries = 0
+        if written is not None:
+            for table in DELIVERY_TABLES:
+                later = self._open[table]
+                stored = [number for number, change in written[table].items() if change is not None]
+                deleted = sum(number in later and later[number] is None for number in stored)
+                completed += deleted
+                outstanding += len(stored) - deleted
+        delay = self._pacer.delay_seconds
+        self._pacer.batch_committed(monotonic(), completed, outstanding)
+        if self._pacer.delay_seconds < delay:
+            self._cancel_close_timer()
 
     def _hand_over(self) -> None:
         """Close the open batch and pass it to the writer."""
         self._hand_over_scheduled = False
+        self._close_at = 0.0
         if self._busy or self._writer is None:
             return
+        self._is_urgent = False
+        self._pacer.batch_closed(monotonic())
         if not (any(self._open.values()) or self._clock_record_due or self.failure):  # nothing to write
             self.open_batch += 1
             self._fsync = Fsync.NEVER
+            self._update_pacer(None)
             self._release(self.open_batch - 1)
             return
         self._busy = True
@@ -397,9 +464,13 @@ class Journal:
         if recovered:
             log.warning("the store can be written again")
             self.on_status_change(None)
+        self._update_pacer(changes)
         self._release(batch.number)
         if any(self._open.values()) or self._waiting:
-            self._hand_over()
+            if self._may_stay_open():
+                self._schedule()
+            else:
+                self._hand_over()
 
     def _release(self, number: int) -> None:
         """Mark batch *number* committed. Every delayed acknowledgement is released from here."""

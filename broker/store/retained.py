@@ -20,6 +20,7 @@ from broker.packet.message import Message, Plain, Retained, as_message, plain_si
 from broker.store.base import Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
+from broker.store.rows import new_row
 from broker.topic.index import TopicIndex
 
 
@@ -38,7 +39,7 @@ class RetainedRow:
 
 
 def retained_row(source: RetainedRow) -> Row:
-    return Row((source.message.record.id,))
+    return new_row(Row, ((source.message.record.id,), ()))
 
 
 def _is_live(message: Message, now: float) -> bool:
@@ -137,7 +138,7 @@ class MemoryRetainedStore:
     def free_slots(self, size: int) -> int:
         """Return how many messages that total *size* bytes `put_encoded` may store. If 0, use `put`."""
         free_bytes = self._budget.maximum - self._budget.used - size
-        if self._journal is not None or self.size + size > self._maximum_bytes or free_bytes < 0:
+        if self.size + size > self._maximum_bytes or free_bytes < 0:
             return 0
         return min(self._maximum_messages - len(self._index), free_bytes // (self._overhead or 1))
 
@@ -154,6 +155,10 @@ class MemoryRetainedStore:
 
     def put_encoded(self, messages: list[Plain]) -> None:
         """Store encoded messages. The caller checks `free_slots` first."""
+        if self._journal is not None:
+            for message in messages:
+                self._put_unacknowledged(self._journal, as_message(message))
+            return
         index = self._index
         sequence = self._sequence
         count_before = len(index)
@@ -168,6 +173,30 @@ class MemoryRetainedStore:
         self._budget.reserve(growth + (len(index) - count_before) * self._overhead)
         self._sequence = sequence
         self.size += growth
+
+    def _put_unacknowledged(self, journal: Journal, message: Message) -> None:
+        """Store a QoS 0 message that nothing else refers to. It is never revoked and needs no copy."""
+        if self._unstored and message.topic_name in self._unstored:  # that one may still be revoked
+            self.put(message, owned=True)
+            return
+        self._sequence += 1
+        entry = self._index.set(message.topic_name, (self._sequence, message))
+        growth = message.size
+        journal.add_reference(message)
+        self._put_row(journal, RetainedRow(self, message, None, journal.open_batch))
+        if entry is not None:
+            replaced = as_message(entry[1])
+            growth -= replaced.size
+            journal.remove_reference(replaced)
+        self.size += growth
+        self._budget.reserve(growth + self._overhead if entry is None else growth)
+
+    def _put_row(self, journal: Journal, row: RetainedRow) -> None:
+        row_id = self._row_ids.get(row.message.topic_name)
+        is_new = row_id is None
+        if row_id is None:
+            row_id = self._row_ids[row.message.topic_name] = journal.new_id()
+        journal.put(Table.RETAINED, row_id, retained_row, row, new=is_new)
 
     def restore(self, row_id: int, message: Message) -> None:
         """Add a message that was read from the durable store, without checking limits."""
@@ -185,9 +214,6 @@ class MemoryRetainedStore:
 
     def _write_row(self, journal: Journal, message: Message) -> None:
         topic_name = message.topic_name
-        is_new = topic_name not in self._row_ids
-        if is_new:
-            self._row_ids[topic_name] = journal.new_id()
         journal.add_reference(message)
         replaced = self._get(topic_name)
         previous = None if replaced is None else as_message(replaced)
@@ -196,7 +222,7 @@ class MemoryRetainedStore:
             previous = pending.previous  # if this batch fails, both messages are refused
         row = RetainedRow(self, message.bare(), previous, journal.open_batch)
         self._unstored[topic_name] = row
-        journal.put(Table.RETAINED, self._row_ids[topic_name], retained_row, row, new=is_new)
+        self._put_row(journal, row)
         if replaced is not None:
             journal.remove_reference(as_message(replaced))
 

@@ -143,8 +143,6 @@ class Poll:
                     except Exception:
                         log.exception("%s: unexpected error, connection dropped", connection.address)
                         connection.abort()
-                if left == ENOUGH - 1:  # one client alone: another is unlikely to be ready yet
-                    break
                 ready = self._find() if left > 0 and room > 0 and not self.epoll.closed else ()
         finally:
             self._one_turn.end()

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.errors import ImplementationSpecificError
+from broker.log_limiter import quote
 from broker.mqtt.client import EMPTY_DISCONNECT, Client
 from broker.mqtt.client_state import Phase, intern_connect_options
 from broker.mqtt.handlers.connect import connack_limit_properties, log_connected
@@ -67,7 +68,7 @@ class ConnectPath:
                 return self._consume_disconnect(client)
             return client.phase is Phase.NEW and self._consume_connect(client, data)
         except Exception:
-            log.exception("client %r from %s: unexpected error", client.client_id, client.peer.address)
+            log.exception("client %s from %s: unexpected error", quote(client.client_id), client.peer.address)
             client.ensure_reader().version = client.version  # selects the format of the CONNACK
             client.fail(ImplementationSpecificError("unexpected error in the fast lane"))
         return True

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final, Generic, TypeVar
 
+from broker.core.router import MAX_OFFLINE_AT_ONCE
 from broker.mqtt.client import Client
 from broker.mqtt.output import NO_BACKPRESSURE, OutputQueue
 from broker.packet.enums import Version
@@ -174,6 +175,7 @@ def find_eligible_sessions(
 ) -> list[tuple[Session, Client | None, int]] | None:
     """Return the session, client and QoS of each subscription, or None if any of them needs the handlers."""
     eligible: list[tuple[Session, Client | None, int]] = []
+    offline_count = 0
     for subscription in subscriptions:
         session = subscription.subscriber
         options = subscription.options
@@ -182,7 +184,8 @@ def find_eligible_sessions(
         client = session.client
         if isinstance(client, Client) and not client.needs_own_encoding:
             eligible.append((session, client, options.qos))
-        elif client is None and qos == 1 and options.qos:
+        elif client is None and qos == 1 and options.qos and offline_count < MAX_OFFLINE_AT_ONCE:
+            offline_count += 1
             eligible.append((session, None, options.qos))
         else:
             return None

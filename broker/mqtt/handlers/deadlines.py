@@ -6,7 +6,9 @@ from broker.config import Limits
 from broker.errors import KeepAliveTimeout, MqttError, NotAuthorized, ProtocolError, QuotaExceeded
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
+from broker.mqtt.output import NO_BACKPRESSURE
 
+KEEP_ALIVE_FACTOR = 1.5  # [MQTT-3.1.2-22]
 IDLE_RELEASE_SECONDS = 1.0  # a client that is silent for this long releases its buffers
 LOW_MEMORY_TIMEOUT_SECONDS = 2.0  # replaces longer timeouts while memory is low
 
@@ -29,6 +31,19 @@ def check_deadlines(client: Client, limits: Limits, now: float) -> None:
         client.cancel()
 
 
+def is_at_rest(client: Client) -> bool:
+    """Return True if the client has no timeout but its Keep Alive, and no memory to release."""
+    if client.phase is not Phase.CONNECTED or client.handler_running or client.session is None:
+        return False
+    if client.optional.partial_since is not None or client.output.backpressure is not NO_BACKPRESSURE:
+        return False
+    return client.session.is_at_rest
+
+
+def keep_alive_deadline(client: Client) -> float:
+    return client.last_packet_at + KEEP_ALIVE_FACTOR * client.options.keep_alive
+
+
 def _check_before_connack(client: Client, limits: Limits, age: float) -> None:
     """Close silently if CONNECT is late, or with 0x87 if an authentication exchange is."""
     if client.phase is Phase.NEW and (
@@ -47,7 +62,7 @@ def _check_connected(client: Client, limits: Limits, now: float) -> None:
         return
     partial_since = client.optional.partial_since
     silence = now - client.last_packet_at
-    max_silence = 1.5 * client.options.keep_alive
+    max_silence = KEEP_ALIVE_FACTOR * client.options.keep_alive
     if silence >= IDLE_RELEASE_SECONDS:
         client.release_idle_state()
     if max_silence and silence >= max_silence:

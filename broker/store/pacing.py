@@ -1,0 +1,54 @@
+"""Decides when the journal's open batch is worth keeping open a little longer.
+
+A commit costs as much CPU as many messages. If each batch closed as soon as the writer was free, a steady
+trickle of messages would keep the writer busy all the time. Under sustained load a batch waits in two cases:
+
+- No packet waits for it, as with retained QoS 0 messages.
+- Subscribers have been acknowledging messages sooner than the disk stored them. A message that is
+  acknowledged while its batch is open is never written, so its publisher usually gets PUBACK earlier.
+
+Pacing changes only when a batch closes. Nothing is acknowledged before its batch has committed.
+"""
+
+from __future__ import annotations
+
+from broker.store.base import Table
+
+UNAWAITED_DELAY_SECONDS = 0.025
+SUBSCRIBER_DELAY_SECONDS = 0.002
+SUSTAINED_BATCHES = 16  # this many in a row establish a pattern
+IDLE_SECONDS = 2 * UNAWAITED_DELAY_SECONDS  # a writer that rests this long ends the pattern
+
+DELIVERY_TABLES = (Table.DELIVERY, Table.PART)
+PACED_TABLES = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, *DELIVERY_TABLES})
+
+
+class CommitPacer:
+    """Learns the pattern of recent batches."""
+
+    def __init__(self) -> None:
+        self.is_sustained = False
+        self.subscribers_are_faster = False
+        self._consecutive_batches = 0
+        self._subscriber_lead = 0  # rises with each batch that the subscribers won, and falls otherwise
+        self._ended_at = float("-inf")
+
+    @property
+    def delay_seconds(self) -> float:
+        """The longest time for which a batch is kept open."""
+        return SUBSCRIBER_DELAY_SECONDS if self.subscribers_are_faster else UNAWAITED_DELAY_SECONDS
+
+    def batch_closed(self, now: float) -> None:
+        self._consecutive_batches = (
+            self._consecutive_batches + 1 if now - self._ended_at < IDLE_SECONDS else 0
+        )
+        self.is_sustained = self._consecutive_batches >= SUSTAINED_BATCHES
+
+    def batch_committed(self, now: float, completed: int, outstanding: int) -> None:
+        """Record how many of the batch's deliveries were *completed* by now, and how many were not."""
+        self._ended_at = now
+        if completed > outstanding:
+            self._subscriber_lead = min(self._subscriber_lead + 1, 2 * SUSTAINED_BATCHES)
+        elif outstanding:
+            self._subscriber_lead = max(self._subscriber_lead - 1, 0)
+        self.subscribers_are_faster = self._subscriber_lead >= SUSTAINED_BATCHES

@@ -1,0 +1,268 @@
+"""Costs that must not grow with the size of a fleet. The tests count work instead of timing it."""
+
+import asyncio
+import logging
+
+import pytest
+
+from broker.core.router import MAX_OFFLINE_AT_ONCE
+from broker.mqtt import server
+from broker.packet.codec import encode
+from broker.packet.packets import Disconnect, Puback, Publish
+from broker.store import pacing
+from tests.mqtt.fastlane.by_hand import V5, by_hand, joined, packets, publishes, take, topics
+from tests.support.durable import Machine, broken_disk, journal_of, recovered, slow_disk, until
+from tests.support.peer import Clock, Peer, memory_broker, run_async
+from tests.support.wire import turns
+
+PERSISTENT = {"clean_start": False, "properties": {"session_expiry_interval": 3600}}
+
+
+async def connected(broker, client_id, *filters, **fields):
+    peer = Peer(broker)
+    await peer.connect(client_id, **fields)
+    if filters:
+        await peer.subscribe(*filters, qos=1)
+    return peer
+
+
+async def leave_session(broker, client_id, topic_filter):
+    peer = await connected(broker, client_id, topic_filter, **PERSISTENT)
+    peer.send(Disconnect())
+    await peer.expect_end()
+    return broker._core.sessions.get(client_id)
+
+
+@run_async
+async def test_sweep_checks_only_clients_whose_deadline_is_near(monkeypatch):
+    checked = []
+    check = server.check_deadlines
+
+    def counting_check(client, *arguments):
+        checked.append(client.client_id)
+        check(client, *arguments)
+
+    monkeypatch.setattr(server, "check_deadlines", counting_check)
+    clock = Clock()
+    async with memory_broker(by_hand(), clock=clock) as broker:
+
+        async def sweep_after(seconds):
+            clock.now += seconds
+            checked.clear()
+            await broker.sweep()
+            await turns(10)
+            return sorted(checked)
+
+        for number in range(200):
+            await joined(broker, f"idle{number}", "t", keep_alive=600)
+        await connected(broker, "silent", keep_alive=10)
+        pinging = await connected(broker, "pinging", keep_alive=10)
+        assert len(await sweep_after(0)) == 202
+        assert await sweep_after(14) == []
+        await pinging.expect_nothing()
+        assert await sweep_after(1) == ["pinging", "silent"]
+        assert "silent" not in broker.clients
+        assert await sweep_after(13) == []
+        assert await sweep_after(1) == ["pinging"]
+        assert len(broker.clients) == 200
+        await sweep_after(900)
+        assert not broker.clients
+
+
+@pytest.mark.parametrize("cause", ["incomplete packet", "not reading", "full queue"])
+@run_async
+async def test_timeouts_apply_to_a_client_that_was_idle(cause):
+    clock = Clock()
+    async with memory_broker(
+        by_hand(queue_full="disconnect", maximum_queued_messages=1), clock=clock
+    ) as broker:
+        peer = await connected(broker, "c", "t", keep_alive=0, properties={"receive_maximum": 1})
+        clock.now += 5
+        await broker.sweep()
+        if cause == "incomplete packet":
+            peer.send_raw(b"\x30\x20\0")
+        else:
+            for _ in range(3):
+                await broker.publish("t", bytes(1 << 20), qos=int(cause == "full queue"))
+        await turns(10)
+        assert "c" in broker.clients
+        clock.now += 31
+        await broker.sweep()
+        await until(lambda: "c" not in broker.clients)
+
+
+@run_async
+async def test_long_client_id_is_shortened_in_the_log(caplog):
+    caplog.set_level(logging.INFO)
+    async with memory_broker() as broker:
+        for _ in range(2):
+            await connected(broker, "x" * 65_000)
+    assert "xxx" in caplog.text and len(caplog.text) < 5000
+
+
+@pytest.mark.parametrize("reason_code", [0, 0x10])
+@run_async
+async def test_varied_backlog_is_delivered_without_a_row_for_each_message(tmp_path, reason_code):
+    async with Machine(tmp_path, by_hand()) as machine:
+        broker = machine.broker
+        await leave_session(broker, "s", "#")
+        publisher = await connected(broker, "p")
+        expected = []
+        for _ in range(5):
+            sent = [Publish(f"t/{n % 50}", bytes(40 + n % 48), 1, packet_id=n + 1) for n in range(200)]
+            publisher.send(*sent)
+            for _ in sent:
+                await publisher.expect(Puback)
+            await broker.publish("single", b"x", qos=1)
+            expected += [*((each.topic_name, each.payload) for each in sent), ("single", b"x")]
+        journal = journal_of(broker)
+        changes = journal.change_count
+        subscriber = await connected(broker, "s", **PERSISTENT)
+        received = [await subscriber.expect(Publish) for _ in expected]
+        assert [(each.topic_name, each.payload) for each in received] == expected
+        subscriber.send(*(Puback(each.packet_id, reason_code) for each in received))
+        await subscriber.expect_nothing()
+        assert broker._core.sessions.get("s").message_bytes == 0
+        # A Reason Code sends each PUBACK to the handler, which updates the row of its run.
+        assert journal.change_count - changes < 100 + (len(expected) if reason_code else 0)
+
+
+async def offline_fleet(broker):
+    count = MAX_OFFLINE_AT_ONCE + 10
+    sessions = []
+    for start in range(0, count, 100):
+        names = [f"d{number}" for number in range(start, min(start + 100, count))]
+        sessions += await asyncio.gather(*(leave_session(broker, name, "all") for name in names))
+    return sessions
+
+
+@run_async
+async def test_fan_out_to_offline_sessions_gives_others_turns_and_is_stored_before_puback(tmp_path):
+    async with Machine(tmp_path, by_hand()) as machine:
+        broker = machine.broker
+        sessions = await offline_fleet(broker)
+        publisher = await connected(broker, "p")
+        other = await connected(broker, "other")
+        with broken_disk(broker):
+            assert await publisher.publish("all", b"refused", 1) == 0x97
+        await recovered(broker)
+        assert not any(session.queued_count for session in sessions)
+
+        async with slow_disk(broker):
+            publisher.send(Publish("all", b"x", 1, packet_id=1))
+            await until(lambda: any(session.queued_count for session in sessions))
+            await other.expect_nothing()
+            ended = next(session for session in sessions if not session.queued_count)
+            replacement = asyncio.create_task(connected(broker, ended.client_id))
+            await until(lambda: not ended.subscriptions)
+        await replacement
+        assert (await publisher.expect(Puback)).reason_code == 0
+        assert ended.message_bytes == 0
+        await machine.restart_as(kill=True)
+        assert [each.queued_count for each in machine.broker._core.sessions] == [1] * (len(sessions) - 1)
+
+
+@run_async
+async def test_overlapping_fan_outs_keep_their_order():
+    async with memory_broker(by_hand()) as broker:
+        sessions = await offline_fleet(broker)
+        await asyncio.gather(*(broker.publish("all", payload, qos=1) for payload in (b"1", b"2", b"3")))
+        orders = {b"".join(each.message.payload for each in session.queue) for session in sessions}
+        assert orders == {b"123"}
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+@run_async
+async def test_new_topics_follow_changes_of_wildcard_subscriptions(qos):
+    async with memory_broker(by_hand()) as broker:
+        await joined(broker, "p")
+        first = await joined(broker, "first", "d/+", qos=1)
+        assert take(broker, "p", publishes("d/1", "d/2", qos=qos)) == b""
+        second = await joined(broker, "second", "d/+", qos=1)
+        exact = await joined(broker, "exact", "d/4", qos=1)
+        assert take(broker, "p", publishes("d/3", "d/4", "d/5", qos=qos)) == b""
+        await turns()
+        assert topics(first) == ["d/1", "d/2", "d/3", "d/4", "d/5"]
+        assert topics(second) == ["d/3", "d/4", "d/5"]
+        assert topics(exact) == ["d/4"]
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+@run_async
+async def test_fast_lane_rotates_through_a_group_and_passes_on_a_leavers_messages(qos):
+    async with memory_broker(by_hand()) as broker:
+        await joined(broker, "p")
+        leaver = await joined(broker, "a", "$share/g/t/+", "own/+", qos=1)
+        stayer = await joined(broker, "b", "$share/g/t/+", qos=1)
+        assert take(broker, "p", publishes("t/1", "t/1", "own/1", "t/2", "t/3", qos=qos)) == b""
+        await turns()
+        received = packets(leaver)
+        assert [each.topic_name for each in received] == ["t/1", "own/1", "t/2"]
+        assert topics(stayer) == ["t/1", "t/3"]
+        if qos:
+            assert take(broker, "a", encode(Puback(received[0].packet_id), V5)) == b""
+        leaver.incoming.put_nowait(encode(Disconnect(), V5))
+        await turns(20)
+        assert take(broker, "p", publishes("t/4", "t/5", qos=qos)) == b""
+        await turns()
+        assert topics(stayer) == ["t/2"] * qos + ["t/4", "t/5"]
+
+
+@pytest.mark.parametrize("ending", ["timer", "puback", "stop"])
+@run_async
+async def test_steady_retained_messages_share_a_commit(tmp_path, monkeypatch, ending):
+    monkeypatch.setattr(pacing, "IDLE_SECONDS", 3600)
+    if ending != "timer":
+        monkeypatch.setattr(pacing, "UNAWAITED_DELAY_SECONDS", 3600)
+    async with Machine(tmp_path, by_hand()) as machine:
+        journal = journal_of(machine.broker)
+        publisher = await connected(machine.broker, "p")
+        for _ in range(pacing.SUSTAINED_BATCHES + 1):
+            await publisher.publish("t/0", b"old", 1, retain=True)
+        batch = journal.open_batch
+        for number in range(20):
+            await publisher.publish(f"t/{number}", b"new", retain=True)
+            await publisher.expect_nothing()
+        if ending == "timer":
+            await until(lambda: not journal.pending_batch)
+        else:
+            assert journal.open_batch == batch
+        if ending == "puback":
+            await publisher.publish("t/19", b"new", 1, retain=True)
+        await machine.restart_as(kill=ending != "stop")
+        reader = await connected(machine.broker, "s", "t/+")
+        assert [(await reader.expect(Publish)).payload for _ in range(20)] == [b"new"] * 20
+
+
+@run_async
+async def test_commit_waits_briefly_for_a_subscriber_that_is_faster_than_the_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(pacing, "IDLE_SECONDS", 3600)
+    monkeypatch.setattr(pacing, "SUBSCRIBER_DELAY_SECONDS", 3600)
+    async with Machine(tmp_path, by_hand()) as machine:
+        broker = machine.broker
+        subscriber = await connected(broker, "s", "t", **PERSISTENT)
+        publisher = await connected(broker, "p")
+
+        async def relay():
+            publisher.send(Publish("t", b"x", 1, packet_id=1))
+            subscriber.send(Puback((await subscriber.expect(Publish)).packet_id))
+            await subscriber.expect_nothing()
+
+        for _ in range(pacing.SUSTAINED_BATCHES + 1):
+            async with slow_disk(broker):
+                await relay()
+            await publisher.expect(Puback)
+        async with slow_disk(broker):
+            await relay()
+            await publisher.expect(Puback)  # delivered, so there is nothing to store
+
+        monkeypatch.setattr(pacing, "SUBSCRIBER_DELAY_SECONDS", 0.002)
+        journal_of(broker)._cancel_close_timer()
+        async with slow_disk(broker):
+            publisher.send(Publish("t", b"unacknowledged", 1, packet_id=1))
+            await asyncio.sleep(0.01)
+            await publisher.expect_nothing()
+        await publisher.expect(Puback)
+        await machine.restart_as(kill=True)
+        subscriber = await connected(machine.broker, "s", **PERSISTENT)
+        assert (await subscriber.expect(Publish)).payload == b"unacknowledged"
