@@ -1,4 +1,4 @@
-"""What a message costs the broker against how many subscribers and subscriptions there are: plot and table.
+"""What a message costs the broker against how many subscribers and subscriptions there are.
 
     python benchmarks/growth.py [--rounds N] [--secs S] [--most N]     # a quarter of an hour
 
@@ -6,26 +6,25 @@ Three series over sockets, each run with a fresh broker: fan-out to 1 ... 10,000
 QoS 0 and 1, with 20 messages outstanding whatever their number; and 50 topics with sizes that vary, while
 other clients, of 5,000 filters each, hold 1 ... 1,000,000 subscriptions that match nothing, half of them with
 wildcards.
-What counts is the broker's CPU time. growth.png needs matplotlib (`pip install matplotlib`).
+What counts is the broker's CPU time.
 """
 
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import peers
 import tables
-from peers import HERE, Contender
-from run import README, build, free_ports, one, say
-from scenarios import VARIED, Figure, Scenario
+from peers import Contender
+from run import build, free_ports, one, say
+from scenarios import VARIED, Scenario
 
 ROOM = "--set capacity.maximum_bytes=8000000000"  # a million subscriptions are more than it holds by default
-PLOT = HERE / "growth.png"
 SUBSCRIBERS = (1, 10, 100, 1_000, 10_000)
 SUBSCRIPTIONS = (1, 10, 100, 1_000, 10_000, 100_000, 1_000_000)
 Points = dict[str, list[tuple[int, float]]]  # by name of the broker: (how many, CPU us)
@@ -56,17 +55,12 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--secs", type=float, default=1.0)
     parser.add_argument("--most", type=int, default=1_000_000)
-    parser.add_argument("--no-write", action="store_true", help="print, and change no file")
     wanted = parser.parse_args()
-    brokers = [each for each in (peers.mosquitto(), peers.from_source("pybroker", ROOM)) if each is not None]
+    brokers = [*peers.mosquitto(), peers.from_source("pybroker", ROOM)]
+    brokers = [replace(each, title=f"{each.title} {each.setting}".strip()) for each in brokers]
     found = [measure(series, brokers, wanted) for series in SERIES]
     text = "\n\n".join(part for pair in zip(SERIES, found, strict=True) for part in said(*pair))
-    if wanted.no_write:
-        print(text)
-        return
-    if plot(found):
-        text = f"![CPU time against subscribers and subscriptions]({PLOT.name})\n\n{text}"
-    README.write_text(tables.between(README.read_text(), "growth", text))
+    print(text)
 
 
 def measure(series: Series, brokers: Sequence[Contender], wanted: argparse.Namespace) -> Points:
@@ -76,7 +70,7 @@ def measure(series: Series, brokers: Sequence[Contender], wanted: argparse.Names
     for count in series.counts:
         if count > wanted.most:
             break
-        scenario = Scenario(f"{series.title} {count}", series.load(count), (Figure(series.title),), True)
+        scenario = Scenario(f"{series.title} {count}", series.load(count), ())
         costs: dict[str, list[float]] = {broker.title: [] for broker in brokers}
         for _ in range(wanted.rounds):
             for broker in brokers:
@@ -135,29 +129,6 @@ def words(series: Series, title: str, points: Sequence[tuple[int, float]]) -> st
         f"{title}: what {series.title} costs {way}: {tables.short(first)} us with {least:,}, "
         f"{tables.short(last)} us with {most:,}; ten times as many {series.against} make it x{10**steep:.2f}."
     )
-
-
-def plot(found: Sequence[Points]) -> bool:
-    """growth.png, if matplotlib is there."""
-    if importlib.util.find_spec("matplotlib") is None:
-        say("no plot: matplotlib is missing")
-        return False
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
-    figure, axes = pyplot.subplots(1, len(SERIES), figsize=(4.5 * len(SERIES), 3.6), layout="constrained")
-    for axis, series, points in zip(axes, SERIES, found, strict=True):
-        for title, pairs in points.items():
-            axis.plot(*zip(*pairs, strict=True), marker="o", label=title)
-        axis.set(
-            title=f"CPU for {series.title}", xlabel=series.against, ylabel="us", xscale="log", yscale="log"
-        )
-        axis.grid(True, which="major", alpha=0.3)
-        axis.legend()
-    figure.savefig(PLOT, dpi=110)
-    return True
 
 
 if __name__ == "__main__":

@@ -189,7 +189,7 @@ def broker(rounds: int, secs: float, loads: list[str]) -> list[Row]:
 
     program, ports, rows = str(build()[0]), free_ports(), []
     for load in loads:
-        scenario = Scenario(load, load, (), True)
+        scenario = Scenario(load, load, ())
         answers: dict[str, list[dict[str, Any]]] = {}
         for _ in range(rounds):
             for title, flags in ({"": ""} | WAYS).items():

@@ -15,22 +15,19 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from scenarios import Scenario
+from tables import COMPILED, FLOOR, RELEASE
 
 HERE = Path(__file__).resolve().parent
 CACHE = HERE / ".bench_cache"
 Started = tuple[str, str | None]  # the command, the text of its configuration
 
-# What mosquitto has unlimited in its configuration below, so that nothing is dropped while a window is open.
-PYBROKER = (
-    "--log-level warning --set limits.maximum_queued_messages=1000000"
-    " --set limits.maximum_queued_bytes=1000000000 --set limits.maximum_outbound_packets=1000000"
-    " --set limits.maximum_outbound_bytes=1000000000"
-)
-
-
+# An installed program starts from bytecode. Compiling at each start would also distort the memory figures.
+BYTECODE = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(CACHE / "bytecode")}
+NODELAY = {"nodelay": "true", "nagle": "false"}  # neither is better for every load, so peers run with both
 LARGE = 4096  # bytes of a message
 
 
@@ -38,8 +35,7 @@ LARGE = 4096  # bytes of a message
 class Contender:
     title: str
     start: Callable[[Scenario], Started | None]
-    slow: bool = False  # only in the main scenarios, and in a table of its own
-    ours: bool = False  # a build of pybroker
+    setting: str = ""  # of the contenders with one title, the better one counts
     env: dict[str, str] = field(default_factory=dict)
 
 
@@ -69,13 +65,12 @@ def certificate() -> tuple[Path, Path] | None:
 
 
 def pybroker(title: str, python: str, flags: str = "", env: dict[str, str] | None = None) -> Contender:
-    """pybroker as *python* has it installed, or as *env* lets it be found."""
+    """Return the daemon with its default settings, which include a store on disk."""
 
     def start(scenario: Scenario) -> Started | None:
         hooked = f"{shlex.quote(str(HERE / 'hooked.py'))} {scenario.hooks}"
         program = hooked if scenario.hooks else "-m broker"
-        words = [python, program, "--listen tcp://127.0.0.1:{port}", PYBROKER]
-        words.append("--set store.path=" + ("{dir}/b.db" if scenario.durable else ":memory:"))
+        words = [python, program, "--listen tcp://127.0.0.1:{port}", "--set store.path={dir}/b.db"]
         if scenario.over == "ws":
             words.append("--listen ws://127.0.0.1:{port2}/mqtt")
         if scenario.over == "tls":
@@ -87,7 +82,7 @@ def pybroker(title: str, python: str, flags: str = "", env: dict[str, str] | Non
             words.append(f"--set tls.key={shlex.quote(str(files[1]))}")
         return " ".join([*words, flags]), None
 
-    return Contender(title, start, ours=True, env=env or {})
+    return Contender(title, start, env={**BYTECODE, **(env or {})})
 
 
 def from_source(title: str, flags: str = "") -> Contender:
@@ -95,26 +90,49 @@ def from_source(title: str, flags: str = "") -> Contender:
     return pybroker(title, shlex.quote(sys.executable), flags, {"PYTHONPATH": str(HERE.parent)})
 
 
+def compiled(python: str) -> Contender:
+    python = find_program(python)
+    ask = [python, "-I", "-c", "import broker.client; print(broker.client.__file__)"]
+    if not subprocess.run(ask, capture_output=True, text=True).stdout.strip().endswith(".so"):
+        sys.exit(f"{python} does not have a compiled build of pybroker; see docs/performance.md")
+    return pybroker(COMPILED, shlex.quote(python), env={"PYTHONPATH": ""})
+
+
+def release(folder: Path) -> Contender:
+    if not (folder / "broker" / "__main__.py").exists():
+        sys.exit(f"{folder} is not a source tree of pybroker")
+    daemon = pybroker(RELEASE, shlex.quote(sys.executable), env={"PYTHONPATH": str(folder.resolve())})
+    return Contender(
+        RELEASE, lambda each: daemon.start(each) if each.tracks_regressions else None, env=daemon.env
+    )
+
+
+def floor() -> Contender:
+    command = shlex.join([sys.executable, str(HERE / "floor.py")]) + " {port}"
+    return Contender(FLOOR, lambda scenario: (command, None) if scenario.has_floor else None)
+
+
+def find_program(name: str) -> str:
+    """Return an absolute path, because brokers run in a scratch folder."""
+    found = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin:/usr/local/sbin")
+    return os.path.abspath(found or sys.exit(f"cannot find the program {name}"))
+
+
 # ---- mosquitto and FlashMQ
 
 
-def mosquitto() -> Contender | None:
-    command = shutil.which("mosquitto", path=os.environ.get("PATH", "") + ":/usr/sbin:/usr/local/sbin")
-    if command is None:
-        if os.geteuid() or not shutil.which("apt-get"):
-            return None
-        subprocess.run(
-            ["apt-get", "install", "-qq", "-y", "--no-install-recommends", "mosquitto"], check=False
-        )
-        command = shutil.which("mosquitto", path="/usr/sbin")
-        if command is None:
-            return None
-    said = subprocess.run([command, "-h"], capture_output=True, text=True).stdout.split()
-    return Contender(f"mosquitto {said[2]}", lambda scenario: _mosquitto(command, scenario))
+def mosquitto(binary: str = "mosquitto") -> list[Contender]:
+    command = find_program(binary)
+    version = subprocess.run([command, "-h"], capture_output=True, text=True).stdout.split()[2]
+    return [
+        Contender(f"mosquitto {version}", partial(_mosquitto, command, value), name)
+        for name, value in NODELAY.items()
+    ]
 
 
-def _mosquitto(command: str, scenario: Scenario) -> Started | None:
-    lines = ["allow_anonymous true", "max_queued_messages 0", "listener {port} 127.0.0.1"]
+def _mosquitto(command: str, nodelay: str, scenario: Scenario) -> Started | None:
+    lines = ["allow_anonymous true", "max_queued_messages 0", f"set_tcp_nodelay {nodelay}"]
+    lines.append("listener {port} 127.0.0.1")
     if os.geteuid() == 0:
         lines.insert(0, "user root")
     if scenario.over != "tcp":
@@ -138,19 +156,15 @@ def allowed() -> Path:
     return acl
 
 
-def flashmq() -> Contender | None:
-    """Only if FLASHMQ names its binary."""
-    command = os.environ.get("FLASHMQ")
-    if not command:
-        return None
+def flashmq(binary: str) -> list[Contender]:
+    command = find_program(binary)
     common = "allow_anonymous true\nthread_count 1\nlog_file {dir}/flashmq.log\nstorage_dir {dir}\n"
     # It drops what is more; the first is counted in 16 bits.
     common += "max_qos_msg_pending_per_client 65535\nmax_qos_bytes_pending_per_client 2147483647\n"
-    bound = "  inet_protocol ip4\n  inet4_bind_address 127.0.0.1\n"
-    plain = f"listen {{\n  protocol mqtt\n{bound}  port {{port}}\n}}\n"
 
-    def start(scenario: Scenario) -> Started | None:
-        conf = common + plain
+    def start(nodelay: str, scenario: Scenario) -> Started | None:
+        bound = f"  inet_protocol ip4\n  inet4_bind_address 127.0.0.1\n  tcp_nodelay {nodelay}\n"
+        conf = common + f"listen {{\n  protocol mqtt\n{bound}  port {{port}}\n}}\n"
         if any(int(size) >= LARGE for size in re.findall(r"--size (\d+)", scenario.load)):
             conf = "client_max_write_buffer_size 268435456\n" + conf  # it drops of these what is more
         files = certificate()
@@ -165,23 +179,23 @@ def flashmq() -> Contender | None:
             conf += f"listen {{\n  protocol mqtt\n{bound}  port {{port2}}\n{keys}}}\n"
         return f"{shlex.quote(command)} --config-file {{conf}}", conf
 
-    return Contender("FlashMQ", start)
+    return [Contender("FlashMQ", partial(start, value), name) for name, value in NODELAY.items()]
 
 
-# ---- the slow ones, and any other
+# ---- other brokers
 
 
 def plain_only(command: str, conf: str | None) -> Callable[[Scenario], Started | None]:
     """A broker that is measured over plain TCP, in memory and without hooks only."""
 
     def start(scenario: Scenario) -> Started | None:
-        special = scenario.over != "tcp" or scenario.hooks or scenario.durable
+        special = scenario.over != "tcp" or scenario.hooks
         return None if special else (command, conf)
 
     return start
 
 
-def amqtt() -> Contender | None:
+def amqtt() -> list[Contender]:
     home = CACHE / "amqtt"
     python = home / "bin" / "python"
     if not (home / "bin" / "amqtt").exists():
@@ -190,7 +204,7 @@ def amqtt() -> Contender | None:
             made
             or subprocess.run([str(python), "-m", "pip", "install", "-q", "amqtt"], check=False).returncode
         ):
-            return None
+            return []
     ask = "from importlib.metadata import version; print(version('amqtt'))"
     version = subprocess.run(
         [str(python), "-c", ask], capture_output=True, text=True, check=True
@@ -199,32 +213,28 @@ def amqtt() -> Contender | None:
         "listeners:\n  default:\n    type: tcp\n    bind: 127.0.0.1:{port}\n"
         "plugins:\n  amqtt.plugins.authentication.AnonymousAuthPlugin:\n    allow_anonymous: true\n"
     )
-    return Contender(
-        f"amqtt {version}",
-        plain_only(f"{shlex.quote(str(home / 'bin' / 'amqtt'))} -c {{conf}}", conf),
-        slow=True,
-    )
+    return [
+        Contender(
+            f"amqtt {version}", plain_only(f"{shlex.quote(str(home / 'bin' / 'amqtt'))} -c {{conf}}", conf)
+        )
+    ]
 
 
-def aedes() -> Contender | None:
+def aedes() -> list[Contender]:
     home = CACHE / "aedes"
     package = home / "node_modules" / "aedes" / "package.json"
     if not shutil.which("node") or not shutil.which("npm"):
-        return None
+        return []
     if not package.exists():
         home.mkdir(parents=True, exist_ok=True)
         (home / "package.json").write_text('{"private": true}\n')
         install = ["npm", "install", "--no-audit", "--no-fund", "--silent", "aedes"]
         if subprocess.run(install, cwd=home, check=False).returncode:
-            return None
+            return []
     shutil.copy(HERE / "aedes.mjs", home)
     version = next(line for line in package.read_text().splitlines() if '"version"' in line).split('"')[3]
-    return Contender(
-        f"aedes {version}",
-        plain_only(f"node {shlex.quote(str(home / 'aedes.mjs'))} {{port}}", None),
-        slow=True,
-    )
-
-
-def any_other(title: str, command: str, conf: str | None) -> Contender:
-    return Contender(title, plain_only(command, conf))
+    return [
+        Contender(
+            f"aedes {version}", plain_only(f"node {shlex.quote(str(home / 'aedes.mjs'))} {{port}}", None)
+        )
+    ]

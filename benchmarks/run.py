@@ -1,27 +1,18 @@
-"""All scenarios against all brokers, and the tables of README.md.
+"""Compare pybroker with other MQTT brokers. docs/performance.md describes the method.
 
-    python benchmarks/run.py                                  # everything, about an hour; writes README.md
-    python benchmarks/run.py --scenario 'fan*' --rounds 1     # some; prints the tables
-    python benchmarks/run.py --patience 20                    # on a machine that others use, too
-    python benchmarks/run.py --list
-
-Builds the load generator, finds or installs the peers (in `benchmarks/.bench_cache`), and runs: each time a
-fresh broker on core 0 and the generator on core 1, in the order round, scenario, broker, so that a slow drift
-of the machine hits all alike. Figures are medians. FLASHMQ=path in the environment makes FlashMQ take part.
-All single answers of the last whole run are in `benchmarks/.bench_cache/last.json`.
-
-More brokers: `--pybroker 'NAME=PYTHON FLAGS'` is pybroker as another Python has it installed (a compiled
-build in its own environment, for instance), `--variant 'NAME=FLAGS'` this tree with other flags, `--peer
-'NAME=COMMAND'` (with `--conf NAME=TEXT`) anything else, where {port}, {dir} and {conf} are filled in.
+python benchmarks/run.py                          # the default scenarios; updates docs/performance.md
+python benchmarks/run.py --compiled ENV/bin/python --release ../pybroker-0.1.0
+python benchmarks/run.py --scenario 'fleet-8k-*'  # only prints the tables
+python benchmarks/run.py --all --rounds 5
 """
 
 from __future__ import annotations
 
 import argparse
 import fnmatch
-import importlib.util
 import itertools
 import json
+import math
 import os
 import platform
 import random
@@ -30,145 +21,131 @@ import resource
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import chart
 import peers
 import tables
 from mqttload import compare
 from peers import CACHE, HERE, Contender
 from quiet import Quiet
-from scenarios import SCENARIOS, Scenario
+from scenarios import SCENARIOS, TABLES, Scenario
 
-README = HERE / "README.md"
 SOURCE = HERE / "mqttload" / "mqttload.c"
-KEPT = CACHE / "last.json"
+DOCUMENT = HERE.parent / "docs" / "performance.md"
+DATA = HERE / "results.jsonl"  # a description of the machine, then one line for each run
+DEFAULT_MINUTES = 6.3  # the default benchmark starts no scenario after this
+REGRESSION_ROUNDS = 5
+FLEET_TIME_FACTOR = 1.5  # a fleet sends few messages, so its percentiles need a longer run
 
 
 def main() -> None:
-    wanted = options()
-    chosen = [
-        each for each in SCENARIOS if any(fnmatch.fnmatch(each.name, name) for name in wanted.scenario or "*")
-    ]
-    if wanted.list:
-        for each in chosen:
-            print(f"{each.name:22} {'users' if each.users else 'benchmarks':11} {each.over} {each.load}")
+    options = parse_options()
+    chosen = [each for each in SCENARIOS if each.default or options.all]
+    if options.scenario:
+        chosen = [
+            each for each in SCENARIOS if any(fnmatch.fnmatch(each.name, name) for name in options.scenario)
+        ]
+    if not chosen:
+        sys.exit("no scenario has this name; see --list --all")
+    if options.list:
+        print("\n".join(f"{each.name:24} {each.over:4} {each.load}" for each in chosen))
         return
-    for_readme = wanted.write or not (wanted.scenario or wanted.broker)
-    if wanted.again:
-        kept = json.loads(KEPT.read_text())
+    should_write = options.write or not (options.scenario or options.broker)
+    if options.again:
+        header, *runs = map(json.loads, DATA.read_text().splitlines())
     else:
-        brokers = contenders(wanted)
-        kept = {
-            "made": circumstances(wanted, brokers[0].title),
-            "fast": [each.title for each in brokers if not each.slow],
-            "ours": [each.title for each in brokers if each.ours],
-            "slow": [each.title for each in brokers if each.slow],
-            "answers": [],
-        }
-        for answer in run(build(), brokers, chosen, wanted):
-            kept["answers"].append(answer)
-            if for_readme:
-                KEPT.write_text(json.dumps(kept))  # each time: a run that is ended early is not lost
-    results: dict[tuple[str, str], list[dict[str, Any]]] = {}
-    for scenario, title, answer in kept["answers"]:
-        results.setdefault((scenario, title), []).append(answer)
-    times = {each.name: each.times for each in SCENARIOS}
-    rounds = max(-(-len(answers) // times.get(scenario, 1)) for (scenario, _), answers in results.items())
-    text = f"Medians of {rounds} interleaved round(s) of {kept['made']}\n\n" + tables.tables(
-        results, chosen, kept["fast"], kept["ours"], kept["slow"]
+        header = {"machine": describe_machine(options)}
+        runs = list(run(build(), contenders(options), chosen, options))
+        if should_write:
+            DATA.write_text("".join(json.dumps(line) + "\n" for line in (header, *runs)))
+    results = tables.Results(runs)
+    print("\n\n".join(results.table(name) for name in TABLES if any(results.rows(name))))
+    if any(each["broker"] == tables.RELEASE for each in runs):
+        print("\n" + results.regressions())
+    if should_write:
+        write_document(results, header["machine"])
+
+
+def write_document(results: tables.Results, machine: str) -> None:
+    picture = DOCUMENT.with_suffix(".svg")
+    picture.write_text(chart.draw(results), encoding="utf-8")
+    parts = {name: results.table(name) for name in TABLES}
+    parts["chart"] = f"![pybroker relative to {results.brokers[0]}]({picture.name})\n\n{machine}"
+    document = DOCUMENT.read_text(encoding="utf-8")
+    for name, text in parts.items():
+        document = tables.between(document, name, text)
+    DOCUMENT.write_text(document, encoding="utf-8")
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    if for_readme:
-        README.write_text(tables.between(README.read_text(), "figures", text))
-    else:
-        print(text)
-
-
-def options() -> argparse.Namespace:
-    says = __doc__ or ""
-    parser = argparse.ArgumentParser(description=says, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--scenario", action="append", metavar="NAME", help="only those, wildcards allowed; repeatable")
+    add("--scenario", action="append", metavar="PATTERN", help="run only these scenarios; repeatable")
+    add("--all", action="store_true", help="run the optional scenarios too")
+    add("--list", action="store_true", help="list the scenarios instead of running them")
+    add("--rounds", type=int, help="repeat every scenario this often, without a time limit")
+    add("--secs", type=float, default=1.0, help="measured seconds of a run; below 1, counts shrink too")
+    add("--patience", type=float, default=0.0, metavar="SECONDS", help="wait for idle cores before each run")
     add(
-        "--broker",
-        action="append",
-        choices=sorted(KNOWN),
-        help="only those, and what is added below; repeatable",
+        "--broker", action="append", choices=KNOWN, help=f"repeatable (default: {', '.join(DEFAULT_BROKERS)})"
     )
-    add("--rounds", type=int, default=5)
-    add(
-        "--patience",
-        type=float,
-        default=0.0,
-        metavar="SECONDS",
-        help="wait so long at most, before each run, until nobody else uses the cores (see quiet.py)",
-    )
-    add("--secs", type=float, default=1.0, help="measured seconds of a run; below 1, counts shrink as well")
-    add("--pybroker", action="append", default=[], metavar="NAME=PYTHON FLAGS")
-    add("--variant", action="append", default=[], metavar="NAME=FLAGS")
-    add("--peer", action="append", default=[], metavar="NAME=COMMAND")
-    add("--conf", action="append", default=[], metavar="NAME=TEXT")
-    add("--list", action="store_true", help="say which scenarios there are")
-    add("--write", action="store_true", help="write README.md even if only some were run")
-    add(
-        "--again",
-        action="store_true",
-        help="write the tables of the last whole run once more, also if it was ended early",
-    )
+    add("--compiled", metavar="PYTHON", help="add the compiled build that this interpreter has installed")
+    add("--release", metavar="FOLDER", help="print a comparison with this source tree of an earlier release")
+    add("--mosquitto", action="append", default=[], metavar="BINARY", help="add another version of mosquitto")
+    add("--flashmq", default=os.environ.get("FLASHMQ"), metavar="BINARY", help="add FlashMQ")
+    add("--variant", action="append", default=[], metavar="NAME=FLAGS", help="add this tree with other flags")
+    add("--peer", action="append", default=[], metavar="NAME=COMMAND", help="add any broker; see peers.py")
+    add("--conf", action="append", default=[], metavar="NAME=TEXT", help="the configuration file of a --peer")
+    add("--write", action="store_true", help="write the results even with --scenario or --broker")
+    add("--again", action="store_true", help=f"rebuild the tables and the chart from {DATA.name}")
     return parser.parse_args()
 
 
-# ---- who takes part
+# ---- the brokers
 
-
-def uvloop() -> Contender | None:
-    there = importlib.util.find_spec("uvloop") is not None
-    return peers.from_source("pybroker, uvloop", "--set uvloop=true") if there else None
-
-
+DEFAULT_BROKERS = ("mosquitto", "pybroker", "floor")
 KNOWN = {
     "mosquitto": peers.mosquitto,
-    "pybroker": lambda: peers.from_source("pybroker"),
-    "uvloop": uvloop,
-    "readable": lambda: peers.from_source("readable lane alone", "--set capacity.fast_lane=false"),
-    "flashmq": peers.flashmq,
+    "pybroker": lambda: [peers.from_source(tables.SOURCE)],
+    "floor": lambda: [peers.floor()],
     "amqtt": peers.amqtt,
     "aedes": peers.aedes,
 }
 
 
-def contenders(wanted: argparse.Namespace) -> list[Contender]:
-    """mosquitto first: ratios are against it. Then pybroker: the goals are for it."""
-    found = []
-    for name, make in KNOWN.items():
-        if wanted.broker and name not in wanted.broker:
-            continue
-        contender = make()
-        if contender is None:
-            say(f"{name} takes no part: not found, and could not be installed")
-        else:
-            found.append(contender)
-    for given in wanted.variant:
-        found.append(peers.from_source(*split(given)))
-    for given in wanted.pybroker:
-        title, command = split(given)
-        python, _, flags = command.partition(" ")
-        found.append(peers.pybroker(title, python, flags))
-    confs = dict(map(split, wanted.conf))
-    for given in wanted.peer:
-        title, command = split(given)
-        conf = confs.get(title)
-        found.append(peers.any_other(title, command, conf.replace("\\n", "\n") if conf else None))
-    if not found:
-        sys.exit("no broker to measure")
+def contenders(options: argparse.Namespace) -> list[Contender]:
+    """Return the brokers to measure, starting with the baseline."""
+    found: list[Contender] = []
+    for name, find in KNOWN.items():
+        if name in (options.broker or DEFAULT_BROKERS):
+            found += find() or sys.exit(
+                f"{name} is not available: install it, or choose others with --broker"
+            )
+        if name == "pybroker" and options.compiled:
+            found.append(peers.compiled(options.compiled))
+    if options.release:
+        found.append(peers.release(Path(options.release)))
+    for binary in options.mosquitto:
+        found += peers.mosquitto(binary)
+    if options.flashmq:
+        found += peers.flashmq(options.flashmq)
+    found += [peers.from_source(*split(given)) for given in options.variant]
+    confs = {title: text.replace("\\n", "\n") for title, text in map(split, options.conf)}
+    for title, command in map(split, options.peer):
+        found.append(Contender(title, peers.plain_only(command, confs.get(title))))
     return found
 
 
 def split(given: str) -> tuple[str, str]:
     name, equals, text = given.partition("=")
     if not equals:
-        sys.exit(f"{given}: NAME=... is wanted")
+        sys.exit(f"expected NAME=..., got {given!r}")
     return name, text
 
 
@@ -199,8 +176,10 @@ def load_arguments(scenario: Scenario, secs: float) -> list[str]:
         return str(max(20, int(int(match[1]) * min(1.0, secs))))
 
     words = re.sub(r"\{count:(\d+)\}", count, scenario.load).split()
+    if words[0] == "fleet":
+        secs *= FLEET_TIME_FACTOR
     if words[0] in compare.TIMED:
-        words += ["--secs", str(secs), "--warmup", str(min(0.5, secs))]
+        words += ["--secs", str(secs), "--warmup", str(secs / 5)]
     if scenario.over != "tcp":
         words.append(f"--{scenario.over}")
     return words
@@ -213,28 +192,40 @@ def run(
     generator: tuple[Path, bool],
     brokers: Sequence[Contender],
     chosen: Sequence[Scenario],
-    wanted: argparse.Namespace,
-) -> Iterator[tuple[str, str, dict[str, Any]]]:
-    """Scenario, broker and answer of each run."""
-    program, tls = generator
+    options: argparse.Namespace,
+) -> Iterator[tables.Run]:
+    """Yield the result of each run. The brokers take turns, so that a drift of the machine hits all alike."""
+    program, has_tls = generator
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     ports = free_ports()
-    quiet = Quiet(wanted.patience if len(os.sched_getaffinity(0)) > 1 else 0)
-    often = [(scenario, broker) for scenario in chosen for _ in range(scenario.times) for broker in brokers]
-    for number, (scenario, broker) in itertools.product(range(wanted.rounds), often):
-        if (scenario.over == "tls" and not tls) or (broker.slow and not scenario.main):
-            continue
-        quiet.wait()
-        answer = one(str(program), broker, scenario, wanted.secs, ports)
-        if answer is not None and quiet.again():
+    quiet = Quiet(options.patience if len(os.sched_getaffinity(0)) > 1 else 0)
+    plan = [each for each in chosen if has_tls or each.over != "tls"] * (options.rounds or 1)
+    limit = math.inf
+    if not options.rounds:
+        plan += [each for each in plan if each.tracks_regressions] * (REGRESSION_ROUNDS - 1)
+        if not (options.all or options.scenario):
+            limit = 60 * DEFAULT_MINUTES
+    started = time.monotonic()
+    for index, scenario in enumerate(plan):
+        if time.monotonic() - started > limit:
+            missing = [each.name for each in chosen if each not in plan[:index]]
+            say(f"time limit reached (--rounds lifts it); not measured: {', '.join(missing) or 'nothing'}")
+            break
+        for broker in brokers:
             quiet.wait()
-            answer = one(str(program), broker, scenario, wanted.secs, ports)
-        if answer is not None:
-            say(f"{number + 1} {scenario.name}, {broker.title}: {summary(scenario, answer)}")
-            yield scenario.name, broker.title, answer
-    if wanted.patience:
-        say(f"waited {quiet.waited:.0f} s for others; {quiet.repeated} run(s) measured once more")
+            result = one(str(program), broker, scenario, options.secs, ports)
+            if result is not None and quiet.again():
+                quiet.wait()
+                result = one(str(program), broker, scenario, options.secs, ports)
+            if result is not None:
+                label = (
+                    f"{time.monotonic() - started:.0f} s, {scenario.name}, {broker.title} {broker.setting}"
+                )
+                say(f"{label.strip()}: {summary(scenario, result)}")
+                yield {"name": scenario.name, "broker": broker.title, "setting": broker.setting, **result}
+    if options.patience:
+        say(f"waited {quiet.waited:.0f} s for idle cores; {quiet.repeated} run(s) measured once more")
 
 
 def one(
@@ -255,7 +246,7 @@ def one(
     at = port if scenario.over == "tcp" else port2
     words = load_arguments(scenario, secs)
     try:
-        return compare.one_run(broker, words, program, 1 if cores else -1, port, port2, 0.2, at)
+        return compare.one_run(broker, words, program, 1 if cores else -1, port, port2, 0.05, at)
     except SystemExit as failed:  # it did not start
         return {"_error": str(failed)}
 
@@ -279,14 +270,16 @@ def summary(scenario: Scenario, answer: dict[str, Any]) -> str:
     return ", ".join(f"{each.key} {tables.short(answer.get(each.key))}" for each in scenario.figures)
 
 
-def circumstances(wanted: argparse.Namespace, base: str) -> str:
-    """How it was measured, but for the rounds: a run may be ended early."""
-    patient = f", waiting {wanted.patience:g} s at most for others to leave them" if wanted.patience else ""
-    python = f"{platform.python_implementation()} {platform.python_version()}"
+def describe_machine(options: argparse.Namespace) -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    rounds = (
+        options.rounds or f"1, and up to {REGRESSION_ROUNDS} for varied QoS 0 and 1, connecting and idling"
+    )
     return (
-        f"{wanted.secs:g} s; {python}; "
-        f"{os.cpu_count()} cores, one for the broker and one for the generator{patient}; "
-        f"ratios are to {base}."
+        f"Measured on {os.cpu_count()} cores of {model[1] if model else platform.machine()} with "
+        f"{platform.python_implementation()} {platform.python_version()}. "
+        f"Timed runs last {options.secs:g} s, or {options.secs * FLEET_TIME_FACTOR:g} s for fleets.\n"
+        f"Rounds: {rounds}."
     )
 
 

@@ -1,164 +1,98 @@
-"""Results become tables: ratios, goals, what failed, what was lost; both kinds of load side by side."""
+"""The benchmark's tables and chart, from made-up results."""
 
-from __future__ import annotations
-
+import importlib
+import json
+import shutil
 import sys
 from pathlib import Path
-from types import ModuleType
-from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 
 
 @pytest.fixture
-def modules(monkeypatch: pytest.MonkeyPatch) -> dict[str, ModuleType]:
-    """tables, scenarios and growth, which are programs and not a package."""
+def load(monkeypatch):
+    """Return a function that imports a module from benchmarks/."""
     monkeypatch.syspath_prepend(str(Path(__file__).parents[2] / "benchmarks"))
-    names = ("tables", "scenarios", "growth", "run", "peers", "mqttload", "mqttload.compare")
-    for name in names:
-        monkeypatch.delitem(sys.modules, name, raising=False)
-    import growth
-    import scenarios
-    import tables
-
-    return {"tables": tables, "scenarios": scenarios, "growth": growth}
+    return importlib.import_module
 
 
-def stream(rate: float, share: float = 1.0, lost: int = 0) -> dict[str, Any]:
-    return {"delivered_per_s": rate, "broker_cpu": share, "lost": lost, "_peak": 10.0, "_error": None}
+def result(broker, name="fleet-8k-qos0", setting="", **figures):
+    return {"name": name, "broker": broker, "setting": setting, "_error": None, **figures}
 
 
-def drawn(modules: dict[str, ModuleType], results: dict[tuple[str, str], list[dict[str, Any]]]) -> list[str]:
-    """Goals, rates, CPU and memory of two scenarios, one of each kind, and two brokers."""
-    scenarios = modules["scenarios"]
-    chosen = [
-        scenarios.users("slow", "fanin", scenarios.Figure("slow ones", goal=2, flashmq="300", best=1)),
-        scenarios.benchmark("fast", "fanout", scenarios.Figure("fast ones", goal=3)),
-    ]
-    text: str = modules["tables"].tables(results, chosen, ["theirs", "ours"], ["ours"], [])
-    return [part for part in text.split("\n\n") if part.startswith("|")]
+BASELINE = [
+    result("mosquitto", setting="nodelay", cpu_us=30, p99_us=400),
+    result("mosquitto", setting="nagle", cpu_us=20, p99_us=40_000),
+]
 
 
-def test_what_users_have_stands_beside_what_benchmarks_have(modules: dict[str, ModuleType]) -> None:
-    goals, rates, cpu, memory = drawn(
-        modules,
-        {
-            ("slow", "theirs"): [stream(900), stream(1000), stream(5000)],
-            ("slow", "ours"): [stream(2000, share=0.5)],
-            ("fast", "theirs"): [stream(1000)],
-            ("fast", "ours"): [stream(2000)],
-        },
-    )
-    assert goals.splitlines()[-1] == (
-        "| slow ones | 1,000 | x2.00 | ≥ 2, met | 250 (x4.00) | 300 | x1.20 of ≥ 1, met "
-        "| fast ones | 1,000 | x2.00 | ≥ 3, **missed** | 500 (x2.00) |  |  |"
-    )
-    assert rates.splitlines()[-1] == (
-        "| slow ones | 1,000 | 2,000 x2.00 | yes | fast ones | 1,000 | 2,000 x2.00 | yes |"
-    )
-    assert cpu.splitlines()[-1] == "| slow ones | 1,000 | 250 | 300 | fast ones | 1,000 | 500 |  |"
-    assert memory.splitlines()[-1] == "| slow ones | 10.0 | 10.0 | fast ones | 10.0 | 10.0 |"
+@pytest.mark.parametrize(
+    ("broker", "runs", "cell"),
+    [
+        ("pybroker", [{"cpu_us": 25}], "25.0 (0.80x) ✓"),
+        ("pybroker", [{"cpu_us": 10}, {"cpu_us": 40}, {"cpu_us": 900}], "40.0 (0.50x) ✗"),
+        ("compiled", [{"cpu_us": 20}], "20.0 (1.00x) ✗"),
+        ("epoll floor", [{"cpu_us": 10}], "10.0 (2.00x)"),
+        ("pybroker", [{"cpu_us": 10, "lost": 1}], "10.0 (2.00x) lost or reordered ✗"),
+        ("pybroker", [{"cpu_us": 10, "rate": 8000, "delivered_per_s": 5000}], "10.0 (2.00x) behind ✗"),
+        ("pybroker", [{"cpu_us": 10}, {"_error": "stalled"}], "10.0 (2.00x) failed ✗"),
+        ("pybroker", [{"_error": "stalled"}], "failed ✗"),
+    ],
+)
+def test_cells_compare_with_the_better_setting_and_show_faults(load, broker, runs, cell):
+    results = load("tables").Results([*BASELINE, *(result(broker, **each) for each in runs)])
+    assert f"| 8,000/s: QoS 0 | 20.0 | {cell} |" in results.table("fleet-cpu")
 
 
-def test_what_was_measured_elsewhere_is_scaled_by_what_both_runs_have(modules: dict[str, ModuleType]) -> None:
-    tables, scenarios = modules["tables"], modules["scenarios"]
-    figure = scenarios.Figure("it", flashmq="300", best=1, beside=2000)
-    assert tables.constant(figure, 1000) == 150 and tables.constant(figure, None) == 300
-    line = tables.Line(scenarios.users("slow", "fanin", figure), figure)
-    results = {("slow", "theirs"): [stream(1000)], ("slow", "ours"): [stream(2000, share=0.5)]}
-    assert tables.best_build(results, line, ["ours"], "theirs") == "x0.60 of ≥ 1, **missed**"
-    assert tables.best_build({}, line, ["ours"], "theirs") == ""
+def test_release_appears_only_in_the_regression_table(load):
+    runs = []
+    for broker, value in (("pybroker", 800), ("release", 1000)):
+        runs += [
+            result(broker, "varied-qos0", delivered_per_s=value),
+            result(broker, "idle", bytes_per_conn=value),
+        ]
+    results = load("tables").Results(runs)
+    assert "| Varied, QoS 0 | 1,000 | 800 | 0.80 | regression |" in results.regressions()
+    assert "| 1,000 | 800 | 1.25 | ok |" in results.regressions()
+    assert "release" not in results.table("pipelined")
 
 
-def test_the_best_build_stands_beside_flashmq_where_that_took_part(modules: dict[str, ModuleType]) -> None:
-    tables, scenarios = modules["tables"], modules["scenarios"]
-    figure = scenarios.Figure("it", flashmq="300", best=1, beside=2000)
-    line = tables.Line(scenarios.users("slow", "fanin", figure), figure)
-    results = {
-        ("slow", "theirs"): [stream(1000)],
-        ("slow", "ours"): [stream(2000, share=0.1)],
-        ("slow", "FlashMQ"): [stream(2500)],
-    }
-    assert tables.best_build(results, line, ["ours"], "theirs") == "x0.80 of ≥ 1, **missed**"
-    results["slow", "ours, compiled"] = [stream(3000)]
-    assert tables.best_build(results, line, ["ours", "ours, compiled"], "theirs") == "x1.20 of ≥ 1, met"
-    results["slow", "FlashMQ"] = [{"_error": "lost"}]
-    assert tables.best_build(results, line, ["ours"], "theirs").startswith("x3.00"), "by CPU time"
+def test_document_and_chart_are_rebuilt_from_the_data_file(load, monkeypatch, tmp_path):
+    run = load("run")
+    monkeypatch.setattr(run, "DOCUMENT", Path(shutil.copy(run.DOCUMENT, tmp_path)))
+    monkeypatch.setattr(run, "DATA", tmp_path / "results.jsonl")
+    lines = [{"machine": "A machine."}, *BASELINE, result("pybroker", cpu_us=40, p99_us=800)]
+    run.DATA.write_text("\n".join(map(json.dumps, lines)))
+    monkeypatch.setattr(sys, "argv", ["run.py", "--again"])
+    run.main()
+    document = run.DOCUMENT.read_text(encoding="utf-8")
+    for text in ("A machine.", "| 400 | 800 (0.50x) ✓ |", "pybroker met 0 and missed 1", "## Method"):
+        assert text in document
+    assert "0.50" in "".join(ElementTree.parse(tmp_path / "performance.svg").getroot().itertext())
 
 
-def test_less_may_be_better_than_flashmq(modules: dict[str, ModuleType]) -> None:
-    tables, scenarios = modules["tables"], modules["scenarios"]
-    figure = scenarios.bytes_each("idle", best=0.2)
-    line = tables.Line(scenarios.users("idle", "idle", figure), figure)
-    results: dict[tuple[str, str], list[dict[str, Any]]]
-    results = {("idle", name): [{"bytes_per_conn": size}] for name, size in (("a", 900), ("b", 950))}
-    assert tables.best_build(results, line, ["a", "b"], "theirs") == "", "there is no constant"
-    results["idle", "FlashMQ"] = [{"bytes_per_conn": 5000}]
-    assert tables.best_build(results, line, ["a", "b"], "theirs") == "x0.18 of ≤ 0.2, met"
-    results["idle", "FlashMQ"] = [{"bytes_per_conn": 4000}]
-    assert tables.best_build(results, line, ["a", "b"], "theirs") == "x0.23 of ≤ 0.2, **missed**"
+def test_missing_markers_are_an_error(load):
+    with pytest.raises(ValueError, match="markers of chart"):
+        load("tables").between("text", "chart", "new")
 
 
-def test_losses_and_failures_are_said(modules: dict[str, ModuleType]) -> None:
-    failed = {"_error": "timed out"}
-    goals, rates, *_ = drawn(
-        modules,
-        {
-            ("slow", "theirs"): [stream(1000, lost=7)],
-            ("slow", "ours"): [failed],
-            ("fast", "theirs"): [stream(1000)],
-            ("fast", "ours"): [stream(2000), failed],
-        },
-    )
-    assert "| x2.00 |" in goals and "| fails | ≥ 2 |" in goals
-    assert rates.splitlines()[-1] == (
-        "| slow ones | 1,000 | fails | theirs: 7 lost | fast ones | 1,000 | 2,000 x2.00 (1 of 2 runs) | yes |"
-    )
+def test_scenario_names_are_unique(load):
+    scenarios = load("scenarios").SCENARIOS
+    assert len({each.name for each in scenarios}) == len(scenarios)
 
 
-def test_a_goal_may_be_a_ceiling_and_an_absolute_one_as_well(modules: dict[str, ModuleType]) -> None:
-    tables, scenarios = modules["tables"], modules["scenarios"]
-    latency = scenarios.microseconds("p50", "p50_us", 1.2)
-    memory = scenarios.bytes_each("idle", 0.9, most=900)
-    assert tables.goal_text(latency) == "≤ 1.2"
-    assert tables.is_met(latency, 1.2, 100) and not tables.is_met(latency, 1.3, 100)
-    assert tables.goal_text(memory) == "≤ 0.9, ≤ 900 B"
-    assert tables.is_met(memory, 0.8, 900) and not tables.is_met(memory, 0.8, 901)
-
-
-def test_only_what_stands_between_the_markers_is_replaced(modules: dict[str, ModuleType]) -> None:
-    tables = modules["tables"]
-    document = "by hand\n<!-- x: begin -->\nold\n<!-- x: end -->\nby hand too\n"
-    assert tables.between(document, "x", "new") == document.replace("old", "new")
-    with pytest.raises(ValueError, match="markers of y"):
-        tables.between(document, "y", "new")
-
-
-def test_every_scenario_has_a_name_of_its_own_and_both_kinds_are_there(
-    modules: dict[str, ModuleType],
-) -> None:
-    chosen = modules["scenarios"].SCENARIOS
-    assert len({each.name for each in chosen}) == len(chosen)
-    assert {each.users for each in chosen} == {True, False}
-    assert {each.over for each in chosen} == {"tcp", "ws", "tls"}
-
-
-def test_growth_is_said_in_words(modules: dict[str, ModuleType]) -> None:
-    growth = modules["growth"]
+def test_growth_is_described(load):
+    growth = load("growth")
     square_root = [(1, 1.0), (100, 10.0), (10_000, 100.0)]
     assert growth.slope(square_root) == pytest.approx(0.5)
     assert "grows: 1.00 us with 1, 100 us with 10,000" in growth.words(growth.SERIES[0], "it", square_root)
     assert "stays the same" in growth.words(growth.SERIES[0], "it", [(1, 2.0), (1000, 2.0)])
 
 
-def test_flashmq_is_as_it_comes_where_it_loses_nothing(
-    modules: dict[str, ModuleType], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    import peers
-
-    monkeypatch.setenv("FLASHMQ", "flashmq")
-    contender = peers.flashmq()
-    for scenario in modules["scenarios"].SCENARIOS:
-        _, conf = contender.start(scenario)
-        larger = "client_max_write_buffer_size" in conf
-        assert larger == scenario.name.endswith(("-4k", "-256k")), scenario.name
+def test_flashmq_runs_with_both_settings_and_a_larger_buffer_only_for_large_messages(load):
+    for contender, nodelay in zip(load("peers").flashmq(sys.executable), ("true", "false"), strict=True):
+        for scenario in load("scenarios").SCENARIOS:
+            _, conf = contender.start(scenario)
+            assert f"tcp_nodelay {nodelay}" in conf
+            assert ("client_max_write_buffer_size" in conf) == scenario.name.endswith(("-4k", "-256k"))
