@@ -537,6 +537,7 @@ class Session(SessionQueue):
     def will(self, will: PendingWill | None) -> None:
         if will is not self.optional.will:
             self.ensure_optional().will = will
+            self._watch_client()
 
     @property
     def will_due(self) -> float:
