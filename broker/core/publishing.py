@@ -681,9 +681,9 @@ class PublishPipeline:
 
     # ---- sinks
 
-    def add_sink(self, sink: TopicSink) -> None:
-        """Add a sink. Sinks that handle the same topic run in the order in which they were added."""
-        self._sinks.append(sink)
+    def add_sink(self, sink: TopicSink, first: bool = False) -> None:
+        """Add a sink after the others. With *first*, it also sees the messages that another sink keeps."""
+        self._sinks.insert(0 if first else len(self._sinks), sink)
         self.invalidate_routes()
 
     def invalidate_routes(self) -> None:

@@ -8,7 +8,9 @@ import pytest
 
 from broker import Config, HookBase, QuotaExceeded, system
 from broker.cli.main import main
-from broker.config import MessageLog
+from broker.config import MessageLog, Streams
+from broker.packet.message import Message
+from broker.queues.sink import StreamPublisher
 from tests.bridge.conftest import free_port, topic, wait_until
 from tests.end_to_end.process import ROOT
 from tests.support.tools import require_tool
@@ -228,3 +230,13 @@ def test_the_client_library_is_needed_only_with_a_bridge(tmp_path):
     assert subprocess.run(command, cwd=ROOT, capture_output=True).returncode == 0
     done = subprocess.run([*command, tmp_path / "broker.toml"], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 2 and ".[bridge]" in done.stderr
+
+
+def test_a_message_that_a_stream_delivers_itself_is_forwarded(site):
+    """Cable publishes in this way."""
+    port = site.mosquitto()
+    remote = site.client(port, "chat")
+    edge = site.bridged(port, topic("chat"), config={"streams": Streams(topics=("chat",))})
+    source = StreamPublisher("program", "", None)
+    edge.run(edge.broker._core.publishing.publish(source, Message("chat", b"hello", 1)))
+    assert remote.payloads(1) == [b"hello"]
