@@ -12,6 +12,7 @@ import pytest
 from broker.errors import QuotaExceeded
 from broker.mqtt.client import Client
 from broker.mqtt.output import FEED_COST_PER_ITERATION, MAX_GATED_ACKS, HeldAck
+from broker.packet.message import Message
 from broker.store.journal import RETRY_SECONDS
 from tests.store.make import Bench as Journaled
 from tests.support.peer import run_async
@@ -33,7 +34,7 @@ class Bench(Journaled, Sending):
         self.ends = ends  # as 3.x does: a refusal ends the connection
 
     def _refused(self, client: Client, data: bytes, about: Any, failure: Exception) -> bytes | None:
-        self.refusals.append((data, about))
+        self.refusals.append((data, about and about.topic_name))
         if self.ends:
             client.output.close()
             return None
@@ -207,7 +208,7 @@ async def test_what_is_stored_and_held_waits_for_both(held_first: bool) -> None:
 async def test_what_is_held_in_vain_is_refused_in_its_place(error: Exception | None) -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
-        bench.after(-1, PUBACK % 1, about=HeldAck(until, "one"))
+        bench.after(-1, PUBACK % 1, about=HeldAck(until, Message("one")))
         bench.after(0, PUBACK % 2)
         bench.after(-1, PUBREC % 3, about=HeldAck(until, None))
         if error is None:
@@ -223,8 +224,8 @@ async def test_what_is_held_in_vain_is_refused_in_its_place(error: Exception | N
 async def test_a_store_that_fails_refuses_what_is_held_no_more_than_once() -> None:
     async with running() as bench:
         until = asyncio.get_running_loop().create_future()
-        bench.after(-1, PUBACK % 1, about=HeldAck(until, "held alone"))
-        bench.after(bench.change(), PUBACK % 2, about=HeldAck(until, "held and stored"))
+        bench.after(-1, PUBACK % 1, about=HeldAck(until, Message("held alone")))
+        bench.after(bench.change(), PUBACK % 2, about=HeldAck(until, Message("held and stored")))
         await bench.fails()
         assert bench.refusals == [(PUBACK % 2, "held and stored")]
         assert await bench.sent() == b"", "what comes before is held still"
@@ -264,7 +265,7 @@ async def test_puback_and_pubrec_are_refused_in_their_place() -> None:
     """The order of acknowledgements is that of the messages [MQTT-4.6.0-2, MQTT-4.6.0-3]."""
     async with running() as bench:
         batch = bench.change()
-        bench.after(batch, PUBACK % 1, about="one")
+        bench.after(batch, PUBACK % 1, about=Message("one"))
         bench.after(0, PUBACK % 2)
         bench.after(batch, PUBREC % 3)
         bench.after(0, PUBREC % 4)
