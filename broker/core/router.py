@@ -37,6 +37,8 @@ class Router:
     ) -> None:
         self.tree = tree
         self.read_permissions = read_permissions
+        # Lets `route` use a cached route without testing for read permissions.
+        self._unrestricted_routes: dict[str, Route[Any]] = tree.routes if read_permissions is None else {}
         self.retained = retained
         self._hooks = hooks
         self._clock = clock
@@ -56,11 +58,11 @@ class Router:
         topic_name = message.topic_name
         if self.fan_outs and topic_name in self.fan_outs:
             self.fan_outs[topic_name].finish()
-        route = self.tree.routes.get(topic_name)
+        route = self._unrestricted_routes.get(topic_name)
         if route is None:
             route = self.tree.match(topic_name)
-        if self.read_permissions is not None:
-            route = route.permitted or self.read_permissions.restrict(route, topic_name)
+            if self.read_permissions is not None:
+                route = route.permitted or self.read_permissions.restrict(route, topic_name)
         if self._overflowed:
             self._overflowed.clear()
         has_hooks = self._has_delivery_hooks
