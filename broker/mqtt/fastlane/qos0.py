@@ -33,7 +33,10 @@ class Qos0Path:
         is_v5 = client.version is MQTT_5
         read = self._read
         allowed_topics = read.allowed_topics
-        routes = self._route_cache.qos_0[is_v5]
+        if allowed_topics is None:
+            routes = self._route_cache.qos_0[is_v5]
+        else:
+            routes = self._route_cache.permitted_qos0(allowed_topics)
         size = len(data)
         pass_number = self._pass_number
         collecting: list[Recipient] = []
@@ -68,10 +71,14 @@ class Qos0Path:
 
             topic = data[topic_start:topic_end]
             if topic != previous_topic:
-                if allowed_topics is not None and topic not in allowed_topics:
-                    read.unchecked_topic = topic
-                    break
-                entry = routes.get(topic) or self._route_cache.find_qos0(topic, is_v5)
+                entry = routes.get(topic)
+                if entry is None:
+                    if allowed_topics is None:
+                        entry = self._route_cache.find_qos0(topic, is_v5)
+                    elif topic in allowed_topics:
+                        entry = self._route_cache.find_permitted_qos0(topic, is_v5, allowed_topics)
+                    else:
+                        read.unchecked_topic = topic
                 if entry is None or read.work_left <= 0:
                     break
                 if isinstance(entry, Qos0Recipients):

@@ -65,6 +65,10 @@ class RouteCache:
         self._qos0_by_route: dict[tuple[Route[Any], bool, bool], Qos0Entry] = {}
         self._acked_by_route: dict[tuple[Route[Any], bool, int], AckedEntry] = {}
 
+        # By the id of a permission set. The value holds the set, so that its id cannot be reused.
+        self._permitted: dict[int, tuple[set[bytes], dict[bytes, Qos0Entry]]] = {}
+        self._permitted_count = 0
+
         self._recipients: dict[Session, Recipient] = {}
         self._no_recipients = Qos0Recipients((), False)
         # The keys of these two start with the QoS of the messages.
@@ -96,6 +100,8 @@ class RouteCache:
         self.retained = ({}, {})
         self._qos0_by_route.clear()
         self._acked_by_route.clear()
+        self._permitted.clear()
+        self._permitted_count = 0
         self._recipients.clear()
         self._recipient_lists.clear()
         self._first_list_of.clear()
@@ -121,6 +127,23 @@ class RouteCache:
             return None
         entry = self._match_qos0(self.decode_topic(topic), is_v5, False)
         self._store(table, topic, entry)
+        return entry
+
+    def permitted_qos0(self, allowed_topics: set[bytes]) -> dict[bytes, Qos0Entry]:
+        """Return the entries that `find_permitted_qos0` has found, which need no permission check."""
+        known = self._permitted.get(id(allowed_topics))
+        # A revoked set is emptied and never used again.
+        return known[1] if known is not None and allowed_topics else {}
+
+    def find_permitted_qos0(self, topic: bytes, is_v5: bool, allowed_topics: set[bytes]) -> Qos0Entry:
+        """Like `find_qos0`, for a topic that is in the publisher's *allowed_topics*."""
+        entry = self.find_qos0(topic, is_v5)
+        if entry is not None:
+            table = self._permitted.setdefault(id(allowed_topics), (allowed_topics, {}))[1]
+            if topic not in table:
+                table[topic] = entry
+                self._permitted_count += 1
+                self._limit_size(self._permitted_count)
         return entry
 
     def find_retained(self, topic: bytes, topic_name: str, is_v5: bool) -> Qos0Entry:
