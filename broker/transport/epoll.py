@@ -41,6 +41,9 @@ TURN: Final = 256  # connections that are looked at in one go; the next one begi
 # So many connections, or bytes, are read before anything is written, if so many are ready: who is read with
 # others is answered with them, in few writes. It must not be all: then the clients and we would take turns.
 ENOUGH, ENOUGH_BYTES = 64, CHUNK
+# Polling for replies pays with a few clients that wait for each other. With a crowd it only burns CPU.
+SAMPLED_WAKEUPS: Final = 64
+CROWD_CONNECTIONS: Final = 16  # distinct ones among those wake-ups
 
 Ready = Sequence[tuple[int, int]]  # descriptors and their events
 
@@ -64,6 +67,8 @@ class Poll:
         self.epoll = select.epoll()
         self._find: Callable[[], Ready] = partial(self.epoll.poll, 0, TURN)
         self.others_wait = False  # a task has something to do
+        self._wakers: list[int] = []  # the descriptors that caused the latest wake-ups
+        self._serves_crowd = False
         self._count = 0
         self._wanted = True
         loop.add_reader(self.epoll.fileno(), self._turn)
@@ -117,8 +122,17 @@ class Poll:
             self.epoll.close()
 
     def _turn(self) -> None:
-        """Read whoever is ready, and whoever is soon after, if that is to be expected; see Awake."""
-        awake, ready = self._one_turn.awake, self._find()
+        """Read the connections that are ready, then poll briefly if a reply is expected; see Awake."""
+        ready = self._find()
+        if ready:
+            self._wakers.append(ready[0][0])
+            if len(self._wakers) >= SAMPLED_WAKEUPS:
+                self._serves_crowd = len(set(self._wakers)) >= CROWD_CONNECTIONS
+                self._wakers.clear()
+        if self._serves_crowd:
+            self._serve(ready)
+            return
+        awake = self._one_turn.awake
         awake.woken()
         self.others_wait = False
         while ready:

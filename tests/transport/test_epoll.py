@@ -209,6 +209,22 @@ async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_a
         sock.close()
 
 
+@run
+async def test_polls_for_replies_from_a_few_clients_but_not_from_a_crowd() -> None:
+    async with serving(engine="epoll", turn=(turn := LoopIteration())) as server:
+        pairs = [await server.pair() for _ in range(20)]
+        for connection, _ in pairs:
+            connection.attach(Eager(connection, lambda connection, data: None))
+        for senders, should_poll in ((20, False), (2, True)):
+            for number in range(130):
+                turn.awake = awake = Wakeful(lambda: None)
+                pairs[number % senders][1].send(b"x")
+                await turns(10)
+            assert (not awake.before) == should_poll
+        for _, sock in pairs:
+            sock.close()
+
+
 @pytest.mark.parametrize("how", ["leaves", "serving", "nobody"])
 @run
 async def test_it_falls_asleep_at_once_where_a_task_has_something_to_do(how: str) -> None:
