@@ -4,7 +4,7 @@
 # make test          run the checks and the short tests of every feature, installing what they need
 # make test-full     run everything; docs/testing.md lists its parts
 # make constraints   pin the newest allowed versions in constraints.txt
-# make wheel         build a compiled wheel in dist/; see docs/compiled.md
+# make wheel         build a compiled wheel in dist/; see docs/performance.md
 # make clean         remove what the other targets created
 
 PYTHON ?= python3

@@ -1,4 +1,4 @@
-"""Re-export of Client. This module's `__file__` shows whether the build is compiled (docs/compiled.md)."""
+"""Re-exports Client. The module's `__file__` shows whether the build is compiled (docs/performance.md)."""
 
 from broker.mqtt.client import Client
 
