@@ -309,7 +309,7 @@ class PublishPipeline:
         self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks
     ) -> Receipt | Awaitable[Receipt]:
         changes = self._journal.change_count
-        if sinks and message.retain:
+        if sinks and message.retain and source.origin != "program":
             message = _apply_retain_policy(sinks, message)
         origin = source.origin
         if origin != "client" and origin != "program":
