@@ -10,10 +10,11 @@ from broker.bridge.context import BridgeContext
 from broker.config.bridge import Bridge, RemoteAddress
 from broker.errors import ConfigError, ReasonCode
 from broker.packet.message import Message
-from broker.packet.packets import NO_PROPERTIES, Properties
+from broker.packet.wire import read_binary, read_varint
+from broker.session.session import NEVER_EXPIRES_INTERVAL
 
 try:
-    from paho.mqtt.client import Client, MQTTMessage, MQTTv5, MQTTv311, error_string
+    from paho.mqtt.client import Client, MQTTv5, MQTTv311, error_string
     from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
     from paho.mqtt.packettypes import PacketTypes
     from paho.mqtt.properties import Properties as PahoProperties
@@ -23,8 +24,8 @@ except ImportError:
         "bridges need paho-mqtt 2: pip install '.[bridge]' in pybroker's source folder"
     ) from None
 
-NEVER_EXPIRES = 0xFFFFFFFF
 RECEIVE_MAXIMUM = 1000
+QOS_BITS = 0b0110
 FORWARDED_PROPERTIES = {
     "payload_format_indicator": "PayloadFormatIndicator",
     "message_expiry_interval": "MessageExpiryInterval",
@@ -70,6 +71,7 @@ class BridgeClient(Client):
         )
         self._context = context
         self._address = address
+        self.property_blocks: dict[int, bytes] = {}  # by Packet Identifier, until `on_message` takes them
         self.max_inflight_messages_set(0)
         if address.websocket_path:
             self.ws_set_options(address.websocket_path)
@@ -88,7 +90,7 @@ class BridgeClient(Client):
         options: dict[str, Any] = {}
         if self._context.is_v5:
             properties = _new_properties(PacketTypes.CONNECT)
-            properties.SessionExpiryInterval = 0 if settings.clean_start else NEVER_EXPIRES
+            properties.SessionExpiryInterval = 0 if settings.clean_start else NEVER_EXPIRES_INTERVAL
             properties.ReceiveMaximum = RECEIVE_MAXIMUM
             options = {"clean_start": settings.clean_start, "properties": properties}
         self.connect(self._address.host, self._address.port, settings.keep_alive, **options)
@@ -124,6 +126,20 @@ class BridgeClient(Client):
         if result or self.socket() is None:
             raise ConnectionError(error_string(result).rstrip(".").lower())
 
+    def _handle_publish(self) -> MQTTErrorCode:
+        # The Receiver decodes the properties. paho ends the connection over valid text such as U+FEFF, so
+        # the remote broker would repeat that message for ever.
+        if self._context.is_v5:
+            body = bytes(self._in_packet["packet"])
+            _, topic_end = read_binary(body, 0)
+            has_packet_id = self._in_packet["command"] & QOS_BITS
+            start = topic_end + (2 if has_packet_id else 0)
+            length, block_start = read_varint(body, start)
+            end = block_start + length
+            self.property_blocks[int.from_bytes(body[topic_end:start])] = body[block_start:end]
+            self._in_packet["packet"] = bytearray(body[:start] + b"\0" + body[end:])
+        return super()._handle_publish()
+
     def _handle_pubackcomp(self, cmd: Literal["PUBACK", "PUBCOMP"]) -> MQTTErrorCode:
         # mosquitto's message_size_limit answers with 0x95, which is not a PUBACK code. paho would raise an
         # error on every attempt, and the message would block the backlog.
@@ -136,13 +152,3 @@ class BridgeClient(Client):
 def _new_properties(packet_type: int) -> Any:
     constructor: Any = PahoProperties  # its attributes are dynamic
     return constructor(packet_type)
-
-
-def to_message(received: MQTTMessage) -> Message:
-    properties: Properties = {
-        name: getattr(received.properties, paho_name)
-        for name, paho_name in FORWARDED_PROPERTIES.items()
-        if hasattr(received.properties, paho_name)
-    }
-    payload = bytes(received.payload)
-    return Message(received.topic, payload, received.qos, bool(received.retain), properties or NO_PROPERTIES)

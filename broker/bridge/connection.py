@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from broker.bridge.client import BridgeClient, to_message
+from broker.bridge.client import BridgeClient
 from broker.bridge.context import BridgeContext
 from broker.config.bridge import RemoteAddress
 from broker.packet.message import Message
@@ -41,7 +41,12 @@ class RemoteSession(NamedTuple):
 
 class Received(NamedTuple):
     packet_id: int
-    message: Message
+    message: Message  # without properties
+    property_block: bytes  # not validated yet
+
+    @property
+    def size(self) -> int:
+        return self.message.size + len(self.property_block) + MESSAGE_OVERHEAD_BYTES
 
 
 class Connection:
@@ -193,7 +198,7 @@ class Connection:
                 self._loop.call_soon_threadsafe(_call_all, events)
 
     def _acknowledge(self, received: Received) -> None:
-        self._unprocessed_bytes -= received.message.size + MESSAGE_OVERHEAD_BYTES
+        self._unprocessed_bytes -= received.size
         self._client.ack(received.packet_id, received.message.qos)
 
     def _on_connect(self, client: object, userdata: object, flags: Any, reason: Any, properties: Any) -> None:
@@ -221,9 +226,10 @@ class Connection:
             self._events.append(partial(_resolve, answer, reason))
 
     def _on_message(self, client: object, userdata: object, packet: Any) -> None:
-        message = to_message(packet)
-        self._unprocessed_bytes += message.size + MESSAGE_OVERHEAD_BYTES
-        self._events.append(partial(self._inbox.put_nowait, Received(packet.mid, message)))
+        message = Message(packet.topic, bytes(packet.payload), packet.qos, bool(packet.retain))
+        received = Received(packet.mid, message, self._client.property_blocks.pop(packet.mid, b""))
+        self._unprocessed_bytes += received.size
+        self._events.append(partial(self._inbox.put_nowait, received))
 
 
 def _resolve(future: asyncio.Future[Any], result: object) -> None:

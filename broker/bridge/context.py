@@ -47,6 +47,7 @@ class BridgeContext:
         self.core = core
         self.settings = settings
         self.is_v5 = settings.version != "3.1.1"
+        self.is_strict = core.config.protocol.disallowed_code_points == "reject"
         self.remote_client_id = settings.client_id or f"{socket.gethostname()}.{settings.name}"
         info = ClientInfo(
             client_id=f"$bridge/{settings.name}",

@@ -29,6 +29,7 @@ class Link:
         self._core = core
         self._settings = settings
         self._context = BridgeContext(core, settings)
+        core.access.reserved_client_ids.add(self._context.source.client_id)
         self._connections = 0
         self._note_key = f"bridge/{settings.name}"
         self.backlog = Backlog(self._context, logs)

@@ -20,6 +20,8 @@ from broker.errors import (
 from broker.hook.base import Hold
 from broker.hook.validation import future_error
 from broker.packet.message import Message
+from broker.packet.properties import Place, read_block, travelling
+from broker.packet.wire import decode_text
 from broker.store.journal import FutureWaiter
 from broker.topic.name import check_topic_name
 
@@ -53,7 +55,7 @@ class Receiver:
         refusal = None
         try:
             for received in pending:
-                submitted.append(await self._submit(received.message))
+                submitted.append(await self._submit(received))
         except MqttError as error:
             refusal = error
         failure: BaseException | None = None
@@ -68,11 +70,14 @@ class Receiver:
                 self._context.received += 1
         return failure or refusal
 
-    async def _submit(self, remote: Message) -> Submitted:
+    async def _submit(self, received: Received) -> Submitted:
         """Route or drop one message. Raise MqttError if it should be tried again."""
         context = self._context
+        remote = received.message
         try:
-            message = self._local_message(remote)
+            decode_text(remote.topic_name.encode(), context.is_strict)
+            properties = travelling(read_block(received.property_block, Place.PUBLISH, context.is_strict))
+            message = self._local_message(remote.with_(properties=properties))
             if message is None:
                 return Submitted([])
             context.core.flush_pending()

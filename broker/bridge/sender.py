@@ -10,13 +10,13 @@ from typing import Any
 from broker.bridge.backlog import RETAIN, Backlog
 from broker.bridge.connection import Connection, RemoteSession
 from broker.bridge.context import BridgeContext
-from broker.errors import ReasonCode
+from broker.errors import MqttError, PacketTooLarge, ReasonCode
 from broker.log_limiter import quote
 from broker.logs import Reader, Record
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES
-from broker.packet.properties import Place, property_block
-from broker.packet.wire import varint_bytes
+from broker.packet.properties import Place, property_block, read_block
+from broker.packet.wire import decode_text, varint_bytes
 
 PERMANENT_REFUSALS = {
     ReasonCode.NOT_AUTHORIZED: "not authorized",
@@ -100,16 +100,24 @@ class Sender:
         retain = stored.client_id == RETAIN and context.settings.retain and self._session.retain_available
         qos = min(stored.qos, self._session.maximum_qos)
         message = Message(stored.topic_name, stored.payload, qos, retain, properties)
-        if not self._fits(message):
-            context.warn("size", f"packets over {self._maximum_packet_size} bytes are too large to send")
+        try:
+            self._check_sendable(message)
+        except MqttError as error:
+            context.warn("invalid", f"cannot send a message on {quote(message.topic_name)}: {error}")
             context.drop(stored, "bridge_refused")
             return None
         return self._connection.publish(message)
 
-    def _fits(self, message: Message) -> bool:
-        size = 2 + len(message.topic_name.encode()) + (2 if message.qos else 0) + len(message.payload)
-        if self._context.is_v5:
-            length = len(property_block(message.properties, Place.PUBLISH))
-            size += len(varint_bytes(length)) + length
+    def _check_sendable(self, message: Message) -> None:
+        """Raise MqttError if the remote broker would disconnect, which would block the backlog."""
+        context = self._context
+        topic = message.topic_name.encode()
+        decode_text(topic, context.is_strict)  # only the text of MQTT clients has been checked before
+        size = 2 + len(topic) + (2 if message.qos else 0) + len(message.payload)
+        if context.is_v5:
+            block = property_block(message.properties, Place.PUBLISH)
+            read_block(block, Place.PUBLISH, context.is_strict)
+            size += len(varint_bytes(len(block))) + len(block)
         header_size = 1 + ceil(size.bit_length() / 7)
-        return header_size + size <= self._maximum_packet_size
+        if header_size + size > self._maximum_packet_size:
+            raise PacketTooLarge(f"packets over {self._maximum_packet_size} bytes are too large")

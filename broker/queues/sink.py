@@ -134,9 +134,11 @@ class LogSink(TopicSink):
                 if not is_trusted and source.client_id not in policy.publishers:
                     raise refusal(NotAuthorized, f"this client may not publish to {name}")
         # In the other cases nothing happens before `write`, which makes the same checks.
-        if (message.qos == 2 or message.retain or self._core.hooks.has_on_taken) and not _is_best_effort(
-            message
-        ):
+        core = self._core
+        has_earlier_step = (
+            message.qos == 2 or message.retain or core.hooks.has_on_taken or core.config.bridges
+        )
+        if has_earlier_step and not _is_best_effort(message):
             self._logs.check_append(names, _stored_form(message, names), _expected_index(source, message))
 
     def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:

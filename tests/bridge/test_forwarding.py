@@ -12,6 +12,8 @@ from broker.config import MessageLog, Streams
 from broker.packet.message import Message
 from broker.queues.sink import StreamPublisher
 from tests.bridge.conftest import free_port, topic, wait_until
+from tests.end_to_end.mosquitto import READY, Subscriber
+from tests.end_to_end.paho import Paho
 from tests.end_to_end.process import ROOT
 from tests.support.tools import require_tool
 
@@ -217,7 +219,8 @@ VALID = '[[bridges]]\nname = "a"\naddress = "tls://127.0.0.1"\n[[bridges.topics]
         (VALID.replace('"a"', '"a"\nca = "ca.pem"').replace("tls:", "tcp:"), "must be a tls://"),
     ],
 )
-def test_invalid_settings(tmp_path, capsys, text, error):
+def test_invalid_settings(tmp_path, capsys, monkeypatch, text, error):
+    monkeypatch.setattr("broker.cli.log_format.configure", lambda level, form: None)
     (tmp_path / "broker.toml").write_text(text)
     assert main(["check", str(tmp_path / "broker.toml"), "--set", "store.path=:memory:"]) == 2
     message = capsys.readouterr().err
@@ -240,3 +243,55 @@ def test_a_message_that_a_stream_delivers_itself_is_forwarded(site):
     source = StreamPublisher("program", "", None)
     edge.run(edge.broker._core.publishing.publish(source, Message("chat", b"hello", 1)))
     assert remote.payloads(1) == [b"hello"]
+
+
+@versions
+def test_control_characters_do_not_block_the_backlog(site, version):
+    """mosquitto disconnects a client that sends them."""
+    port = site.mosquitto()
+    remote = site.client(port, "#")
+    drops = Drops()
+    edge = site.bridged(port, topic("#"), hooks=[drops], version=version)
+    for number in range(5):
+        edge.publish("sensor\r\n", "bad", qos=1)
+        edge.publish("sensor", str(number), qos=1)
+    assert remote.payloads(5) == [b"0", b"1", b"2", b"3", b"4"]
+    assert drops.reasons == ["bridge_refused"] * 5
+
+
+def test_a_byte_order_mark_in_a_property_comes_in(site):
+    port = site.mosquitto()
+    edge = site.bridged(port, topic("t", "in"))
+    site.wait_for_log("1 t")
+    edge.publish(READY, "yes", retain=True)
+    with Subscriber(["-h", "127.0.0.1", "-p", str(edge.port())], "-V", "5", "-t", "t") as local:
+        site.client(port).publish("t", "x", 1, UserProperty=("column", "\ufeffid"))
+        assert local.take()[0]["properties"]["user-properties"]["column"] == "\ufeffid"
+
+
+def test_a_message_that_a_queue_refuses_is_not_forwarded(site):
+    port = site.mosquitto()
+    remote = site.client(port, "#")
+    local = site.client(site.bridged(port, topic("jobs", local_prefix="$queue/")).port())
+    assert local.publish("$queue/jobs", "refused", 1, UserProperty=("expect", "7")) == 0x83
+    assert local.publish("$queue/jobs", "stored", 1) == 0
+    assert remote.payloads(1) == [b"stored"]
+
+
+def test_no_client_can_use_the_client_id_of_a_bridge(site):
+    edge = site.bridged(site.mosquitto(), topic("t"))
+    client = Paho("$bridge/up")
+    site.stack.callback(client.close)
+    assert client.connect("127.0.0.1", edge.port()).reason == 0x85
+
+
+def test_an_invalid_property_does_not_block_incoming_messages(site):
+    port = site.mosquitto()
+    drops = Drops()
+    edge = site.bridged(port, topic("t", "in"), hooks=[drops])
+    site.wait_for_log("1 t")
+    local, remote = site.client(edge.port(), "t"), site.client(port)
+    remote.publish("t", "bad", 1, ResponseTopic="replies/#")  # mosquitto 2.0 passes this on
+    remote.publish("t", "good", 1)
+    assert local.payloads(1) == [b"good"]
+    assert drops.reasons == ["refused"]
