@@ -12,11 +12,15 @@ from urllib.parse import urlsplit
 
 from broker import Broker, Config
 from broker.auth import Authenticator
-from broker.cli.banner import is_local
-from broker.config import CONFIG_VARIABLE, ListenerSettings, every_setting
+from broker.cable.protocol import BROADCASTER
+from broker.cli.banner import cable_logins, is_local
+from broker.config import CONFIG_VARIABLE, Bridge, ListenerSettings, every_setting
+from broker.config.bridge import parse_remote_address
 from broker.config.file import read_text
 from broker.core.listener_policy import ListenerPolicy
+from broker.errors import MqttError
 from broker.listeners import Listeners
+from broker.log_limiter import quote
 from broker.transport.listen import Address, parse_address
 
 log = logging.getLogger("broker")
@@ -40,10 +44,25 @@ def describe_permissions(broker: Broker) -> list[str]:
     return ["permissions on every listener:", *(f"  {line}" for line in lines)]
 
 
+def describe_bridges(config: Config) -> Iterator[str]:
+    """Yield the topics that each bridge forwards. Its URL is not shown, because it may contain a token."""
+    for bridge in config.bridges:
+        hosts = (str(parse_remote_address(url)) for url in (bridge.address, *bridge.fallback_addresses))
+        yield f"bridge {bridge.name} to {' or '.join(hosts)}, exempt from access rules:"
+        for topic in bridge.topics:
+            local = quote(topic.local_prefix + topic.filter)
+            remote = quote(topic.remote_prefix + topic.filter)
+            if topic.direction != "in":
+                yield f"  sends {local} as {remote}"
+            if topic.direction != "out":
+                yield f"  receives {remote} as {local}"
+
+
 def log_warnings(broker: Broker, config_file: str | None) -> None:
     """Log each setting and file that gives more access than its operator probably intends."""
     listeners = broker.config.listener_settings
     warnings = [text for each in listeners for text in _listener_warnings(broker, each)]
+    warnings += [text for each in broker.config.bridges for text in _bridge_warnings(broker, each)]
     warnings += _user_warnings(broker)
     path = os.path.expanduser(config_file or os.environ.get(CONFIG_VARIABLE, ""))
     if _others_may(path, stat.S_IROTH) and _has_secret(read_text(path), broker.config):
@@ -67,12 +86,28 @@ def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[s
         yield "auth.http.url sends passwords to another machine without encryption; use https://"
     if proxy.enabled and any(network.endswith("/0") for network in proxy.networks):
         yield "proxy.networks includes every address, so any client can forge its own"
-    for path in (auth.password_file, tls.key or tls.certificate):
-        if _others_may(path, stat.S_IROTH):
-            yield f"every user of this machine can read {path}; run chmod o= on it"
+    yield from _readable_secrets(auth.password_file, tls.key or tls.certificate)
     for path in (auth.password_file, auth.jwt.key_file, tls.client_ca, tls.crl, broker.config.acl.file):
         if _others_may(path, stat.S_IWOTH):
             yield f"every user of this machine can change {path}; run chmod o-w on it"
+
+
+def _bridge_warnings(broker: Broker, bridge: Bridge) -> Iterator[str]:
+    yield from _readable_secrets(bridge.key or bridge.certificate)
+    for address in map(parse_remote_address, (bridge.address, *bridge.fallback_addresses)):
+        if bridge.password and not (address.uses_tls or is_local(Address(scheme="tcp", host=address.host))):
+            yield f"bridge {bridge.name} sends its password to {address} without encryption; use tls://"
+    for local in (each.local_prefix + each.filter for each in bridge.topics if each.direction != "out"):
+        try:
+            broker._core.publishing.check_topic(local.replace("+", "x").replace("#", "x"))
+        except MqttError as refusal:
+            yield f"bridge {bridge.name} drops the messages that it receives for {quote(local)}: {refusal}"
+
+
+def _readable_secrets(*paths: str) -> Iterator[str]:
+    for path in paths:
+        if _others_may(path, stat.S_IROTH):
+            yield f"every user of this machine can read {path}; run chmod o= on it"
 
 
 def _user_warnings(broker: Broker) -> Iterator[str]:
@@ -91,8 +126,9 @@ def _user_warnings(broker: Broker) -> Iterator[str]:
         each.auth.jwt.enabled or each.auth.http.url or each.tls.user_name != "connect"
         for each in broker.config.listener_settings
     )
+    knows_all_users = users and not (has_other_users or cable_logins(broker.config))
     for part in _parts_with(broker, "access_warnings"):
-        yield from part.access_warnings(None if has_other_users or not users else users)
+        yield from part.access_warnings(users | {BROADCASTER} if knows_all_users else None)
 
 
 def _has_secret(text: str, config: Config) -> bool:
@@ -100,6 +136,9 @@ def _has_secret(text: str, config: Config) -> bool:
     secrets = [attrgetter(key)(config) for key in keys]
     for each in config.listener_settings:
         secrets += [each.auth.jwt.secret, each.auth.http.authorization]
+    secrets += [bridge.password for bridge in config.bridges]
+    if "@" in config.cable.redis_url:
+        secrets.append(config.cable.redis_url)
     return any(secret and str(secret) in text for secret in secrets)
 
 

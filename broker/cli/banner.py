@@ -82,7 +82,16 @@ def describe_front_ends(urls: Sequence[str], config: Config) -> list[str]:
     if config.channels.enabled:
         paths.append(("channels", config.channels.path))
     addresses = [address for address in map(parse_address, urls) if address.websocket]
-    return [f"{name} at {replace(address, path=path)}" for address in addresses for name, path in paths]
+    lines = [f"{name} at {replace(address, path=path)}" for address in addresses for name, path in paths]
+    if logins := cable_logins(config):
+        lines.append(f"cable clients log in through {' or '.join(logins)} instead, from any address")
+    return lines
+
+
+def cable_logins(config: Config) -> list[str]:
+    """Return the settings that replace the listeners' login rules for cable clients."""
+    cable = config.cable
+    return [f"cable.{name}" for name in ("jwt_secret", "rpc_url") if cable.enabled and getattr(cable, name)]
 
 
 def describe_http(url: str, config: Config) -> str:

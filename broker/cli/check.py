@@ -16,7 +16,7 @@ import argparse
 import asyncio
 import os
 
-from broker.cli.audit import describe_permissions, log_warnings
+from broker.cli.audit import describe_bridges, describe_permissions, log_warnings
 from broker.cli.banner import describe_front_ends, describe_http, describe_listener, describe_store
 from broker.cli.options import add_config_options, default_store_path, load_config
 from broker.cli.preflight import check_environment
@@ -46,12 +46,14 @@ def run(args: argparse.Namespace) -> int:
         print("would listen on", describe_listener(settings.address, broker, settings))
     for line in (*describe_front_ends(config.addresses, config), *describe_permissions(broker)):
         print(line)
+    for line in describe_bridges(config):
+        print(line)
     if config.http.listen:
         print(describe_http(config.http.listen, config))
     print(describe_store(config))
     for key, value in changed_settings(config).items():
         setting = every_setting()[key]
-        if key == "listeners" or (key == "store.path" and value == default_store_path()):
+        if key in ("listeners", "bridges") or (key == "store.path" and value == default_store_path()):
             continue
         if setting.resolver is PATH and isinstance(value, str) and value not in ("", IN_MEMORY):
             value = os.path.abspath(value)

@@ -54,7 +54,6 @@ def run(args: argparse.Namespace) -> int:
     gc.freeze()  # modules stay for good, and scanning them would lengthen every full collection
     gc.set_threshold(GC_THRESHOLD_OBJECTS)
     system.grow_descriptor_table()
-    gc.freeze()  # a full collection would otherwise pause all clients to scan the imported modules
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         runner.run(_serve(config, args.config))
     return 0

@@ -14,6 +14,9 @@ from broker.auth.password_file import read_passwords
 from tests.auth.support import PASSWORDS, entry, write_users
 
 SECRET = "hunter2" * 5
+BRIDGE = '[[bridges]]\nname = "up"\naddress = "wss://127.0.0.1/?token=hunter2"\ntopics = [{filter = "a"}]\n'
+BRIDGE_LOGIN = 'user_name = "u"\npassword = "hunter2"'
+CABLE = 'listen = "ws://127.0.0.1:0"\ncable.enabled = true\n'
 
 
 @pytest.fixture
@@ -94,6 +97,13 @@ def test_concurrent_edits_all_apply():
         ('tls.certificate = "server.pem"', "warning", "server.pem; run chmod"),
         (f'auth.jwt.secret = "{SECRET}"', "warning", "can read the secrets in b.toml"),
         (f'[[listeners]]\naddress = 0\nauth.jwt.secret = "{SECRET}"', "warning", "with a valid token"),
+        (BRIDGE, "fine", "bridge up to 127.0.0.1:443, exempt from access rules:\n  sends 'a' as 'a'"),
+        (BRIDGE + BRIDGE_LOGIN, "warning", "can read the secrets in b.toml"),
+        (BRIDGE + 'certificate = "server.pem"', "warning", "server.pem; run chmod"),
+        (BRIDGE.replace("wss://127.0.0.1", "ws://0.0.0.0") + BRIDGE_LOGIN, "warning", "sends its password"),
+        (BRIDGE.replace('"a"', '"$aws/#", direction = "in"'), "warning", "protocol.dollar_topics"),
+        (CABLE + f'cable.jwt_secret = "{SECRET}"', "warning", "log in through cable.jwt_secret instead"),
+        ('cable.redis_url = "redis://:hunter2@127.0.0.1"', "warning", "can read the secrets in b.toml"),
         ('auth.jwt.secret = "hunter2"', "error", "at least 32 bytes"),
         ('auth.http.url = "http://u:hunter2@localhost/"', "error", "without a user name"),
         ('auth.password_file = "missing"', "error", "missing: cannot be read"),
@@ -106,7 +116,7 @@ def test_concurrent_edits_all_apply():
 )
 def test_check(run, settings, kind, text):
     Path("b.toml").write_text(settings)
-    Path("rules").write_text("user ann\ntopic read a/#\nuser bob\ntopic b\n")
+    Path("rules").write_text("user ann\ntopic read a/#\nuser bob\ntopic b\nuser $broadcast\ntopic c\n")
     trustme.CA().issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path("server.pem")
     for name in ("b.toml", "rules", "server.pem"):
         os.chmod(name, 0o644)
