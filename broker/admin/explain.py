@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple, get_args
 from broker.admin.drops import DropHistory, drop_causes
 from broker.admin.openapi import STRING, array, record
 from broker.admin.routing import API, Field, Json, route
+from broker.config.queues import parse_rule
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.log_limiter import quote
@@ -66,6 +67,7 @@ class Explainer:
         self._core = core
         self._queues = queues
         self._history = history
+        self._rules = [parse_rule(rule) for rule in core.config.queues.rules]
         self._causes = drop_causes(core.config)
 
     @route(
@@ -105,6 +107,10 @@ class Explainer:
         matching = [each for each in session.subscriptions.values() if self._selects(each, topic_name)]
         yield from _describe_matches(matching) if matching else [_no_match(session, topic_name)]
         yield from self._check_permission(session, topic_name)
+        sources = {self._log_name(each) or topic_name for each in matching}
+        if not any(self._core.router.may_receive(session, each) for each in sources):
+            for queue in sorted(sources - {topic_name}):  # queues.rules copies the topic into these
+                yield from self._check_permission(session, queue)
         qos = min(qos, max((each.qos for each in matching), default=qos))
         if any(map(self._log_name, matching)):
             yield from _check_log_reader(session)
@@ -126,7 +132,10 @@ class Explainer:
             return ""
 
     def _selects(self, subscription: Subscription, topic_name: str) -> bool:
-        return match(self._log_name(subscription) or split_share(subscription.topic_filter)[1], topic_name)
+        log_name = self._log_name(subscription)
+        if any(log_name == QUEUE + queue and match(each, topic_name) for each, queue in self._rules):
+            return True
+        return match(log_name or split_share(subscription.topic_filter)[1], topic_name)
 
     def _check_permission(self, session: Session, topic_name: str) -> Iterator[Finding]:
         core = self._core
@@ -137,7 +146,7 @@ class Explainer:
                 place = "before the first user" if session.user_name is None else f"under {user}"
                 rule = quote(f"topic read {topic_name}")
                 advice = f"In {acl_file}, add {rule} {place}, remove any matching deny rule, and reload."
-            text = f"The access rules do not let this client ({user}) read the topic."
+            text = f"The access rules do not let this client ({user}) read {quote(topic_name)}."
             yield Finding("problem", "not_authorized", text, advice)
         elif not core.hooks.can_read(session.client_id, topic_name):
             text = "A can_read hook denies the client this topic."

@@ -14,6 +14,7 @@ from broker.admin.routing import API, Field, Json, not_found, route
 from broker.core.state import Core
 from broker.errors import ReasonCode
 from broker.packet.message import Message, as_message
+from broker.packet.wire import decode_text
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, check_topic_name
 from broker.transport.http11 import HttpError
@@ -97,6 +98,7 @@ class MessageRoutes:
         """Publish a message. Access rules do not apply."""
         check_topic_name(topic)
         self._core.publishing.check_topic(topic)
+        decode_text(topic.encode(), self._core.config.protocol.disallowed_code_points == "reject")
         data = payload.encode()
         if encoding == "base64":
             try:

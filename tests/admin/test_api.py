@@ -207,6 +207,7 @@ BAD_REQUESTS = [
     ("POST", "publish", {"topic": "a", "payload": {}}, 400, "payload must be a string"),
     ("POST", "publish", {"topic": "a", "payload": "ü", "encoding": "base64"}, 400, "base64"),
     ("POST", "publish", {"topic": "$SYS/broker/uptime"}, 400, "reserved"),
+    ("POST", "publish", {"topic": "a\n"}, 400, "control character"),
 ]
 
 

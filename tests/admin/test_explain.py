@@ -29,11 +29,13 @@ class HideSecrets(HookBase):
         ("a", {"maximum_packet_size": 208}, "a", "no", ["packet_too_large"]),
         ("$share/g/a", {}, "a", "yes", ["shared"]),
         ("$stream/@earliest/a", {}, "a", "yes", []),
+        ("$queue/jobs", {}, "shop/1", "yes", []),
+        ("$queue/other", {}, "shop/1", "no", ["no_matching_filter"]),
         ("$queue/jobs", {"offline": True}, "$queue/jobs", "later", ["offline"]),
     ],
 )
 def test_verdict_predicts_the_delivery(start, topic_filter, options, topic, verdict, codes):
-    site = start(hooks=[HideSecrets()])
+    site = start("queues.rules=shop/+=jobs", hooks=[HideSecrets()])
     peer = site.connect("c", topic_filter, **options)
     actual, findings = explain(site, topic, size=200)
     assert (actual, list(findings)) == (verdict, codes)
