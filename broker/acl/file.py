@@ -12,8 +12,7 @@ from broker.topic.name import check_topic_filter
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 ACCESS_WORDS = ("read", "write", "readwrite", "deny")
-LINE_END = re.compile(r"\r?\n|\r")
-BLANKS = " \t\v\f"  # other white space can be part of a name or a topic
+BLANKS = " \t\r\v\f"  # other white space can be part of a name or a topic
 SEPARATOR = re.compile(r"[ \t]+")
 NOT_TEXT = re.compile("[\0\udc80-\udcff]")
 TRAILING_COMMENT = re.compile(r"[ \t]#")
@@ -23,7 +22,9 @@ def read_rules(path: str) -> list[Rule]:
     """Return the rules in a file. Raise ConfigError, naming the file and the line."""
     rules = []
     user_name = None
-    for number, raw_line in enumerate(LINE_END.split(_read_text(path)), 1):
+    text = _read_text(path)
+    line_end = "\n" if "\n" in text else "\r"  # as in mosquitto, a stray CR does not end a comment
+    for number, raw_line in enumerate(text.split(line_end), 1):
         line = raw_line.removeprefix("\ufeff").strip(BLANKS)  # joined files have a BOM in the middle
         if not line or line.startswith("#"):
             continue

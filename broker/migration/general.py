@@ -13,8 +13,8 @@ from broker.errors import ConfigError
 from broker.migration.parser import MosquittoConfig
 from broker.migration.scope import Scope, Table
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
+from broker.session.session import NEVER_EXPIRES_INTERVAL
 
-NEVER_EXPIRES = 0xFFFFFFFF
 HEADER_ALLOWANCE_BYTES = 1 << 17  # for the topic and the properties
 SECONDS_PER_UNIT = {"h": 3600, "d": DAY, "w": 7 * DAY, "m": 30 * DAY, "y": 365 * DAY}
 
@@ -101,9 +101,9 @@ def _session_expiry(general: Scope) -> int:
     directive = general.last("persistent_client_expiration")
     if directive is not None:
         if found := re.fullmatch(r"([1-9][0-9]{0,9})([hdwmy])", directive.word):
-            return min(int(found[1]) * SECONDS_PER_UNIT[found[2]], NEVER_EXPIRES)
+            return min(int(found[1]) * SECONDS_PER_UNIT[found[2]], NEVER_EXPIRES_INTERVAL)
         general.report.add("error", directive, "expected a number followed by h, d, w, m or y")
-    return NEVER_EXPIRES
+    return NEVER_EXPIRES_INTERVAL
 
 
 def _store_path(general: Scope) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from broker.acl.file import read_rules
 from broker.auth.password_file import read_passwords
 from broker.errors import ConfigError
+from broker.migration.directives import explain
 from broker.migration.parser import MosquittoConfig
 from broker.migration.scope import Scope, Table, without_empty
 
@@ -20,6 +21,11 @@ def translate_listeners(config: MosquittoConfig) -> Table:
     scopes = dict.fromkeys(map(config.security_of, config.listeners))
     passwords = {scope: _checked_file(scope, "password_file", read_passwords) for scope in scopes}
     acl = {"file": _shared_acl({scope: _checked_file(scope, "acl_file", read_rules) for scope in scopes})}
+    if "check_retain_source" not in config.general.directives:  # mosquitto's default is true
+        level, text = explain("check_retain_source")
+        for scope in scopes:
+            if scope.text("acl_file"):
+                scope.say(level, "acl_file", f"{text}, as with check_retain_source false")
     tables = []
     for listener in config.listeners:
         security = config.security_of(listener)

@@ -108,3 +108,10 @@ def test_summary_of_a_large_file_is_short(tmp_path):
     assert lines[:2] == ["every client: readwrite 'b/%c'", "user 'u0': read 'a/0'"]
     assert lines[20] == "and 81 more users"
     assert acl.access_warnings(None) == []
+
+
+def test_stray_carriage_return_does_not_end_a_comment(tmp_path):
+    (tmp_path / "acl").write_bytes(b"# disabled:\rtopic secret\ntopic public\r\n")
+    acl = AclFile(tmp_path / "acl")
+    assert acl.user_may_receive(None, "c", "public")
+    assert not acl.user_may_receive(None, "c", "secret")

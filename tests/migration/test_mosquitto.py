@@ -41,6 +41,7 @@ def test_container(convert):
     assert config.store.path == "/mosquitto/data/pybroker.db"
     assert config.limits.maximum_queued_messages == config.limits.maximum_payload_size == 0
     assert "container.conf:3: note: log_dest" in report
+    assert "warning: acl_file: retained messages stay" in report
 
 
 def test_debian(convert, tmp_path):
