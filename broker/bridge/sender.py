@@ -10,6 +10,7 @@ from typing import Any
 from broker.bridge.backlog import RETAIN, Backlog
 from broker.bridge.connection import Connection, RemoteSession
 from broker.bridge.context import BridgeContext
+from broker.config import Limits
 from broker.errors import MqttError, PacketTooLarge, ReasonCode
 from broker.log_limiter import quote
 from broker.logs import Reader, Record
@@ -37,6 +38,9 @@ class Sender:
         self._connection = connection
         self._session = session
         self._maximum_packet_size = min(context.settings.maximum_packet_size, session.maximum_packet_size)
+        # The loop mark can take a message over the limit, at which another pybroker disconnects.
+        own_limit = context.core.config.limits.maximum_user_properties
+        self._maximum_user_properties = max(own_limit, Limits().maximum_user_properties)
         self.caught_up = asyncio.Event()  # the messages from before this connection have been sent
 
     async def run(self) -> None:
@@ -117,6 +121,8 @@ class Sender:
         if context.is_v5:
             block = property_block(message.properties, Place.PUBLISH)
             read_block(block, Place.PUBLISH, context.is_strict)
+            if len(message.properties.get("user_property", ())) > self._maximum_user_properties:
+                raise PacketTooLarge("too many User Properties (limits.maximum_user_properties)")
             size += len(varint_bytes(len(block))) + len(block)
         header_size = 1 + ceil(size.bit_length() / 7)
         if header_size + size > self._maximum_packet_size:

@@ -295,3 +295,12 @@ def test_an_invalid_property_does_not_block_incoming_messages(site):
     remote.publish("t", "good", 1)
     assert local.payloads(1) == [b"good"]
     assert drops.reasons == ["refused"]
+
+
+def test_a_message_without_room_for_the_loop_mark_does_not_block_the_rest(site):
+    hub = site.serve(Config(listen=("tcp://127.0.0.1:0",)))
+    remote = site.client(hub.port(), "t")
+    local = site.client(site.bridged(hub.port(), topic("t")).port())
+    for count in (1000, 999):
+        assert local.publish("t", str(count), 1, UserProperty=[("a", "b")] * count) == 0
+    assert remote.payloads(1) == [b"999"]
