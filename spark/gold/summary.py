@@ -253,20 +253,24 @@ class Tables:
         return [{name: row[name] for name in ("client_id", *names)} for row in listed]
 
     def dead(self) -> list[dict[str, Any]]:
-        """The newest first: of each day, which is in the name of a file's folder."""
+        """Topics that fell silent and did not return on a later day, newest first."""
         names = ("topic", "messages", "last", "mean_gap", "largest_gap")
         order = [("messages", "descending"), ("topic", "ascending")]
         days: dict[str, list[Location]] = {}
         for file in self.files("topics"):
             days.setdefault(day_of(file), []).append(file)
         found: list[dict[str, Any]] = []
+        later = pa.array([], pa.string())
         for day in sorted(days, reverse=True):
-            silent = (piece.filter(pc.field("dead")) for piece in pieces(days[day], *names, "dead"))
+            gone = pc.field("dead") & ~pc.field("topic").isin(later)
+            silent = (piece.filter(gone) for piece in pieces(days[day], *names, "dead"))
             found += [
                 {"date": day} | row for row in best((each.drop("dead") for each in silent), order, LISTED)
             ]
             if len(found) >= LISTED:
                 break
+            heard = (piece["topic"].combine_chunks() for piece in pieces(days[day], "topic"))
+            later = pa.chunked_array([later, *heard]).unique()
         return found[:LISTED]
 
     def quarantine(self) -> list[dict[str, Any]]:

@@ -16,6 +16,7 @@ from spark.gold.decoding import SERIES, STATISTICS, measurements, merge_statisti
 from spark.gold.rows import added, best, pieces
 from spark.silver.scan import read_chunks, row_groups, topic_in
 from spark.silver.times import EPOCH, MICROSECOND
+from spark.silver.values import MAX_EXACT_INTEGER
 from spark.storage import Location
 from spark.tables import hour_in
 
@@ -88,7 +89,8 @@ def choose_series(totals: pa.Table) -> list[dict[str, Any]]:
         fields: Counter[str] = Counter()
         ranks: Counter[tuple[bool, int]] = Counter()
         for row in best([totals.filter(pc.field("rule") == rule)], order, CANDIDATES_PER_RULE):
-            is_dull = row["min"] == row["max"] or CLOCK_FIELD.search(row["field"]) is not None
+            varies = 0 < row["max"] - row["min"] < MAX_EXACT_INTEGER  # beyond that: an outlier or an ID
+            is_dull = not varies or CLOCK_FIELD.search(row["field"]) is not None
             tier = (is_dull, fields[row["field"]])
             ranked.append(((tier, ranks[tier], -row["count"], rule), row))
             fields[row["field"]] += not is_dull

@@ -215,7 +215,8 @@ def latency(report: dict[str, Any]) -> str:
     if not every:
         return card(title, note, empty('No deliveries were logged: set <code>deliveries = "acked"</code>.'))
     shares = ("p50", "p95", "p99")
-    series = {share: [point.get("delivered", {}).get(share) for point in every] for share in shares}
+    kind = "delivered" if any("delivered" in point for point in every) else "acked"
+    series = {share: [point.get(kind, {}).get(share) for point in every] for share in shares}
     values = [value for line in series.values() for value in line if value]
     if not values:
         return card(title, note, empty("No deliveries in this period."))
@@ -245,7 +246,7 @@ def latency(report: dict[str, Any]) -> str:
 
 
 def latency_tip(point: dict[str, Any], lines: Sequence[plots.Line], at: int) -> str:
-    count = n.count(point.get("delivered", {}).get("count", 0))
+    count = n.count(point.get("delivered", point.get("acked", {})).get("count", 0))
     rows = [(line.color, line.name, n.microseconds(line.values[at])) for line in reversed(lines)]
     return plots.tip(f"{n.clock(point['at'], '%d %b %H:%M')} · {count} deliveries", rows)
 
@@ -376,7 +377,7 @@ def clients(report: dict[str, Any]) -> str:
 
 
 def dead(report: dict[str, Any]) -> str:
-    title, note = "Silent topics", "Silent at the end of their day for much longer than usual."
+    title, note = "Silent topics", "Not heard from for much longer than usual."
     if not report["dead"]:
         return card(title, note, empty("All topics spoke as usual."))
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [

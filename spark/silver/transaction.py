@@ -179,6 +179,18 @@ def publish(catalog: Catalog, entry: dict[str, Any], batch: Batch) -> None:
     if replace and isinstance(table, DeltaLakeTable) and LOCAL_TIMESTAMP.search(entry["schema"]):
         allow_local_timestamps(table)
     table.commit(Staged(entry["place"], entry["schema"]), batch, replace=replace)
+    if isinstance(table, DeltaLakeTable) and entry["key"] not in SHARED_TABLES:
+        limit_statistics(table)
+
+
+def limit_statistics(table: DeltaLakeTable) -> None:
+    """Keep no statistics for `value`: with them, deltalake 1.6 cannot compact an array inside a struct."""
+    setting = "delta.dataSkippingStatsColumns"
+    delta = table.table()
+    if delta is not None and setting not in delta.metadata().configuration:
+        delta.alter.set_table_properties(
+            {setting: "node,epoch,offset,received_at,event_time,topic,client_id"}
+        )
 
 
 def allow_local_timestamps(table: DeltaLakeTable) -> None:

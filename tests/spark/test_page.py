@@ -144,6 +144,13 @@ def test_the_figures_are_in_the_page() -> None:
         assert figure in words
 
 
+def test_latency_is_plotted_when_only_acknowledgements_are_logged() -> None:
+    report = full()
+    for point in report["latency"]["points"]:
+        point["acked"] = point.pop("delivered")
+    assert "40 deliveries" in document(report)
+
+
 def test_a_page_of_nothing_says_so_in_each_place() -> None:
     page = document(EMPTY)
     assert page.count('class="empty"') == 12

@@ -107,7 +107,8 @@ class Made:
         self.put("gold/clients", day, [*rows, quiet], by_day=True)
         gaps = {"last": day, "mean_gap": 2.0, "largest_gap": 9.0}
         silent = [
-            {"topic": f"t{n}", **self.counts("messages"), **gaps, "dead": n % 3 == 0} for n in range(30)
+            {"topic": f"t{n + day.day}", **self.counts("messages"), **gaps, "dead": n % 3 == 0}
+            for n in range(30)
         ]
         self.put("gold/topics", day, silent, by_day=True)
 
@@ -256,7 +257,8 @@ def check_days(report: Row, of: Callable[[str], list[Row]]) -> None:
     assert all(
         row == {"client_id": row["client_id"], **clients[row["client_id"]]} for row in report["clients"]
     )
-    dead = [row for row in of("gold/topics") if row["dead"]]
+    latest = {row["topic"]: row for row in of("gold/topics")}
+    dead = [row for row in latest.values() if row["dead"]]
     dead.sort(key=lambda row: (-row["last"].timestamp(), -row["messages"], row["topic"]))
     assert [(row["topic"], row["messages"]) for row in report["dead"]] == [
         (row["topic"], row["messages"]) for row in dead[:LISTED]
