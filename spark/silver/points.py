@@ -54,8 +54,8 @@ class Points:
             self.add(prefix or "value", document)
             return
         start = len(self.fields)
-        self._add_children(prefix, document, 0, False)
-        if len(set(self.fields[start:])) < len(self.fields) - start:
+        is_nested = self._add_children(prefix, document, 0, False)
+        if is_nested and len(set(self.fields[start:])) < len(self.fields) - start:
             self._truncate(start)
             self._add_children(prefix, document, 0, True)
 
@@ -63,7 +63,9 @@ class Points:
         """Add one point, or one for each value inside a list or dictionary."""
         self._add_children("", {name: value}, 0, False)
 
-    def _add_children(self, path: str, parent: Any, depth: int, quote: bool) -> None:
+    def _add_children(self, path: str, parent: Any, depth: int, quote: bool) -> bool:
+        """Return True if *parent* contains a list or dictionary."""
+        is_nested = False
         if depth > MAX_NESTING:
             raise ValueError(f"nested more than {MAX_NESTING} levels deep")
         if len(self.fields) - self.message_start + len(parent) > MAX_POINTS:
@@ -89,6 +91,7 @@ class Points:
                 number, text = float(value) if NUMERIC_TEXT.fullmatch(value) else None, value
             elif kind is dict or kind is list:
                 self._add_children(name, value, depth + 1, quote)
+                is_nested = True
                 continue
             elif value is None:
                 continue
@@ -97,6 +100,7 @@ class Points:
             self.fields.append(name)
             self.numbers.append(number)
             self.texts.append(text)
+        return is_nested
 
 
 def number_and_text(value: Any) -> tuple[float | None, str | None]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import re
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -58,6 +60,18 @@ class Outcome:
         self.edges |= other.edges
 
 
+@contextmanager
+def without_cycle_collection() -> Iterator[None]:
+    """Decoded values have no reference cycles, so scanning a chunk's objects for them is wasted time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
 class Worker:
     """Decodes rows into files in *folder*. *kinds* has the current `value` type of each rule."""
 
@@ -79,6 +93,7 @@ class Worker:
         self.outcome.edges = {key: edge.to_json() for key, edge in self.edges.items()}
         return self.outcome
 
+    @without_cycle_collection()
     def decode(self, hour: Hour, rows: pa.Table, ignored: Container[str] = ()) -> None:
         """Decode *rows* in order. Messages on *ignored* topics only update the state of edge nodes."""
         while len(rows):
