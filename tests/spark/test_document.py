@@ -63,7 +63,7 @@ def output(command: str, folder: Path, environ: dict[str, str]) -> str:
 @pytest.mark.full
 def test_the_five_commands(tmp_path: Path) -> None:
     port = free_port()
-    first, *rest = commands(block("A broker with a log and a report, in five commands", "sh"), port)
+    first, *rest = commands(block("Running the jobs separately", "sh"), port)
     assert len(rest) == 4 and first.endswith(" &")
     environ = os.environ | {"PYTHONPATH": str(ROOT), **jvm.environment(tmp_path)}
     broker = subprocess.Popen(

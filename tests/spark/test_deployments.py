@@ -1,0 +1,149 @@
+"""The version table of docs/spark.md: a standalone cluster, Spark Connect and older Spark versions."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pyspark
+import pytest
+
+from broker.hook.log.line import MessageRecord
+from tests.faults.daemon import free_port, restartable
+from tests.hook.log.files import write_segments
+from tests.spark import jvm
+from tests.spark.jobs import ROOT, Program
+from tests.spark.logs import AT, EPOCH, NODE, WHO
+from tests.spark.test_object_storage import offsets, run_ship
+
+pytestmark = [pytest.mark.full, pytest.mark.slow, pytest.mark.xdist_group("spark")]
+
+SPARK_HOME = Path(pyspark.__file__).parent
+USER_PROGRAM = str(Path(__file__).with_name("user_program.py"))
+
+
+class Deployment:
+    """Starts Spark's programs on loopback, with a log of ten messages in each of two hours."""
+
+    def __init__(self, folder, broker, stack):
+        self.folder = folder
+        self.broker = broker
+        self.stack = stack
+        self.log = str(folder / "log")
+        self.out = str(folder / "out")
+        self.environment = jvm.environment(folder) | {
+            "JAVA_TOOL_OPTIONS": " ".join(jvm.FLAGS),
+            "SPARK_HOME": str(SPARK_HOME),
+            "SPARK_LOCAL_DIRS": str(folder),
+            "TZ": "Asia/Kolkata",
+        }
+        del self.environment["PYSPARK_SUBMIT_ARGS"]
+        for hour in range(2):
+            records = [MessageRecord(AT + hour * 3_600_000_000, "zigbee2mqtt/a", 4, WHO, b'{"t":1.5}')] * 10
+            write_segments(folder / "log", "messages", records, node=NODE, epoch=EPOCH, first=hour * 10)
+
+    def use_bucket(self, url):
+        assert run_ship(self.log, f"{url}/log") == 0
+        self.log = f"{url}/log"
+        self.out = f"{url}/out"
+
+    def start(self, script, *arguments):
+        executable = (
+            sys.executable if script == "python" else f"{self.environment['SPARK_HOME']}/bin/{script}"
+        )
+        program = Program(
+            self.folder / "jobs", *map(str, arguments), executable=executable, **self.environment
+        )
+        return self.stack.enter_context(program)
+
+    def run_user_program(self, session, *launcher):
+        job = self.start(*launcher, USER_PROGRAM, session, self.broker.port, self.log, self.out)
+        assert job.process.wait() == 0, job.out.read_text()[-4000:] + job.errors.read_text()[-4000:]
+        results = json.loads((self.folder / "jobs" / "results.json").read_text())
+        assert (results["logged"], results["queued"], results["exit_code"]) == (20, 10, 0)
+        assert offsets(self.out) == offsets(self.out, "silver/points") == [*range(20)]
+        report = (self.folder / "jobs" / "report.html").read_text()
+        assert "zigbee2mqtt/a" in report and "22:13" in report
+        return results
+
+
+@pytest.fixture
+def deployment(tmp_path):
+    with restartable() as broker, ExitStack() as stack:
+        broker.start()
+        yield Deployment(tmp_path, broker, stack)
+
+
+def wait_for_port(server, port):
+    while True:
+        assert server.process.poll() is None, server.errors.read_text()[-3000:]
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", port)) == 0:
+                return
+        time.sleep(0.2)
+
+
+def conf(*settings):
+    return [word for setting in settings for word in ("--conf", setting)]
+
+
+def test_spark_submit_to_a_standalone_cluster(deployment, s3_url, tmp_path):
+    deployment.use_bucket(s3_url)
+    deployment.environment["SPARK_MASTER_OPTS"] = "-Dspark.master.rest.enabled=false"
+    port = free_port()
+    url = f"spark://127.0.0.1:{port}"
+    loopback = ["--host", "127.0.0.1", "--webui-port", 0]
+    master = deployment.start(
+        "spark-class", "org.apache.spark.deploy.master.Master", *loopback, "--port", port
+    )
+    wait_for_port(master, port)
+    for name in ("one", "two"):
+        resources = ["--cores", 1, "--memory", "1g", "--work-dir", tmp_path / name]
+        deployment.start("spark-class", "org.apache.spark.deploy.worker.Worker", *loopback, *resources, url)
+    settings = conf(
+        "spark.sql.shuffle.partitions=3",
+        "spark.sql.parquet.compression.codec=snappy",
+        "spark.cores.max=2",
+        "spark.scheduler.minRegisteredResourcesRatio=1",
+    )
+    results = deployment.run_user_program("build", "spark-submit", "--master", url, *settings)
+    assert {Path(folder).relative_to(tmp_path).parts[0] for folder in results["folders"]} == {"one", "two"}
+    names = ("master", "sql.shuffle.partitions", "sql.parquet.compression.codec", "ui.enabled")
+    assert [results["settings"].get(f"spark.{name}") for name in names] == [url, "3", "snappy", None]
+
+
+def test_spark_connect(deployment):
+    port = free_port()
+    binding = conf("spark.connect.grpc.binding.address=127.0.0.1", f"spark.connect.grpc.binding.port={port}")
+    main_class = "org.apache.spark.sql.connect.service.SparkConnectServer"
+    wait_for_port(deployment.start("spark-submit", "--class", main_class, *binding, "spark-internal"), port)
+    deployment.environment |= {"SPARK_REMOTE": f"sc://127.0.0.1:{port}", "no_grpc_proxy": "127.0.0.1"}
+    assert deployment.run_user_program("build", "python")["session"] == "pyspark.sql.connect.session"
+
+
+@pytest.mark.parametrize(("version", "storage"), [("4.0.5", "s3"), ("4.1.4", "folder")])
+def test_default_session_of_an_older_spark(deployment, request, tmp_path, version, storage):
+    target = ROOT / "build" / f"pyspark-{version}"
+    if not target.exists():
+        install = [
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "--no-deps",
+            "--target",
+            target,
+            f"pyspark=={version}",
+        ]
+        subprocess.run(install, env=os.environ | {"PIP_CONSTRAINT": ""}, check=True)
+    if storage == "s3":
+        deployment.use_bucket(request.getfixturevalue("s3_url"))
+    deployment.environment |= {
+        "SPARK_HOME": str(target / "pyspark"),
+        "PYSPARK_PYTHON": str(jvm.worker_python(tmp_path / "older", target / "pyspark")),
+    }
+    assert deployment.run_user_program("default", "spark-submit")["version"] == version
