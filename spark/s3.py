@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import cache
@@ -168,8 +169,13 @@ class S3Path:
         return self.read_bytes().decode(encoding)
 
     def write_bytes(self, data: bytes) -> None:
-        with self.open("wb") as file:
-            file.write(data)
+        def upload() -> None:
+            with self.open("wb") as file:
+                file.write(data)
+
+        # In the main thread, KeyboardInterrupt could close the stream early and publish an empty object.
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(upload).result()
 
     def unlink(self, missing_ok: bool = False) -> None:
         try:

@@ -115,6 +115,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    # KeyboardInterrupt would close, and so publish, an object that is not completely written.
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # exit without a traceback
     sys.exit(main())
