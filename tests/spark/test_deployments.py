@@ -64,7 +64,8 @@ class Deployment:
         job = self.start(*launcher, USER_PROGRAM, session, self.broker.port, self.log, self.out)
         assert job.process.wait() == 0, job.out.read_text()[-4000:] + job.errors.read_text()[-4000:]
         results = json.loads((self.folder / "jobs" / "results.json").read_text())
-        assert (results["logged"], results["queued"], results["exit_code"]) == (20, 10, 0)
+        assert results["exit_code"] == 0, job.out.read_text()[-4000:] + job.errors.read_text()[-4000:]
+        assert (results["logged"], results["queued"]) == (20, 10)
         assert offsets(self.out) == offsets(self.out, "silver/points") == [*range(20)]
         report = (self.folder / "jobs" / "report.html").read_text()
         assert "zigbee2mqtt/a" in report and "22:13" in report
@@ -118,9 +119,10 @@ def test_spark_submit_to_a_standalone_cluster(deployment, s3_url, tmp_path):
 
 def test_spark_connect(deployment):
     port = free_port()
-    binding = conf("spark.connect.grpc.binding.address=127.0.0.1", f"spark.connect.grpc.binding.port={port}")
+    settings = conf("spark.connect.grpc.binding.address=127.0.0.1", f"spark.connect.grpc.binding.port={port}")
+    settings += conf("spark.sql.shuffle.partitions=2")
     main_class = "org.apache.spark.sql.connect.service.SparkConnectServer"
-    wait_for_port(deployment.start("spark-submit", "--class", main_class, *binding, "spark-internal"), port)
+    wait_for_port(deployment.start("spark-submit", "--class", main_class, *settings, "spark-internal"), port)
     deployment.environment |= {"SPARK_REMOTE": f"sc://127.0.0.1:{port}", "no_grpc_proxy": "127.0.0.1"}
     assert deployment.run_user_program("build", "python")["session"] == "pyspark.sql.connect.session"
 

@@ -27,11 +27,11 @@ if __name__ == "__main__":
     results = {
         "logged": messages.count(),
         "queued": spark.read.format("mqtt").load(port=port, stream="$queue/out").count(),
-        "exit_code": pipeline.run(pipeline.parser().parse_args(["--log", log, "--out", out]), spark),
         "folders": run_tasks(spark, [os.getcwd] * 2),
         "version": spark.version,
         "session": type(spark).__module__,
         "settings": dict(spark.conf.getAll),
     }
+    arguments = ["--log", log, "--out", out, "--conf", "spark.sql.codegen.wholeStage=false"]
+    results["exit_code"] = pipeline.main(arguments)
     Path("results.json").write_text(json.dumps(results))
-    spark.stop()
