@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from inspect import signature
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 from pyarrow import parquet
@@ -23,7 +24,9 @@ def read_parquet(
 ) -> DataFrame:
     """Return the columns *ddl* of *files*. Those in *partitions* come from folder names."""
     schema = session.createDataFrame([], ddl).schema
-    arrow_schema = to_arrow_schema(schema)
+    # Newer PySpark versions require the zone. Older ones assume UTC and lack the parameter.
+    zone: dict[str, Any] = {"timezone": "UTC"} if "timezone" in signature(to_arrow_schema).parameters else {}
+    arrow_schema = to_arrow_schema(schema, **zone)
 
     def read(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in batches:
