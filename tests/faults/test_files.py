@@ -290,7 +290,9 @@ def test_what_is_readable_is_salvaged(
     assert kept.items() <= whole.items(), "what is salvaged was there"
     lost = whole.keys() - kept.keys()
     tables = {table for table, _ in lost} - {"message"}
-    assert tables <= OF_A_SESSION or tables <= {"retained"}, "one page is damaged, of one table"
+    # A page of the message table can hold both kinds, and each message takes one referring row with it.
+    is_message_page = len(lost) == 2 * sum(table == "message" for table, _ in lost)
+    assert tables <= OF_A_SESSION or tables <= {"retained"} or is_message_page, "only one page is damaged"
     assert ("session", 1) not in lost or not {each for each in lost if each[0] == "retained"}
     assert len(lost) <= 4 * MESSAGES + 2, "at most what one session had, or what was retained"
     assert status != 0 or not lost, said
