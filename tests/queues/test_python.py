@@ -213,3 +213,12 @@ async def test_acknowledged_messages_do_not_exhaust_memory_without_a_store():
         with pytest.raises(QuotaExceeded):
             await asyncio.gather(*(broker.queues.publish("p", "q", bytes(100_000)) for _ in range(100)))
         assert (await broker.queues.describe("q")).oldest <= 201
+
+
+@run_async
+async def test_broker_publish_to_a_queue_can_also_retain():
+    async with memory_broker() as broker:
+        await broker.publish("$queue/jobs", "kept", retain=True)
+        async with broker.subscribe("$queue/#") as messages:
+            assert [each.payload for each in await take(messages, 1)] == [b"kept"]
+        assert len(await broker.queues.list()) == 1
