@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from broker.errors import StoreError, StoreUnavailable
 from broker.packet.message import Message
 from broker.store.journal import Journal
 from broker.topic.subscription import Subscription
@@ -45,7 +46,9 @@ class FanOut:
         self._deliver_next(len(self._remaining))
 
     def _step(self) -> None:
-        if self._remaining:
+        if self._remaining and self._journal.has_store and not self._journal.ready:
+            self._fail(StoreUnavailable(StoreError("the store is not open")))
+        elif self._remaining:
             self._deliver_next(SESSIONS_PER_STEP)
             if not self._batches:
                 self._loop.call_soon(self._step)
@@ -81,8 +84,11 @@ class FanOut:
         if number < self._batches[0]:
             return True
         self._journal.revoke(self._message)
+        self._fail(failure)
+        return False
+
+    def _fail(self, failure: Exception) -> None:
         self._remaining.clear()
         self._unlist()
         self.done.set_exception(failure)
         self.done.exception()  # the publisher may be gone, so mark it as retrieved
-        return False
