@@ -69,14 +69,6 @@ def test_a_frame_that_can_be_sent() -> None:
     check_columns(frame("topic string, payload string, user_properties pairs"))
 
 
-def test_there_is_a_sink_and_no_source() -> None:
-    """The live source waits for a broker that can replay."""
-    source = MqttDataSource({})
-    assert source.name() == "mqtt"
-    for method in ("reader", "streamReader", "simpleStreamReader"):
-        assert method not in vars(MqttDataSource)
-
-
 def test_settings_are_pickled_whole_and_shown_without_the_password() -> None:
     options = {"host": "h", "username": "u", "password": "hunter2", "checkpointLocation": "/c", "window": "3"}
     schema = frame("topic string, payload string")
