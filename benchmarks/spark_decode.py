@@ -16,6 +16,7 @@ import shutil
 import sys
 import tempfile
 import threading
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 
@@ -28,7 +29,7 @@ from pyarrow import parquet  # noqa: E402
 from pyspark.sql import SparkSession  # noqa: E402
 from pyspark.sql import functions as F  # noqa: E402
 
-from benchmarks.spark import best, tree  # noqa: E402
+from benchmarks.spark import cpu, tree  # noqa: E402
 from spark.decode import Decoder  # noqa: E402
 from spark.session import build  # noqa: E402
 from spark.silver.rules import Rule  # noqa: E402
@@ -112,28 +113,39 @@ def check(name: str, measured: float, reference: float, unit: str, goal: float) 
     return ratio <= goal
 
 
+def least_cpu(jobs: Sequence[Callable[[], object]], rounds: int) -> list[float]:
+    """Return the least CPU seconds of each job. They take turns, so changes in load affect all of them."""
+    seconds: list[list[float]] = [[] for _ in jobs]
+    for _ in range(rounds):
+        for job, times in zip(jobs, seconds, strict=True):
+            began = cpu()
+            job()
+            times.append(cpu() - began)
+    return [min(times) for times in seconds]
+
+
 def measure_cpu(session: SparkSession, folder: Path, messages: int, rounds: int) -> list[bool]:
     large = folder / "large"
-    small = folder / "small"
     add_batch(large, 0, messages)
-    for number in range(SMALL_BATCHES * (rounds + 1)):
-        add_batch(small, number, ROOMS)
 
-    def per_message(rules: int) -> float:
-        return best(lambda: step(new_decoder(session, large, rules, messages)), rounds) / messages * 1e6
+    def large_batch(rules: int) -> Callable[[], object]:
+        return lambda: step(new_decoder(session, large, rules, messages))
 
-    def per_batch(rules: int) -> float:
-        decoder = new_decoder(session, small, rules, ROOMS)
-        return best(lambda: [step(decoder) for _ in range(SMALL_BATCHES)], rounds) / SMALL_BATCHES * 1e3
+    def small_batches(rules: int) -> Callable[[], object]:
+        out = folder / f"small{rules}"
+        for number in range(SMALL_BATCHES * rounds):
+            add_batch(out, number, ROOMS)
+        decoder = new_decoder(session, out, rules, ROOMS)
+        return lambda: [step(decoder) for _ in range(SMALL_BATCHES)]
 
-    # The reference of each ratio gets the warmer JVM.
-    reference = best(lambda: baseline(session, large), rounds + 2) / messages * 1e6
-    many = per_message(ROOMS)
-    one = per_message(1)
+    jobs = [lambda: baseline(session, large), large_batch(ROOMS), large_batch(1)]
+    reference, many, one = (seconds / messages * 1e6 for seconds in least_cpu(jobs, rounds))
+    jobs = [small_batches(ROOMS), small_batches(1)]
+    small_many, small_one = (seconds / SMALL_BATCHES * 1e3 for seconds in least_cpu(jobs, rounds))
     return [
         check("decode / from_json and a row per field", one, reference, "µs", 1.5),
         check("20 rules / 1 rule", many, one, "µs", 1.2),
-        check("20 messages: 20 rules / 1 rule", per_batch(ROOMS), per_batch(1), "ms", 2),
+        check("20 messages: 20 rules / 1 rule", small_many, small_one, "ms", 2),
     ]
 
 
@@ -171,7 +183,7 @@ def measure_memory(session: SparkSession, folder: Path, messages: int) -> list[b
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--messages", type=int, default=200_000, help="in a large batch")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--only", choices=["cpu", "memory"])
     options = parser.parse_args()
     passed = []
