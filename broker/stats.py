@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import Final
 
 SYS_PREFIX: Final = "$SYS/broker/"
@@ -48,9 +49,9 @@ class Stats:
         self.drops += 1
 
 
-def sys_values(stats: Stats, gauges: dict[str, int | str], now: float) -> dict[str, str]:
+def sys_values(stats: Stats, gauges: Mapping[str, object], now: float) -> dict[str, str]:
     """Return the value of each `$SYS/broker/` topic. *gauges* adds current values, such as table sizes."""
-    values: dict[str, int | str] = {
+    values: dict[str, object] = {
         "uptime": int(now - stats.started_at),
         "connections/total": stats.connections,
         "connections/refused": stats.connections_refused,
