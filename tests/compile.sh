@@ -17,3 +17,4 @@ packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("pu
 
 cp -a tests docs examples benchmarks ./*.md ./*.py pyproject.toml constraints.txt Makefile "$root/tree"
 ln -s "$packages/broker" "$packages/spark" "$root/tree"
+ln -s "$PWD/build" "$root/tree/build" # the servers that tests/install.sh unpacked

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 from unittest import mock
@@ -15,6 +16,7 @@ from unittest import mock
 from broker import Broker, MqttError
 from broker.errors import BrokerError
 from broker.store import journal as journals
+from broker.store.pacing import UNAWAITED_DELAY_SECONDS
 from tests.fuzz.conversations import (
     ACKNOWLEDGE,
     CONNECT,
@@ -247,6 +249,9 @@ class Lives:
         for topic_name in [*retained._index]:
             retained.delete(topic_name)
         await turns(20)
+        if core.journal.pending_batch:  # a paced batch closes by real time, which this loop skips
+            time.sleep(UNAWAITED_DELAY_SECONDS)
+            await asyncio.sleep(1)
         assert not broker._mqtt_server and (core.tree.count, [*core.sessions]) == (0, []), "something stays"
         assert core.budget.used == 0, f"{core.budget.used} bytes of the budget are lost"
         assert core.journal.pending_batch == 0 and core.journal._waiting == {}

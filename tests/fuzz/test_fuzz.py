@@ -73,7 +73,10 @@ BROKEN: dict[str, tuple[str, Any]] = {
     "frames": ("broker.transport.frames.unmask", lambda data, mask: data),
     "heads": ("broker.transport.http11._HEADER", re.compile(rb"([^:]+):[ \t]*(.*?)[ \t]*")),
     "topics": ("broker.topic.name.SHARE", "$shared/"),
-    "conversations": ("broker.core.access.Access.count_user", lambda core, client, by: None),
+    "conversations": (
+        "broker.core.access.Access.count_user",
+        lambda self, client, name: self.users.update("u"),
+    ),
     "files": ("broker.session.restore.find_row_problem", lambda *anything: ""),
     "lives": ("broker.store.journal.Journal.require_commit", lambda self, before, topic_name=None: 0),
 }

@@ -28,8 +28,9 @@ from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
 from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
 from broker.topic.subscription import SHARED
-from broker.topic.tree import CACHED_NAMES
+from broker.topic.tree import CACHED_NAMES, MAX_COMMON_ROUTES
 from broker.transport.base import PEERS, Peer
+from broker.transport.epoll import SAMPLED_WAKEUPS
 from tests.soak.census import census
 from tests.soak.churn import churn
 
@@ -60,6 +61,8 @@ BOUNDED: dict[str, int] = {
     **dict.fromkeys(("Peers._last", "all Peer"), 3 * PEERS),  # listeners
     "Peer": 3 * PEERS * len(Peer._fields),  # as tuples they are tables
     "Poll._connections": 20_000,  # the highest descriptor that there was
+    "Poll._wakers": SAMPLED_WAKEUPS,
+    "SubscriptionTree._common_routes": MAX_COMMON_ROUTES,
     "rows of meta": 10,
 }
 
