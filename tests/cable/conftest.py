@@ -1,7 +1,5 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.cable.support")
-
 
 @pytest.fixture(autouse=True)
 def no_unexpected_errors(caplog):

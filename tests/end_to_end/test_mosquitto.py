@@ -33,6 +33,7 @@ def places(
 ) -> Iterator[dict[str, Place]]:
     """One daemon for all; at the end it stops cleanly and has logged no error."""
     path = tmp_path_factory.mktemp("mosquitto") / "s"
+    os.chmod(certificates.server, 0o600)
     settings = [
         *("--listen", "tls://127.0.0.1:0", "--listen", f"unix:{path}"),
         *("--set", f"tls.certificate={certificates.server}"),

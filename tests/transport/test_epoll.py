@@ -607,6 +607,7 @@ def test_a_loop_that_ends_before_its_connections_leaves_no_descriptor_open() -> 
             last = poll.add(near.detach(), "")
         last.abort()
 
+    gc.collect()  # garbage of earlier tests may hold descriptors
     before = descriptors()
     asyncio.run(leave())
     gc.collect()
