@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from datetime import UTC, datetime
+from functools import lru_cache
 
 # Any other attribute of a record was passed with `extra=`.
 STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
@@ -17,7 +18,9 @@ class TextFormatter(logging.Formatter):
     """Writes `2026-01-31T12:00:00.000Z INFO broker.client message`, followed by any traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
-        message = record.getMessage().translate(ESCAPES)
+        message = record.getMessage()
+        if not message.isprintable():
+            message = message.translate(ESCAPES)
         lines = [f"{timestamp(record)} {record.levelname} {record.name} {message}"]
         if record.exc_info:
             lines.append(self.formatException(record.exc_info))
@@ -50,8 +53,13 @@ FORMATTERS: dict[str, type[logging.Formatter]] = {"text": TextFormatter, "json":
 
 def timestamp(record: logging.LogRecord) -> str:
     """Return the time of *record* in ISO 8601, in UTC with milliseconds."""
-    moment = datetime.fromtimestamp(record.created, UTC)
-    return moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{moment.microsecond // 1000:03d}Z"
+    seconds, microseconds = divmod(round(record.created * 1_000_000), 1_000_000)
+    return f"{_format_second(seconds)}.{microseconds // 1000:03d}Z"
+
+
+@lru_cache(maxsize=1)
+def _format_second(seconds: int) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
 
 
 def configure(level: str, form: str) -> None:

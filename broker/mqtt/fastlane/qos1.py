@@ -48,7 +48,8 @@ class Qos1Path:
         if not self.accepts_from(client):
             return offset
         is_v5 = client.version is MQTT_5
-        allowed_topics = self._read.allowed_topics
+        read = self._read
+        allowed_topics = read.allowed_topics
         routes = self._route_cache.qos_1[is_v5]
         size = len(data)
         collecting: list[AckedRecipients] = []
@@ -85,14 +86,16 @@ class Qos1Path:
 
             if topic != previous_topic:
                 if allowed_topics is not None and topic not in allowed_topics:
-                    self._read.unchecked_topic = topic
+                    read.unchecked_topic = topic
                     break
                 found = routes.get(topic) or self._route_cache.find_acked(topic, is_v5, 1)
                 if isinstance(found, AckedRecipients):
-                    if found is not recipients and not self._switch_to(
-                        found, client, size, collecting, packet_ids
-                    ):
-                        break
+                    if found is not recipients:
+                        # A list with a durable member collects alone, so returning to a list needs no flush.
+                        if found.is_collecting and read.work_left > 0:
+                            read.work_left -= len(found.members)
+                        elif not self._switch_to(found, client, size, collecting, packet_ids):
+                            break
                     recipients = found
                     previous_topic = topic
                 elif found is not None:
