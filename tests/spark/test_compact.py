@@ -66,7 +66,7 @@ def seen(table: ParquetTable) -> list[int]:
 
 def offsets(folders: list[Path]) -> list[int]:
     files = [file for folder in folders for file in folder.glob("*.parquet")]
-    return sorted(n for file in files for n in parquet.read_table(file).column("offset").to_pylist())
+    return sorted(n for file in files for n in parquet.ParquetFile(file).read().column("offset").to_pylist())
 
 
 def new_folder(table: ParquetTable, work: Work) -> Path:
@@ -74,7 +74,7 @@ def new_folder(table: ParquetTable, work: Work) -> Path:
     folder = work.folders[0].parent / ".batch=cfirst~last.01234567"
     folder.mkdir()
     whole = pa.concat_tables(
-        [parquet.read_table(file) for each in work.folders for file in each.glob("*.parquet")]
+        [parquet.ParquetFile(file).read() for each in work.folders for file in each.glob("*.parquet")]
     )
     parquet.write_table(whole, folder / "part-0.parquet")
     return folder
@@ -243,7 +243,7 @@ def test_an_hour_becomes_one_sorted_file(
     names = sorted(folder.name for folder in work.folders[0].parent.iterdir())
     assert [name[:14] for name in names] == ["batch=0123abcd", "batch=0123abcd", "batch=c0123abc"]
     (file,) = (work.folders[0].parent / names[-1]).glob("*.parquet")
-    topics = parquet.read_table(file).column("topic").to_pylist()
+    topics = parquet.ParquetFile(file).read().column("topic").to_pylist()
     assert topics == sorted(topics)
     rows = table.read(spark, COLUMNS)
     assert sorted(row.offset for row in rows.collect()) == before
