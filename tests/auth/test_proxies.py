@@ -131,7 +131,7 @@ def publish_through(sock, scheme):
 @pytest.mark.parametrize("scheme", ["tcp", "tls", "ws", "wss"])
 @run_async
 async def test_behind_haproxy(scheme, option):
-    command = [require_tool("haproxy"), "-db", "-q", "-n", "10", "-f", "haproxy.cfg"]
+    command = [require_tool("haproxy"), "-db", "-q", "-f", "haproxy.cfg"]
     authority = trustme.CA()
     authority.cert_pem.write_to_path("ca.pem")
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path("server.pem")
@@ -141,6 +141,7 @@ async def test_behind_haproxy(scheme, option):
         with socket.create_server(("127.0.0.1", 0)) as sock:
             text = documented("haproxy").replace(":1883", f"fd@{sock.fileno()}")
             Path("haproxy.cfg").write_text(text.replace("1884 send-proxy-v2", f"{port(broker)} {option}"))
+            command += ["-n", str(sock.fileno() + 10)]  # haproxy sizes its descriptor table from this
             with running(command, sock):
                 await asyncio.to_thread(publish_through, sock, scheme)
     assert hook.seen == [("127.0.0.5", False)]
