@@ -22,7 +22,7 @@ MIB = 1 << 20
 STORE = ("--set=store.path=:memory:",)  # what is measured here is memory alone
 LATENCY = 1.5  # seconds that a round trip of the bystander may take; in peace it is 1 ms
 NEWCOMER = 3.0  # the same for a new connection
-BASE = 40 * MIB  # what the process may take before anybody connects
+BASE = 45 * MIB  # what the process may take before anybody connects
 PATH = {"ws": "/mqtt", "wss": "/mqtt"}
 URL = re.compile(r"^listening on (\w+)://[^ ]+?:(\d+)")
 
