@@ -3,6 +3,7 @@
 # make check         run ruff, mypy and the import contracts
 # make test          run the checks and the short tests of every feature, installing what they need
 # make test-full     run everything; docs/testing.md lists its parts
+# make docs          build the manual in build/site
 # make constraints   pin the newest allowed versions in constraints.txt
 # make wheel         build a compiled wheel in dist/; see docs/performance.md
 # make clean         remove what the other targets created
@@ -27,7 +28,7 @@ RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group bui
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
 FULL := check test-matrix test-long test-compiled test-readable test-lowest
 
-.PHONY: run test test-full $(FULL) test-env compiled constraints wheel clean
+.PHONY: run test test-full $(FULL) test-env compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
 .NOTPARALLEL:
 
@@ -75,6 +76,9 @@ test-env:
 compiled: test-env
 	$(PINNED) tests/compile.sh
 
+docs: $(VENV)/.docs
+	$(BIN)/mkdocs build --strict --site-dir build/site
+
 constraints: $(BIN)/uv
 	$(RESOLVE) --upgrade --universal --python-version 3.11 --custom-compile-command 'make constraints' \
 		-o constraints.txt
@@ -88,6 +92,10 @@ clean:
 
 $(VENV)/.run: pyproject.toml | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install --editable .
+	touch $@
+
+$(VENV)/.docs: pyproject.toml constraints.txt | $(BIN)/python
+	$(PINNED) $(BIN)/python $(PIP) install --editable '.[docs]'
 	touch $@
 
 $(VENV)/.test: pyproject.toml constraints.txt | $(BIN)/python
