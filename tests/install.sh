@@ -38,6 +38,8 @@ missing_packages() {
 
 needs_consul() { ! has consul && [ ! -x ../build/consul/bin/consul ]; }
 needs_minio() { ! has minio && [ ! -x ../build/minio/bin/minio ]; }
+needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x ../build/nats/usr/sbin/nats-server ]; }
+needs_newer_nats() { [ "$full" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
 needs_wine() { [ "$full" = --full ] && [ "$(uname -m)" = x86_64 ]; }
 
 apt_get() {
@@ -53,11 +55,25 @@ apt_get() {
     fi
 }
 
-# Unpack the package instead of installing it, which would start a server on every interface.
-unpack_prometheus() (
-    mkdir -p ../build/prometheus && cd ../build/prometheus && rm -f ./*.deb &&
-        { apt-get -qq download prometheus || { apt_get update && apt-get -qq download prometheus; }; } &&
-        dpkg-deb --extract prometheus_*.deb .
+# Unpack package $1 in build/$2. Installing it would start a server on every interface.
+unpack() (
+    mkdir -p "../build/$2" && cd "../build/$2" && rm -f ./*.deb &&
+        { apt-get -qq download "$1" || { apt_get update && apt-get -qq download "$1"; }; } &&
+        dpkg-deb --extract "$1"_*.deb .
+)
+
+# The same from Debian 13, through the system's own mirror and with private package lists.
+unpack_from_trixie() (
+    mkdir -p "../build/$2/lists/partial" && cd "../build/$2" && rm -f ./*.deb || exit
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+    if [ -n "$mirror" ]; then
+        printf 'Types: deb\nURIs: %s\nSuites: trixie\nComponents: main\n' "$mirror" >trixie.sources
+    else # the system has no package lists yet
+        sed -n '1,/^$/{s/^Suites:.*/Suites: trixie/;p}' /etc/apt/sources.list.d/debian.sources >trixie.sources
+    fi || exit
+    apt=(apt-get -qq -o Dir::Etc::sourcelist=- -o "Dir::Etc::sourceparts=$PWD" -o "Dir::State::lists=$PWD/lists"
+        -o "Dir::Cache=$PWD")
+    "${apt[@]}" update && "${apt[@]}" download "$1" && dpkg-deb --extract "$1"_*.deb . && rm -r lists
 )
 
 missing=($(missing_packages))
@@ -82,8 +98,14 @@ if { needs_consul || needs_minio || needs_wine; } && ! has micromamba; then
     advice+=" Install micromamba from conda-forge (Debian does not package it)."
 fi
 if ! has promtool && [ ! -x ../build/prometheus/usr/bin/promtool ] && has dpkg-deb; then
-    unpack_prometheus && [ -x ../build/prometheus/usr/bin/promtool ] ||
+    unpack prometheus prometheus && [ -x ../build/prometheus/usr/bin/promtool ] ||
         advice+=" Put prometheus and promtool on the PATH."
+fi
+if needs_nats && has dpkg-deb; then
+    unpack nats-server nats || advice+=" Put nats-server on the PATH."
+fi
+if needs_newer_nats && has dpkg-deb; then
+    unpack_from_trixie nats-server nats-trixie || advice+=" Put nats-server 2.10 or later on the PATH."
 fi
 if [ -n "$advice" ]; then
     case ${CI:-} in

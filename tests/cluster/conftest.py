@@ -1,0 +1,35 @@
+"""Each test gets its own NATS servers, so tests share no state and may kill them."""
+
+import shutil
+from contextlib import ExitStack
+
+import pytest
+
+from tests.cluster.harness import Cluster
+
+
+@pytest.fixture
+def make_cluster(tmp_path_factory):
+    """Return a function that takes the arguments of `Cluster`, except for the folder."""
+    with ExitStack() as cleanup:
+
+        def make(*args, **options):
+            cluster = Cluster(tmp_path_factory.mktemp("cluster"), *args, **options)
+            cleanup.callback(cluster.check_logs)
+            for server in cluster.servers:
+                cleanup.callback(shutil.rmtree, cluster.folder / server.name, ignore_errors=True)
+            return cleanup.enter_context(cluster)
+
+        yield make
+
+
+@pytest.fixture
+def cluster(make_cluster):
+    """One server of the oldest installed version, and no node yet."""
+    return make_cluster()
+
+
+@pytest.fixture
+def replicated(make_cluster):
+    """Three servers of version 2.10 or later. Only for tests marked `full`."""
+    return make_cluster(3)

@@ -1,0 +1,193 @@
+"""A test cluster: its own NATS servers, and nodes that are embedded or run as daemons.
+
+Settings are dictionaries with dotted keys, as for `--set`. Keyword arguments are short for `cluster.*`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import sys
+import urllib.error
+import urllib.request
+from contextlib import ExitStack
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from broker import Broker, Config
+from broker.config.loading import load
+from tests.conformance.client import Raw
+from tests.conformance.server import LoopThread
+from tests.conformance.transports import Tcp
+from tests.end_to_end.process import ROOT
+from tests.support.nats import WAIT_SECONDS, NatsProxy, NatsServer, Process, find_server, free_port, wait_for
+
+TCP = ("tcp://127.0.0.1:0",)
+KEPT = {"clean_start": False, "session_expiry_interval": 3600}
+
+
+class Node:
+    cluster: Cluster
+    addresses: list[str]
+    http_address: str
+
+    def url(self, scheme="tcp") -> str:
+        return next(address for address in self.addresses if address.startswith(f"{scheme}:"))
+
+    def port(self, scheme="tcp") -> int:
+        return urlsplit(self.url(scheme)).port
+
+    def client(self, version=5) -> Raw:
+        """Return a client that has sent nothing yet."""
+        client = Raw(Tcp(self.url(), rng=random.Random(0)), version)
+        self.cluster.cleanup.callback(client.close)
+        return client
+
+    def connect(self, client_id="client", version=5, **options) -> Raw:
+        client = self.client(version)
+        client.connect(client_id, **options)
+        return client
+
+    def get(self, path) -> tuple[int, str]:
+        """Return the status and body of an HTTP request. The node needs `http.listen`."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            response = opener.open(self.http_address + path, timeout=WAIT_SECONDS)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            return response.status, response.read().decode()
+
+
+class EmbeddedNode(Node):
+    """A `Broker` in the cluster's background event loop."""
+
+    def __init__(self, cluster, config, hooks):
+        async def start():
+            broker = Broker(config, hooks=hooks)
+            await broker.start()
+            return broker
+
+        self.cluster = cluster
+        self.broker = self.run(start())
+        self.addresses = self.broker.addresses
+        self.http_address = self.broker.http_address
+
+    def run(self, coroutine):
+        return self.cluster.thread.run(coroutine, WAIT_SECONDS)
+
+    def stop(self):
+        self.run(self.broker.stop())
+
+
+class DaemonNode(Node, Process):
+    """`pybroker serve` as a process. It starts in the background; using an address waits for it."""
+
+    def __init__(self, cluster, flags, log_path, root=ROOT):
+        self.cluster = cluster
+        command = [sys.executable, "-m", "broker", "serve", *flags]
+        super().__init__(command, log_path, cwd=root, env=os.environ | {"PYTHONPATH": str(root)})
+
+    def wait_ready(self) -> DaemonNode:
+        self.wait_for_log("try: ")
+        return self
+
+    @property
+    def addresses(self):
+        return re.findall(r"(?m)^listening on (\S+)", self.wait_ready().log)
+
+    @property
+    def http_address(self):
+        return self.wait_for_log(r"dashboard at (\S+)/ ")[1]
+
+
+class Cluster:
+    """A context manager that stops everything it started. `settings` apply to every later node."""
+
+    def __init__(self, folder: Path, servers=1, *, program=None, nats_config="", jetstream=True):
+        self.folder = folder
+        self.servers: list[NatsServer] = []
+        self.daemons: list[DaemonNode] = []
+        program = program or find_server((2, 10) if servers > 1 else (2, 9))
+        routes = [f"127.0.0.1:{free_port()}" for _ in range(servers)]
+        urls = json.dumps([f"nats://{route}" for route in routes])
+        with ExitStack() as cleanup:
+            for index, route in enumerate(routes):
+                config = nats_config
+                if servers > 1:  # without no_advertise, a node would find its way around a proxy
+                    config += f"\ncluster {{name: mq, listen: {route}, routes: {urls}, no_advertise: true}}"
+                self.servers.append(NatsServer(program, folder, f"nats{index}", config, jetstream))
+                cleanup.callback(self.servers[-1].kill)
+            if servers > 1:
+                wait_for(lambda: any("metadata leader" in one.log for one in self.servers), "an election")
+            self.thread = LoopThread()
+            cleanup.callback(self.thread.stop)
+            self.cleanup = cleanup.pop_all()
+        self.settings = {
+            "cluster.engine": "nats",
+            "cluster.servers": ",".join(server.url for server in self.servers),
+            "cluster.replicas": servers,
+        }
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, *_):
+        self.cleanup.close()
+
+    @property
+    def server(self) -> NatsServer:
+        return self.servers[0]
+
+    def _sets(self, settings, cluster_settings) -> list[str]:
+        merged = self.settings | (settings or {})
+        merged |= {f"cluster.{key}": value for key, value in cluster_settings.items()}
+        return [f"{key}={json.dumps(v) if isinstance(v, bool) else v}" for key, v in merged.items()]
+
+    def config(self, settings=None, *, listen=TCP, **cluster_settings) -> Config:
+        """Return the settings of a node, for a test that runs the `Broker` itself."""
+        return load(environ={}, sets=self._sets(settings, cluster_settings), listen=listen)
+
+    def node(self, settings=None, *, listen=TCP, hooks=(), **cluster_settings) -> EmbeddedNode:
+        node = EmbeddedNode(self, self.config(settings, listen=listen, **cluster_settings), hooks)
+        self.cleanup.callback(node.stop)
+        return node
+
+    def daemon(self, settings=None, *, listen=TCP, flags=(), wait=True, **cluster_settings) -> DaemonNode:
+        sets = [f"--set={item}" for item in self._sets(settings, cluster_settings)]
+        node = self.serve(*flags, *sets, *(f"--listen={address}" for address in listen))
+        return node.wait_ready() if wait else node
+
+    def serve(self, *flags, root=ROOT) -> DaemonNode:
+        """Start a daemon with only these flags, from the source tree at *root*."""
+        node = DaemonNode(self, flags, self.folder / f"node{len(self.daemons)}.log", root)
+        self.cleanup.callback(node.kill)
+        self.daemons.append(node)
+        return node
+
+    def start_daemons(self, count, settings=None, **options) -> list[DaemonNode]:
+        nodes = [self.daemon(settings, wait=False, **options) for _ in range(count)]
+        return [node.wait_ready() for node in nodes]
+
+    def proxy(self, loss=0.0) -> NatsProxy:
+        """Return a proxy to the first server. Give a node `servers=proxy.url`."""
+        proxy = NatsProxy(self.server, loss)
+        self.cleanup.callback(proxy.close)
+        return proxy
+
+    def leader(self, stream="MQ_LOG") -> NatsServer:
+        def find():
+            running = {server.name: server for server in self.servers if server.is_running}
+            info = next(iter(running.values())).api(f"STREAM.INFO.{stream}")
+            return running.get(info.get("cluster", {}).get("leader"))
+
+        return wait_for(find, f"a leader of {stream}")
+
+    def check_logs(self):
+        """Print the daemons' logs for pytest's report, and fail if a node had an unhandled exception."""
+        for node in self.daemons:
+            print(f"--- {node.log_path}\n{node.log[-3000:]}")
+        assert not [node.log_path for node in self.daemons if "Traceback" in node.log]
+        assert not self.thread.errors
