@@ -86,6 +86,9 @@ class Logs:
         self.clients.flush()
         await journal.wait_committed(journal.require_commit(before) or journal.pending_batch)
 
+    async def refresh(self) -> None:
+        """In a cluster, catch up with the changes that other nodes have stored. Raise StoreUnavailable."""
+
     def gauges(self) -> dict[str, int | str]:
         return {
             "logs/count": len(self._logs),
@@ -123,6 +126,19 @@ class Logs:
             log = self._define(name)
         log.is_provisional = False
         return log
+
+    async def define(self, name: str) -> Log:
+        """Like `open`, which in a cluster can only return a log that is already defined."""
+        return self.open(name)
+
+    async def remove(self, name: str, restart: bool) -> None:
+        """Delete a log with its cursors, and wait for the store. With *restart*, begin a new epoch."""
+        self.delete(name)
+        if restart:
+            self.open(name)
+        for client in self.clients:
+            self.clients.delete_cursor(client, name)
+        await self.sync()
 
     def delete(self, name: str) -> bool:
         """Delete a log and its records. Return False if it does not exist."""
