@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from broker.packet.message import text_size
 from broker.session.context import NEVER, SessionContext
+from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 
 MAX_MESSAGES_PER_SWEEP = 10_000  # after scanning this many for expiry, a sweep starts on no further queue
@@ -61,6 +62,7 @@ class SessionManager:
 
     def __init__(self, context: SessionContext) -> None:
         self.context = context
+        self.directory: SessionDirectory | None = None  # set only in a cluster
         self._sessions: dict[str, Session] = {}
         self._session_deadlines = DeadlineHeap(lambda session: session.expires_at)
         self._will_deadlines = DeadlineHeap(lambda session: session.will_due)

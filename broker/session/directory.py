@@ -1,0 +1,55 @@
+"""The interface through which sessions move between the nodes of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Protocol
+
+from broker.session.session import Session
+
+
+class SessionDirectory(Protocol):
+    """Decides which node owns each ClientID, and stores the sessions of this node.
+
+    It reports its writes as journal batches, so packets wait for them as they would for a local store.
+    """
+
+    # Rebuilds the DeliverySource of a session that has arrived, from the value given to `save_source`.
+    restore_source: Callable[[Session, bytes], Awaitable[None]] | None
+
+    def claim(
+        self, client_id: str, user_name: str | None, clean_start: bool
+    ) -> AbstractAsyncContextManager[None]:
+        """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError."""
+
+    def attach_recorder(self, session: Session) -> None:
+        """Begin storing a session, within `claim`. Call this after setting its expiry interval."""
+
+    async def before_subscribe(self, session: Session, is_shared: bool) -> None:
+        """Route the messages that were acknowledged earlier, so that a new filter does not match them."""
+
+    def refresh_retained(self) -> asyncio.Future[None]:
+        """Begin fetching the latest retained messages, as part of the pending journal batch."""
+
+    async def sync_groups(self) -> None:
+        """Wait until all nodes know of this node's changes to shared subscriptions."""
+
+    def will_id(self, session: Session) -> str:
+        """Return the ID that keeps two nodes from both publishing the session's will."""
+
+    def held_id(self, session: Session, packet_id: int) -> str:
+        """Return the ID that keeps two nodes from both releasing a QoS 2 message, or "" if none can."""
+
+    def save_after(self, session: Session, stored: asyncio.Future[None]) -> None:
+        """Store the session's latest changes only once *stored* has succeeded."""
+
+    def save_source(self, client_id: str, encode: Callable[[], bytes] | None, urgent: bool = False) -> None:
+        """Store `encode()` with the session: now if *urgent*, otherwise by the next checkpoint."""
+
+    def delay_output(self, future: asyncio.Future[Any]) -> int:
+        """Return a journal batch that commits when *future* is done. Later batches wait for it too.
+
+        If the future fails, its own callback must close the clients that relied on it.
+        """
