@@ -65,6 +65,7 @@ class HeldAck(NamedTuple):
 
     future: asyncio.Future[None]  # if it fails, a negative acknowledgement is sent instead
     message: Message | None
+    encode: Callable[[], bytes | None] | None = None  # returns the final packet once the future is done
 
 
 # What an acknowledgement is for. It is revoked if the disk write fails.
@@ -452,6 +453,10 @@ class OutputQueue:
                     self._watch_hold(subject.future)
                     break
                 failure = future_error(subject.future)
+                if failure is None and subject.encode is not None:
+                    data = subject.encode() or gate[0].data
+                    self._adjust_gated_bytes(len(data) - len(gate[0].data))
+                    gate[0].data = data
             entry = gate.popleft()
             if failure is None:
                 self._send_entry(entry)
