@@ -13,6 +13,7 @@ import select
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial
+from time import monotonic
 from typing import Any, ClassVar, Final
 
 from broker.transport.base import (
@@ -25,6 +26,7 @@ from broker.transport.base import (
     keep_memory,
     unpacked_address,
 )
+from broker.transport.loop import DaemonLoop, DirectSelector
 
 READ: Final = 0x1  # EPOLLIN and EPOLLOUT, which select has on Linux only
 WRITE: Final = 0x4
@@ -44,6 +46,7 @@ ENOUGH, ENOUGH_BYTES = 64, CHUNK
 # Polling for replies pays with a few clients that wait for each other. With a crowd it only burns CPU.
 SAMPLED_WAKEUPS: Final = 64
 CROWD_CONNECTIONS: Final = 16  # distinct ones among those wake-ups
+MIN_READS_PER_INTERVAL: Final = 1.25  # with fewer, moderation would add more wake-ups than it saves
 
 Ready = Sequence[tuple[int, int]]  # descriptors and their events
 
@@ -68,10 +71,16 @@ class Poll:
         self._find: Callable[[], Ready] = partial(self.epoll.poll, 0, TURN)
         self.others_wait = False  # a task has something to do
         self._wakers: list[int] = []  # the descriptors that caused the latest wake-ups
+        self._sampled_reads = 0
+        self._sampled_since = monotonic()
         self._serves_crowd = False
+        self._moderator: DirectSelector | None = None  # set while wake-ups are moderated; see loop.py
         self._count = 0
         self._wanted = True
-        loop.add_reader(self.epoll.fileno(), self._turn)
+        if isinstance(loop, DaemonLoop):
+            loop.add_direct_reader(self.epoll.fileno(), self._turn)
+        else:
+            loop.add_reader(self.epoll.fileno(), self._turn)
 
     def add(self, descriptor: int, name: str | tuple[Any, ...]) -> EpollConnection:
         """A connection of *descriptor*, which is its own from now on. Raises OSError.
@@ -125,22 +134,40 @@ class Poll:
         """Read the connections that are ready, then poll briefly if a reply is expected; see Awake."""
         ready = self._find()
         if ready:
-            self._wakers.append(ready[0][0])
+            self._wakers.append(ready[-1][0])
+            self._sampled_reads += len(ready)
             if len(self._wakers) >= SAMPLED_WAKEUPS:
-                self._serves_crowd = len(set(self._wakers)) >= CROWD_CONNECTIONS
-                self._wakers.clear()
+                self._classify_load()
         if self._serves_crowd:
-            self._serve(ready)
+            if self._moderator is not None:
+                self._moderator.delay_next_wakeup()
+            self._serve(ready, 0)
             return
         awake = self._one_turn.awake
         awake.woken()
         self.others_wait = False
         while ready:
-            self._serve(ready)
+            self._serve(ready, ENOUGH)
             ready = () if self.others_wait or self.epoll.closed else awake.look(self._find)
 
-    def _serve(self, ready: Ready) -> None:
-        connections, left, room = self._connections, ENOUGH, ENOUGH_BYTES
+    def _classify_load(self) -> None:
+        """Choose how to wait for input, based on the latest wake-ups, and start a new sample."""
+        now = monotonic()
+        self._serves_crowd = len(set(self._wakers)) >= CROWD_CONNECTIONS
+        self._moderator = None
+        if isinstance(self.loop, DaemonLoop):
+            selector = self.loop.selector
+            elapsed = now - self._sampled_since
+            if self._sampled_reads * selector.wakeup_interval > MIN_READS_PER_INTERVAL * elapsed:
+                self._moderator = selector
+        self._wakers.clear()
+        self._sampled_reads = 0
+        self._sampled_since = now
+
+    def _serve(self, ready: Ready, left: int) -> None:
+        """Read the *ready* connections, look for more until *left* have been read, and then write."""
+        connections = self._connections
+        room = ENOUGH_BYTES
         self._one_turn.begin()
         try:
             while ready:
