@@ -85,7 +85,7 @@ class Admission:
         hub = self._hub
         connection = self._socket.connection
         token = hub.tokens.verify(self._request) if hub.tokens else None
-        self.session = self._find_session(token)
+        self.session = await self._find_session(token)
         if self.session is not None:
             connection.user_name = self.session.user_name
             return not self.session.needs_on_connect
@@ -107,9 +107,9 @@ class Admission:
         check_user_name(connection.user_name)
         return True
 
-    def _find_session(self, token: Token | None) -> Session | None:
+    async def _find_session(self, token: Token | None) -> Session | None:
         socket = self._socket
-        session = self._hub.sessions.find(self.old_sid) if socket.extended and self.old_sid else None
+        session = await self._hub.sessions.find(self.old_sid) if socket.extended and self.old_sid else None
         if session is None or (session.local and not socket.peer.local):
             return None
         if session.needs_on_connect and self._hub.controller.authenticates:

@@ -8,12 +8,14 @@ from collections.abc import Sequence
 from broker.cable.publications import Publication
 from broker.cable.streams import Streams
 from broker.core.receipt import Receipt
-from broker.errors import AcknowledgeOnly, MqttError
+from broker.errors import AcknowledgeOnly, MqttError, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.packet.message import Message
 from broker.queues.sink import StreamPublisher
 
 PUBLICATIONS_PER_STEP = 100  # a longer array lets other clients run in between
+# A node that has lost its cluster refuses with these. The publication itself is not at fault.
+OUTAGE_REASONS = (ReasonCode.SERVER_UNAVAILABLE, ReasonCode.SERVER_BUSY)
 
 
 class PendingPublication:
@@ -46,12 +48,12 @@ class PendingPublication:
         except MqttError as refusal:
             self._refuse(refusal)
 
-    def open_log(self) -> None:
+    async def open_log(self) -> None:
         """Give the topic a log, unless a hook has redirected the message to a `$` topic."""
         topic_name = self._message.topic_name
         if self._logs is not None and not self._is_duplicate and not topic_name.startswith("$"):
             try:
-                self._logs.open(topic_name)
+                await self._logs.define(topic_name)
             except MqttError as refusal:
                 self._refuse(refusal)
 
@@ -88,7 +90,10 @@ class PendingPublication:
         if self._source.result is not None:
             self._failure = committed.exception()
         if self._failure is None:
-            self._deliver()
+            try:
+                self._deliver()
+            except MqttError as refusal:  # the node has left its cluster since the commit
+                self._failure = refusal
         else:
             self._pipeline.revoke(self._source, self._message)
 
@@ -129,7 +134,7 @@ async def stage(
         await pending[-1].admit()
         await _pace(count)
     for count, each in enumerate(pending, 1):
-        each.open_log()
+        await each.open_log()
         await _pace(count)
     previous = None
     for count, each in enumerate(pending, 1):

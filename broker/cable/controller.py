@@ -27,7 +27,20 @@ class ControllerError(Exception):
 
 @dataclass(slots=True, eq=False)
 class Connection:
-    """A controller's view of one client. The identity, User Name and state are part of its session."""
+    """A controller's view of one client. The identity, User Name and state are part of its session.
+
+    Attributes:
+        sid: The session ID. It is a credential, so do not log it.
+        client_id: The name of the connection in hooks and logs.
+        address: The peer, as `host:port`.
+        local: Whether the peer is on this machine.
+        url: The URL of the upgrade request.
+        headers: The request's headers, with names in lower case.
+        identity: The application's name for the client.
+        user_name: The name that ACLs and hooks see.
+        state: The controller's own JSON values.
+        channels: The state of each accepted identifier.
+    """
 
     sid: str = field(repr=False)
     address: str
@@ -46,7 +59,15 @@ class Connection:
 
 
 class Channel:
-    """One subscription during one call of a controller. Its methods take effect when the call returns."""
+    """One subscription during one call of a controller. Its methods take effect when the call returns.
+
+    Attributes:
+        connection (Connection): The subscribing client.
+        identifier (str): The identifier, as the client sent it.
+        name (str): The channel name in the identifier.
+        params (dict): The parameters in the identifier.
+        state (dict): The controller's own JSON values, kept between calls.
+    """
 
     def __init__(
         self, connection: Connection, identifier: str, state: dict[str, Any], settings: Cable
@@ -81,10 +102,12 @@ class Channel:
             self.state[PRESENCE_KEY] = stream
 
     def stop_stream(self, stream: str) -> None:
+        """Stop delivering the messages of *stream*."""
         self.started_streams = [each for each in self.started_streams if each != stream]
         self.stopped_streams.append(stream)
 
     def stop_all_streams(self) -> None:
+        """Stop every stream of this subscription."""
         self.started_streams.clear()
         self.stops_all_streams = True
 
@@ -97,15 +120,21 @@ class Channel:
         self.joins_as = (str(presence_id), dump(info))
 
     def leave(self) -> None:
+        """Remove the client from the presence set."""
         self.joins_as = None
         self.leaves = True
 
     def close_connection(self) -> None:
+        """Disconnect the client."""
         self.closes_connection = True
 
 
 class Controller:
-    """The default decisions. Override any of them; to refuse, return False or raise NotAuthorized."""
+    """Base class for accepting cable connections and subscriptions, and for handling their messages.
+
+    Override any method. To refuse, return False or raise NotAuthorized. Set `authenticates = True` if
+    `connect` replaces passwords and the `on_connect` hooks.
+    """
 
     authenticates: bool = False  # `connect` replaces `protocol.anonymous` and the `on_connect` hooks
     is_remote: bool = False  # it limits its own time, and its transmissions include the protocol's replies

@@ -6,7 +6,7 @@ import re
 from functools import partial
 from urllib.parse import unquote
 
-from broker.cable.broadcaster import publish
+from broker.cable.broadcaster import OUTAGE_REASONS, publish
 from broker.cable.hub import Hub
 from broker.cable.protocol import BROADCASTER, topic_for
 from broker.cable.publications import RemoteDisconnect, parse_body
@@ -81,6 +81,7 @@ class Endpoints:
         except ValueError as error:
             raise HttpError(422, f"Invalid broadcast: {error}") from None
         try:
+            self._hub.check_available()
             if isinstance(parsed, RemoteDisconnect):
                 await self._hub.disconnect(parsed)
             else:
@@ -115,6 +116,7 @@ class Endpoints:
         if call.request.method not in ("GET", "HEAD"):
             raise HttpError(405, "Only GET is served here.", [("Allow", "GET, HEAD")])
         try:
+            self._hub.check_available()
             request = SubscribeRequest(topic_for(unquote(match[1]), settings.topic_prefix))
             if not self._keys["api_key"]:  # an ordinary user may see only streams it could subscribe to
                 request = await self._core.subscriptions.authorize(client, request)
@@ -125,6 +127,8 @@ class Endpoints:
 
 
 def _http_error(refusal: MqttError) -> HttpError:
+    if refusal.reason in OUTAGE_REASONS:
+        return HttpError(503, "This node cannot reach its cluster.", detail=str(refusal))
     if isinstance(refusal, StoreUnavailable):
         return HttpError(501, "The store cannot be written.", detail=str(refusal))
     if isinstance(refusal, QuotaExceeded):

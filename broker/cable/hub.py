@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections.abc import Callable
 from inspect import isawaitable
 from typing import Any, Protocol
 
 from broker.cable.controller import Controller, ControllerError
 from broker.cable.presence import Presence
 from broker.cable.publications import RemoteDisconnect
-from broker.cable.sessions import Owner, Sessions
+from broker.cable.sessions import Owner, Revocation, Sessions
 from broker.cable.streams import Streams
 from broker.cable.timers import Timers
 from broker.cable.tokens import TokenVerifier
@@ -35,14 +34,19 @@ class Hub:
         self.core = core
         self.settings = core.config.cable
         self.log = LogLimiter(logger, core.clock)
-        self.streams = Streams(core, logs if self.settings.history else None)
-        self.presence = Presence(self.streams)
-        self.sessions = Sessions(core, self.log)
+        self.streams, self.presence, self.sessions = self._make_state(logs)
         self.timers = Timers()
         self.tokens = TokenVerifier(self.settings.jwt_secret) if self.settings.jwt_secret else None
         self.controller = Controller()
         self.owners: dict[Revocable, Owner] = {}  # the connections that have been welcomed
         self.errors = dict.fromkeys(("command", "subscription", "slow", "controller", "redis"), 0)
+
+    def _make_state(self, logs: Logs) -> tuple[Streams, Presence, Sessions]:
+        streams = Streams(self.core, logs if self.settings.history else None)
+        return streams, Presence(streams), Sessions(self.core, self.log)
+
+    def check_available(self) -> None:
+        """Raise MqttError if clients and publishers should try another node of the cluster."""
 
     def report(self, kind: str, subject: str, text: str, level: int = logging.INFO) -> None:
         """Count an error and write a rate-limited log line. The caller quotes any text from a peer."""
@@ -68,22 +72,26 @@ class Hub:
         if result is False:
             raise NotAuthorized(f"refused by {name}")
 
-    async def revoke(self, matches: Callable[[Owner], bool], reconnect: bool) -> int:
+    async def revoke(self, revocation: Revocation, reconnect: bool) -> int:
         """Close the matching connections and delete their sessions. Return the number of connections.
 
         Wait until a crash cannot bring the sessions back, or raise StoreUnavailable.
         """
         journal = self.core.journal
         changes = journal.change_count
-        sockets = [socket for socket, owner in self.owners.items() if matches(owner)]
+        count = self._revoke_locally(revocation, reconnect)
+        await journal.wait_committed(journal.require_commit(changes) or journal.pending_batch)
+        return count
+
+    def _revoke_locally(self, revocation: Revocation, reconnect: bool) -> int:
+        sockets = [socket for socket, owner in self.owners.items() if revocation.matches(owner)]
         for socket in sockets:
             socket.disconnect("remote", reconnect)
-        self.sessions.revoke(matches)
-        await journal.wait_committed(journal.require_commit(changes) or journal.pending_batch)
+        self.sessions.revoke(revocation)
         return len(sockets)
 
     async def disconnect(self, command: RemoteDisconnect) -> int:
-        return await self.revoke(lambda owner: owner.identity == command.identity, command.reconnect)
+        return await self.revoke(Revocation("identity", command.identity), command.reconnect)
 
 
 def _describe(error: Exception) -> str:

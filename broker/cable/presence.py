@@ -22,43 +22,48 @@ class Member:
 
 
 class Presence:
-    """The presence sets, by topic. A member stays until the last of its connections has left."""
+    """The presence sets, by topic. A member stays until the last of its connections has left.
+
+    A connection is identified by the digest of its sid.
+    """
 
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
         self._core = streams.core
         self._sets: dict[str, dict[str, Member]] = {}  # by topic and presence id
-        self._joined: dict[str, dict[str, Member]] = {}  # by sid and topic
-        self._deadlines: OrderedDict[str, float] = OrderedDict()  # by the sid of an ended connection
+        self._joined: dict[str, dict[str, Member]] = {}  # by digest and topic
+        self._deadlines: OrderedDict[str, float] = OrderedDict()  # by the digest of an ended connection
 
-    def join(self, sid: str, topic_name: str, presence_id: str, info: str) -> None:
+    def join(self, digest: str, topic_name: str, presence_id: str, info: str) -> None:
         """Add a member or replace its *info*, which is JSON text. Raise CommandError."""
-        current = self._joined.get(sid, {}).get(topic_name)
+        self._set(digest, topic_name, presence_id, f'"id":{dump(presence_id)},"info":{info}')
+
+    def _set(self, digest: str, topic_name: str, presence_id: str, record: str) -> None:
+        current = self._joined.get(digest, {}).get(topic_name)
         if current is not None and current.presence_id != presence_id:
             raise CommandError("the connection has already joined with another id")
         member = self._sets.get(topic_name, {}).get(presence_id) or Member(presence_id)
-        record = f'"id":{dump(presence_id)},"info":{info}'
         size = getsizeof(record) + getsizeof(presence_id) + MEMBER_OVERHEAD_BYTES
         if not self._core.budget.try_reserve(size - member.size):
             raise CommandError("not enough memory to join (capacity.maximum_bytes)")
         member.record = record
         member.size = size
         if current is None:
-            self._add(sid, topic_name, member)
+            self._add(digest, topic_name, member)
 
-    def _add(self, sid: str, topic_name: str, member: Member) -> None:
-        self._joined.setdefault(sid, {})[topic_name] = member
+    def _add(self, digest: str, topic_name: str, member: Member) -> None:
+        self._joined.setdefault(digest, {})[topic_name] = member
         member.connections += 1
         if member.connections == 1:
             self._sets.setdefault(topic_name, {})[member.presence_id] = member
             self._streams.send_event(topic_name, presence_body(f'{{"type":"join",{member.record}}}'))
 
-    def leave(self, sid: str, topic_name: str) -> None:
-        member = self._joined.get(sid, {}).pop(topic_name, None)
+    def leave(self, digest: str, topic_name: str) -> None:
+        member = self._joined.get(digest, {}).pop(topic_name, None)
         if member is None:
             return
-        if not self._joined[sid]:
-            del self._joined[sid]
+        if not self._joined[digest]:
+            del self._joined[digest]
         member.connections -= 1
         if member.connections:
             return
@@ -76,20 +81,28 @@ class Presence:
             text += ',"records":[' + ",".join(f"{{{member.record}}}" for member in members.values()) + "]"
         return text + "}"
 
-    def restore(self, old_sid: str, sid: str, topic_name: str) -> None:
+    def restore(self, old_digest: str, digest: str, topic_name: str) -> None:
         """Give a restored connection the entry of its predecessor, without an event."""
-        member = self._joined.get(old_sid, {}).get(topic_name)
-        if member is not None and topic_name not in self._joined.get(sid, ()):
-            self._add(sid, topic_name, member)
-            if old_sid in self._deadlines:
-                self.leave(old_sid, topic_name)
+        member = self._joined.get(old_digest, {}).get(topic_name)
+        if member is not None and topic_name not in self._joined.get(digest, ()):
+            self._add(digest, topic_name, member)
+            if old_digest in self._deadlines:
+                self.leave(old_digest, topic_name)
 
-    def connection_ended(self, sid: str) -> None:
-        if sid in self._joined:
-            self._deadlines[sid] = self._core.clock() + self._core.config.cable.presence_ttl
+    def connection_ended(self, digest: str) -> None:
+        if digest in self._joined:
+            self._deadlines[digest] = self._core.clock() + self._core.config.cable.presence_ttl
+
+    def clear(self) -> None:
+        """Forget all members, without events."""
+        for members in self._sets.values():
+            self._core.budget.release(sum(member.size for member in members.values()))
+        self._sets.clear()
+        self._joined.clear()
+        self._deadlines.clear()
 
     def expire(self, now: float) -> None:
         while self._deadlines and next(iter(self._deadlines.values())) <= now:
-            sid, _ = self._deadlines.popitem(last=False)
-            for topic_name in tuple(self._joined.get(sid, ())):
-                self.leave(sid, topic_name)
+            digest, _ = self._deadlines.popitem(last=False)
+            for topic_name in tuple(self._joined.get(digest, ())):
+                self.leave(digest, topic_name)

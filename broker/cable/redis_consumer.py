@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
-from broker.cable.broadcaster import PendingPublication, stage
+from broker.cable.broadcaster import OUTAGE_REASONS, PendingPublication, stage
 from broker.cable.extras import missing_extra
 from broker.cable.hub import Hub, logger
 from broker.cable.protocol import BROADCASTER
@@ -101,7 +101,7 @@ class RedisConsumer:
                 await self._create_group()
                 tried.set()
                 await self._consume()
-            except (RedisError, OSError, StoreUnavailable) as error:
+            except (RedisError, OSError, MqttError) as error:
                 self._hub.report("redis", "cable.redis_url", f"{error} (retrying)", logging.WARNING)
             except Exception:
                 logger.exception("unexpected error while reading from Redis")
@@ -127,6 +127,7 @@ class RedisConsumer:
             after = unfinished[-1][0]
         cursor = b"0-0"
         while True:
+            self._hub.check_available()
             cursor, claimed, *_ = await self._redis.xautoclaim(
                 self._key, self._group, self._name, CLAIM_IDLE_MS, cursor, ENTRIES_PER_READ
             )
@@ -136,6 +137,7 @@ class RedisConsumer:
             self._delay = FIRST_RETRY_SECONDS
 
     async def _read(self, after: bytes) -> list[Entry]:
+        self._hub.check_available()  # reading an entry again would keep other nodes from claiming it
         reply = await self._redis.xreadgroup(
             self._group, self._name, {self._key: after}, ENTRIES_PER_READ, BLOCK_MS
         )
@@ -180,6 +182,8 @@ class RedisConsumer:
         except QuotaExceeded as error:
             self._hub.report("redis", subject, f"postponed: {error}", logging.WARNING)
         except (ValueError, MqttError) as error:
+            if isinstance(error, MqttError) and error.reason in OUTAGE_REASONS:
+                raise
             self._hub.report("redis", subject, f"removed: {error}", logging.WARNING)
             self._finished.append(entry_id)
 

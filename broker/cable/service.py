@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
@@ -15,6 +14,7 @@ from broker.cable.endpoints import Endpoints
 from broker.cable.hub import Hub
 from broker.cable.protocol import BROADCASTER
 from broker.cable.publications import RemoteDisconnect, parse_publication
+from broker.cable.sessions import Revocation
 from broker.cable.socket import CableSocket
 from broker.core.state import Core
 from broker.errors import BrokerError, ConfigError
@@ -30,14 +30,14 @@ T = TypeVar("T")
 class CableService(WebService):
     """Starts after the service that owns *logs*."""
 
-    def __init__(self, core: Core, logs: Logs) -> None:
+    def __init__(self, core: Core, logs: Logs, make_hub: Callable[[Core, Logs], Hub] = Hub) -> None:
         settings = core.config.cable
         super().__init__(core, "cable", settings.maximum_message_size)
         self.require_listener()
         if settings.history and not core.config.queues.enabled:
             raise ConfigError("cable.history needs queues.enabled; enable that, or set cable.history = false")
         core.access.reserved_client_ids.add(BROADCASTER)  # its messages can carry a broadcast's `meta`
-        self.hub = Hub(core, logs)
+        self.hub = make_hub(core, logs)
         self.loop: asyncio.AbstractEventLoop | None = None  # set while the broker runs
         self._clients: list[Callable[[], AbstractAsyncContextManager[None]]] = []  # of other servers
         self._running = AsyncExitStack()
@@ -67,7 +67,7 @@ class CableService(WebService):
             await super().stop()
         finally:
             self.loop = None
-            self.hub.presence.expire(math.inf)
+            self.hub.presence.clear()
             await self._running.aclose()
 
     def sweep(self, now: float) -> Iterable[Coroutine[Any, Any, None]]:
@@ -141,7 +141,7 @@ class CableApi:
 
     async def disconnect_user(self, user_name: str, *, reconnect: bool = False) -> int:
         """Like `disconnect`, but by User Name. Call this when a user's credentials are withdrawn."""
-        return await self._in_loop(self._hub.revoke(lambda owner: owner.user_name == user_name, reconnect))
+        return await self._in_loop(self._hub.revoke(Revocation("user_name", user_name), reconnect))
 
     async def _in_loop(self, work: Coroutine[Any, Any, T]) -> T:
         loop = self._service.loop if self._service else None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 from collections import OrderedDict
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -15,6 +14,7 @@ from broker.log_limiter import LogLimiter
 from broker.store.notes import ScopedNotes
 from broker.web.json_text import dump
 
+NOTES_OWNER = "$cable"
 SESSION_OVERHEAD_BYTES = 800
 BUDGET_DIVISOR = 8  # ended sessions may take an eighth of the memory budget
 
@@ -39,6 +39,16 @@ class Owner(NamedTuple):
     lineage: str
 
 
+class Revocation(NamedTuple):
+    """Selects the connections and sessions whose Owner has this value in this field."""
+
+    field: str
+    value: str
+
+    def matches(self, owner: Owner) -> bool:
+        return bool(getattr(owner, self.field) == self.value)
+
+
 class EndedSession(NamedTuple):
     deadline: float
     size: int
@@ -55,12 +65,12 @@ class OpenSession(Protocol):
 class Sessions:
     """Losing a session loses no message: its client authenticates and subscribes again with its offsets."""
 
-    def __init__(self, core: Core, log: LogLimiter) -> None:
+    def __init__(self, core: Core, log: LogLimiter, notes: ScopedNotes | None = None) -> None:
         settings = core.config.cable
         self._core = core
         self._log = log
         self._ttl = settings.sessions_ttl
-        self._notes = ScopedNotes(core.notes, "$cable")
+        self._notes = notes or ScopedNotes(core.notes, NOTES_OWNER)
         # Keys depend on these settings, so changing one invalidates the sessions that it had admitted.
         secrets = [settings.secret, settings.streams_secret, settings.jwt_secret]
         rules = [settings.rpc_url, settings.public_streams, settings.channel_streams]
@@ -104,14 +114,15 @@ class Sessions:
         for ended_at, key, session in sorted(found):
             self._keep(key, session, ended_at)
 
-    def find(self, sid: str) -> Session | None:
+    async def find(self, sid: str) -> Session | None:
         """Return a copy of the session. The broker may not have noticed yet that its connection is dead."""
         self._expire(self._core.clock())
         source = self._open.get(sid)
         value = self._notes.get(self._key(sid)) if source is None else self._encode(source.snapshot())
         return Session(**json.loads(value)) if value else None
 
-    def exists(self, sid: str) -> bool:
+    def is_valid(self, sid: str, session: Session) -> bool:
+        """Return False if a session has expired or been revoked since `find` returned it."""
         return sid in self._open or self._key(sid) in self._ended
 
     def open(self, sid: str, source: OpenSession) -> None:
@@ -134,9 +145,9 @@ class Sessions:
             self._lineages[source.lineage].remove(sid)
             self._keep(self._key(sid), source.snapshot(), float(self._core.wall()))
 
-    def revoke(self, matches: Callable[[Owner], bool]) -> None:
+    def revoke(self, revocation: Revocation) -> None:
         """Delete the matching sessions whose connections have ended."""
-        for key in [key for key, ended in self._ended.items() if matches(ended.owner)]:
+        for key in [key for key, ended in self._ended.items() if revocation.matches(ended.owner)]:
             self._delete(key)
 
     def revoke_lineage(self, lineage: str) -> None:

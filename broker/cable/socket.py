@@ -14,6 +14,7 @@ from broker.cable.controller import Connection, Controller, ControllerError
 from broker.cable.hub import Hub
 from broker.cable.protocol import EXTENDED, SUBPROTOCOLS, CommandError, frame
 from broker.cable.sessions import Owner, Session
+from broker.cable.signing import sid_digest
 from broker.cable.subscription import Command, Subscription
 from broker.cable.tokens import TokenExpired
 from broker.errors import MqttError, ReasonCode
@@ -81,6 +82,7 @@ class CableSocket(WebSocket):
 
     async def handshake(self, request: Request) -> None:
         hub = self.hub
+        hub.check_available()
         subprotocol = request.subprotocol(SUBPROTOCOLS)
         self.extended = subprotocol == EXTENDED
         self._read_request(request)
@@ -144,7 +146,7 @@ class CableSocket(WebSocket):
         sid = self.connection.sid
         self.lineage = session.lineage
         grants = await self._authorize_again(session)
-        if not hub.sessions.exists(old_sid):  # revoked or expired while the hooks ran
+        if not hub.sessions.is_valid(old_sid, session):  # revoked or expired while the hooks ran
             self.disconnect("remote", True)
         if self.closed:
             return
@@ -157,7 +159,7 @@ class CableSocket(WebSocket):
             if not subscription.accepted:  # the client subscribes again and gets a proper answer
                 subscription.close()
             elif topic_name := subscription.presence_topic:
-                hub.presence.restore(old_sid, sid, topic_name)
+                hub.presence.restore(sid_digest(old_sid), self.digest, topic_name)
         self.send(frame(type="welcome", sid=sid, restored=True, restored_ids=list(self.subscriptions)))
         hub.timers.start(hub.settings.restore_hold, self._end_hold)
 
@@ -350,7 +352,7 @@ class CableSocket(WebSocket):
             hub.timers.cancel(callback)
         hub.owners.pop(self, None)
         hub.sessions.close(self.connection.sid)
-        hub.presence.connection_ended(self.connection.sid)
+        hub.presence.connection_ended(self.digest)
         hub.core.budget.release(self._request_bytes)
         self._after_drain.clear()
         for subscription in tuple(self.subscriptions.values()):

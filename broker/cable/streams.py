@@ -63,6 +63,9 @@ class Streams(TopicSink):
         if core.router.read_permissions is not None:
             core.router.read_permissions.on_change.append(self._disconnect_revoked)
 
+    async def prepare(self, topic_name: str) -> None:
+        """Do the waiting that `open` needs in a cluster. Raise MqttError."""
+
     def open(self, topic_name: str) -> Stream:
         """Return the stream, to which the caller must add a feed. Raise MqttError."""
         stream = self.by_topic.get(topic_name)

@@ -146,7 +146,7 @@ class Subscription:
         self.close()
 
     async def authorize(self, streams: Iterable[str]) -> dict[str, SubscribeRequest]:
-        """Return what `on_subscribe` grants for each stream. Raise MqttError."""
+        """Return what `on_subscribe` grants for each stream, ready for `accept`. Raise MqttError."""
         core = self._hub.core
         info = self._socket.info
         granted = {}
@@ -156,6 +156,7 @@ class Subscription:
                 request = await core.subscriptions.authorize(Sender("client", info.client_id, info), request)
                 if has_wildcard(request.topic_filter) or request.topic_filter.startswith("$"):
                     raise NotAuthorized("on_subscribe gave a stream a wildcard or a $ topic")
+                await self._hub.streams.prepare(request.topic_filter)
             except MqttError as refusal:
                 core.hooks.on_subscribed(info, request, refusal.reason, 0)
                 raise
@@ -260,7 +261,7 @@ class Subscription:
         for name in set(stopped).difference(channel.started_streams):
             if name in self.feeds:
                 topic_name = self._remove_feed(name)
-                self._hub.presence.leave(channel.connection.sid, topic_name)
+                self._hub.presence.leave(self._socket.digest, topic_name)
                 self._hub.core.hooks.on_unsubscribed(self._socket.info, topic_name, ReasonCode.SUCCESS)
         self.accept(await self.authorize(channel.started_streams))
 
@@ -294,10 +295,10 @@ class Subscription:
 
     def join(self, command: Command) -> None:
         member = parse_presence(command.get("presence"))
-        self._hub.presence.join(self._socket.connection.sid, self._require_presence(), *member)
+        self._hub.presence.join(self._socket.digest, self._require_presence(), *member)
 
     def leave(self) -> None:
-        self._hub.presence.leave(self._socket.connection.sid, self._require_presence())
+        self._hub.presence.leave(self._socket.digest, self._require_presence())
 
     def describe_presence(self, command: Command) -> None:
         topic_name = self._require_presence()
@@ -311,7 +312,7 @@ class Subscription:
         if channel.leaves and not self.closed:
             self.leave()
         if channel.joins_as and not self.closed:
-            self._hub.presence.join(channel.connection.sid, self._require_presence(), *channel.joins_as)
+            self._hub.presence.join(self._socket.digest, self._require_presence(), *channel.joins_as)
 
     # ---- ending
 
@@ -325,7 +326,7 @@ class Subscription:
             return
         socket.connection.channels.pop(self.identifier, None)
         if presence_topic is not None:
-            self._hub.presence.leave(socket.connection.sid, presence_topic)
+            self._hub.presence.leave(socket.digest, presence_topic)
         for topic_name in topics:
             with suppress(MqttError):  # as in MQTT 3.1.1, the client cannot be told of a refusal
                 await hooks.on_unsubscribe(socket.info, topic_name)

@@ -74,10 +74,11 @@ class Group:
 
 
 class MessageLog(HookBase):
-    """Writes the log below *path*, with `fsync="ack"` and so on as in the section `message_log` of a file.
+    """A hook that writes the [message log](message-log.md) to the folder *path*.
 
-    *redact* gets each MessageRecord before it is written and gives the one to write, or None; it runs in the
-    event loop. *wall* is the time of day in seconds. One object serves one broker.
+    It accepts the [settings](configuration.md#message_log) as keywords, such as `fsync="ack"`. *redact*
+    receives each MessageRecord in the event loop, and returns the record to write or None to skip it. Tests
+    can replace *wall* (Unix time) and *disk*. Use one instance per broker.
     """
 
     id = "message_log"
@@ -126,7 +127,7 @@ class MessageLog(HookBase):
 
     @property
     def provides(self) -> frozenset[str]:
-        """What is not asked for costs nothing."""
+        """The events that the settings need. The broker skips the others."""
         events = super().provides
         deliveries = self.settings.deliveries
         unwanted = {"on_delivered": ("all",), "on_acknowledged": ("acked", "all")}
@@ -137,7 +138,7 @@ class MessageLog(HookBase):
     # ---- life
 
     async def init(self, broker: BrokerApi) -> None:
-        """Recover what a crash left, and begin an epoch. Raises ConfigError."""
+        """Recover the segments left by a crash and begin a new epoch. Raise ConfigError on failure."""
         self._begin()
         try:
             recovered, self.epoch = await acquire_in_thread(self._open, self._unlock)
@@ -195,9 +196,9 @@ class MessageLog(HookBase):
         )
 
     async def stop(self) -> None:
-        """Write what waits, as long as that takes STOP seconds at most, and let others have the folder.
+        """Write the queued records for up to STOP seconds, then unlock the folder.
 
-        A thread that hangs in the disk may write yet: then nobody else may have it, while this process lives.
+        If a writer thread is stuck and may still write, the lock is kept until the process ends.
         """
         if self._lock is None:
             return
@@ -231,7 +232,7 @@ class MessageLog(HookBase):
     # ---- messages
 
     def on_taken(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
-        """Put it into the queue. Raises QuotaExceeded for one that must be on the disk and cannot be."""
+        """Queue a record. Raise QuotaExceeded if the message must be synced and cannot be."""
         topic_name = message.topic_name
         if not self._wants[origin] or not (self._everything or self._is_logged(topic_name)):
             return None
@@ -266,7 +267,7 @@ class MessageLog(HookBase):
         return None if reading is None else Hold(reading=reading)
 
     def on_taken_run(self, client: ClientInfo, packets: bytes, count: int) -> None:
-        """What the fast lane took of one read. Its messages get no mark."""
+        """Queue the packets that the fast lane forwarded. Their messages get no mark."""
         recorder = self._messages
         if recorder.full:
             recorder.drop(count)
@@ -317,7 +318,7 @@ class MessageLog(HookBase):
         return group.hold
 
     def still_held(self) -> asyncio.Future[None] | None:
-        """Done when the disk has all that was put so far; failed while it takes nothing."""
+        """Return a future that completes when all queued messages are synced, or fails with the disk."""
         if not self._ack or not self.epoch or (recorder := self._messages).synced >= recorder.next:
             return None
         hold = self._hold(recorder.next)
@@ -481,11 +482,11 @@ class MessageLog(HookBase):
 
     @property
     def synced(self) -> tuple[int, int]:
-        """(epoch, offset) of the last message that is on the disk; offset -1: none of this epoch."""
+        """The (epoch, offset) of the last synced message. The offset is -1 if this epoch has none."""
         return self.epoch, self._messages.synced - 1
 
     def sys_values(self) -> Mapping[str, int | str]:
-        """What `$SYS/broker/log/...` says."""
+        """Return the values published under `$SYS/broker/log/`."""
         failed = self.failure or self._events.failure
         values: dict[str, int | str] = {"log/state": "degraded" if failed else "ok", "log/epoch": self.epoch}
         for kind, recorder in zip(KINDS, (self._messages, self._events), strict=True):

@@ -50,17 +50,29 @@ NOBODY = Publisher()
 
 
 class MessageRecord(NamedTuple):
-    """What is logged of one PUBLISH. A plain tuple of the same shape will do, and is made faster."""
+    """One message for the log. Change it with `_replace`. A plain tuple of the same shape also works.
 
-    at: int  # microseconds since 1970, UTC
+    Attributes:
+        at: The time of receipt, in Unix microseconds.
+        topic_name: The Topic Name.
+        flags: QoS times 4, plus 2 for RETAIN and 1 for DUP.
+        publisher: The sender's fields, formatted for the line.
+        payload: The payload to write.
+        size: The original size of a truncated payload, otherwise None.
+        properties: The MQTT 5 properties, by name.
+        mountpoint: The mount point or tenant.
+        weight: The approximate memory of the queued record, in bytes.
+    """
+
+    at: int
     topic_name: str
-    flags: int  # qos << 2 | retain << 1 | dup
+    flags: int
     publisher: Publisher
     payload: bytes
-    size: int | None = None  # bytes of the payload before it was cut; None: it is whole
-    properties: Mapping[str, Any] | None = None  # of PUBLISH, by the names of broker.packet.properties
+    size: int | None = None
+    properties: Mapping[str, Any] | None = None
     mountpoint: str | None = None
-    weight: int = 0  # bytes that it takes while it waits, about
+    weight: int = 0
 
 
 def format_message(offset: int, record: tuple[Any, ...]) -> bytes:
