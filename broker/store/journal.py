@@ -523,7 +523,8 @@ class Journal:
             self.participant.roll_back(error)
         for table in (Table.DELIVERY, Table.RETAINED):
             for _, source in filter(None, changes[table].values()):
-                self._failed_holders.setdefault(source.message.record, []).append(source)
+                if not isinstance(source, int):  # see `retained_row`
+                    self._failed_holders.setdefault(source.message.record, []).append(source)
         self._notify_waiters(lambda waiter: waiter.on_commit_failed(number, error))
         self._failed_holders.clear()
         # Retry immediately the first time. A commit whose sync failed stays in the file until the next

@@ -20,8 +20,11 @@ from broker.packet.message import Message, Plain, Retained, as_message, plain_si
 from broker.store.base import Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
-from broker.store.rows import new_row
+from broker.store.rows import encoded_message_row, new_row
 from broker.topic.index import TopicIndex
+
+MESSAGE = Table.MESSAGE  # avoids a slow enum lookup on the hot path
+RETAINED = Table.RETAINED
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -38,8 +41,9 @@ class RetainedRow:
         self.store.revoke(self.message, self.previous)
 
 
-def retained_row(source: RetainedRow) -> Row:
-    return new_row(Row, ((source.message.record.id,), ()))
+def retained_row(source: RetainedRow | int) -> Row:
+    """Encode a retained row. A message that cannot be revoked is given by its row ID."""
+    return new_row(Row, ((source if isinstance(source, int) else source.message.record.id,), ()))
 
 
 def _is_live(message: Message, now: float) -> bool:
@@ -59,6 +63,7 @@ class MemoryRetainedStore:
     ) -> None:
         self._journal = journal if journal is not None and journal.has_store else None
         self._row_ids: dict[str, int] = {}  # by topic name
+        self._encoded_row_ids: dict[str, int] = {}  # the message rows of Plain tuples, by topic name
         self._unstored = WeakValueDictionary[str, RetainedRow]()  # alive until the journal commits them
         self._maximum_messages = maximum_messages
         self._maximum_bytes = maximum_bytes
@@ -155,48 +160,50 @@ class MemoryRetainedStore:
 
     def put_encoded(self, messages: list[Plain]) -> None:
         """Store encoded messages. The caller checks `free_slots` first."""
-        if self._journal is not None:
-            for message in messages:
-                self._put_unacknowledged(self._journal, as_message(message))
-            return
+        journal = self._journal
         index = self._index
         sequence = self._sequence
-        count_before = len(index)
+        added = 0
         growth = 0
         for message in messages:
             packet, topic_name, _ = message
             sequence += 1
             replaced = index.set(topic_name, (sequence, message))
             growth += plain_size(packet)
-            if replaced is not None:
+            if replaced is None:
+                added += 1
+            else:
                 growth -= retained_size(replaced[1])
-        self._budget.reserve(growth + (len(index) - count_before) * self._overhead)
+            if journal is not None:
+                self._write_encoded(journal, message, None if replaced is None else replaced[1])
+        self._budget.reserve(growth + added * self._overhead)
         self._sequence = sequence
         self.size += growth
 
-    def _put_unacknowledged(self, journal: Journal, message: Message) -> None:
-        """Store a QoS 0 message that nothing else refers to. It is never revoked and needs no copy."""
-        if self._unstored and message.topic_name in self._unstored:  # that one may still be revoked
-            self.put(message, owned=True)
+    def _write_encoded(self, journal: Journal, message: Plain, replaced: Retained | None) -> None:
+        """Write a QoS 0 message. Nothing else refers to its row, so the topic's next one overwrites it."""
+        topic_name = message[1]
+        if isinstance(replaced, tuple):
+            journal.put(MESSAGE, self._encoded_row_ids[topic_name], encoded_message_row, message)
             return
-        self._sequence += 1
-        entry = self._index.set(message.topic_name, (self._sequence, message))
-        growth = message.size
-        journal.add_reference(message)
-        self._put_row(journal, RetainedRow(self, message, None, journal.open_batch))
-        if entry is not None:
-            replaced = as_message(entry[1])
-            growth -= replaced.size
+        message_id = self._encoded_row_ids[topic_name] = journal.new_id()
+        journal.put(MESSAGE, message_id, encoded_message_row, message, new=True)
+        self._put_row(journal, topic_name, message_id)
+        if replaced is not None:
             journal.remove_reference(replaced)
-        self.size += growth
-        self._budget.reserve(growth + self._overhead if entry is None else growth)
 
-    def _put_row(self, journal: Journal, row: RetainedRow) -> None:
-        row_id = self._row_ids.get(row.message.topic_name)
+    def _put_row(self, journal: Journal, topic_name: str, source: RetainedRow | int) -> None:
+        row_id = self._row_ids.get(topic_name)
         is_new = row_id is None
         if row_id is None:
-            row_id = self._row_ids[row.message.topic_name] = journal.new_id()
-        journal.put(Table.RETAINED, row_id, retained_row, row, new=is_new)
+            row_id = self._row_ids[topic_name] = journal.new_id()
+        journal.put(RETAINED, row_id, retained_row, source, new=is_new)
+
+    def _release_message_row(self, journal: Journal, message: Retained) -> None:
+        if isinstance(message, Message):
+            journal.remove_reference(message)
+        else:
+            journal.delete(MESSAGE, self._encoded_row_ids.pop(message[1]))
 
     def restore(self, row_id: int, message: Message) -> None:
         """Add a message that was read from the durable store, without checking limits."""
@@ -218,13 +225,15 @@ class MemoryRetainedStore:
         replaced = self._get(topic_name)
         previous = None if replaced is None else as_message(replaced)
         pending = self._unstored.get(topic_name)
+        if isinstance(replaced, tuple):
+            pending = None  # an encoded message has replaced that one, and is never refused
         if pending is not None and pending.batch == journal.open_batch and pending.message.qos == 1:
             previous = pending.previous  # if this batch fails, both messages are refused
         row = RetainedRow(self, message.bare(), previous, journal.open_batch)
         self._unstored[topic_name] = row
-        self._put_row(journal, row)
+        self._put_row(journal, topic_name, row)
         if replaced is not None:
-            journal.remove_reference(as_message(replaced))
+            self._release_message_row(journal, replaced)
 
     # ---- removing
 
@@ -235,8 +244,8 @@ class MemoryRetainedStore:
             return
         _, message = entry
         if self._journal is not None:
-            self._journal.delete(Table.RETAINED, self._row_ids.pop(topic_name))
-            self._journal.remove_reference(as_message(message))
+            self._journal.delete(RETAINED, self._row_ids.pop(topic_name))
+            self._release_message_row(self._journal, message)
         size = retained_size(message)
         self.size -= size
         self._budget.release(size + self._overhead)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from broker.packet.message import Message
+from broker.packet.message import Message, Plain, plain_size
 from broker.packet.packets import NO_PROPERTIES
 from broker.packet.properties import Place, property_block, read_properties
 from broker.packet.wire import varint_bytes
@@ -39,6 +39,13 @@ def message_row(message: Message, clock_offset: float) -> Row:
     retain = 1 if message.retain else 0
     values = (message.topic_name, message.qos, retain, message.client_id, expires_at)
     return new_row(Row, (values, (message.payload, properties)))
+
+
+def encoded_message_row(message: Plain) -> Row:
+    """Return the row of an encoded retained message, without creating a Message."""
+    packet, topic_name, client_id = message
+    payload = packet[len(packet) - plain_size(packet) + len(topic_name) :]
+    return new_row(Row, ((topic_name, 0, 1, client_id, None), (payload, b"")))
 
 
 def message_of(row: Row, clock_offset: float) -> Message:
