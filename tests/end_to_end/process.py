@@ -20,12 +20,17 @@ FREE = ("--listen", "tcp://127.0.0.1:0")
 class Daemon:
     """One process of `pybroker`; its lines arrive in queues, so that no pipe fills up.
 
-    Its store is memory unless *environ* or a flag says otherwise.
+    Its store is memory unless *environ* or a flag says otherwise. *program* is an installed `pybroker` to run
+    instead of this tree.
     """
 
-    def __init__(self, *flags: str, **environ: str) -> None:
+    def __init__(self, *flags: str, program: Path | None = None, **environ: str) -> None:
+        command = [sys.executable, "-m", "broker"]
+        if program is not None:
+            command = [str(program)]
+            environ["PYTHONPATH"] = ""
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "broker", *flags],
+            [*command, *flags],
             cwd=ROOT,
             env=os.environ | {"PYBROKER_STORE_PATH": ":memory:"} | environ,
             stdout=subprocess.PIPE,
@@ -64,8 +69,8 @@ class Daemon:
 
 
 @contextlib.contextmanager
-def daemon(*flags: str, **environ: str) -> Iterator[Daemon]:
-    running = Daemon(*flags, **environ)
+def daemon(*flags: str, program: Path | None = None, **environ: str) -> Iterator[Daemon]:
+    running = Daemon(*flags, program=program, **environ)
     try:
         yield running
     finally:

@@ -1,4 +1,4 @@
-"""Follow 100,000 messages through a fresh installation: daemon, subscribers, message log and Spark tables.
+"""Follow messages through a fresh installation: daemon, subscribers, message log and Spark tables.
 
 Each case installs the project and its extras into a new virtual environment, so pip needs its package index.
 """
@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.end_to_end.test_secured_daemon import check_secured_daemon
 from tests.spark import jvm
 from tests.support.tools import require_tool
 
@@ -140,8 +141,8 @@ def check_delivery(shell, protocol):
         assert daemon.wait(COMMAND_TIMEOUT_SECONDS) == 0
 
 
-def read_column(path, layout, column):
-    """Return *column* of the rows for TOPIC in log order, read without Spark or this project."""
+def read_column(path, layout, column, topic=TOPIC):
+    """Return *column* of the rows for *topic* in log order, read without Spark or this project."""
     import pyarrow
     from deltalake import DeltaTable, QueryBuilder
     from pyarrow import parquet
@@ -151,7 +152,7 @@ def read_column(path, layout, column):
     else:
         table = parquet.read_table(path)
     rows = sorted(table.select(["offset", "topic", column]).to_pylist(), key=lambda row: row["offset"])
-    return [row[column] for row in rows if row["topic"] == TOPIC]
+    return [row[column] for row in rows if row["topic"] == topic]
 
 
 def check_tables(shell, layout):
@@ -170,3 +171,11 @@ def test_installed_daemon_and_pipeline_lose_no_messages(shell, origin, protocol)
     check_delivery(shell, protocol)
     for layout in ("parquet", "delta"):
         check_tables(shell, layout)
+
+
+def test_a_message_reaches_every_permitted_interface_across_a_kill(shell):
+    install(shell, "wheel")
+    check_secured_daemon(shell.folder, shell.folder / "venv" / "bin" / "pybroker")
+    shell.run("python", "-m", "spark.ingest", "--log", "secured-log", "--out", "lake", "--once")
+    table = shell.folder / "lake" / "bronze" / "messages"
+    assert read_column(table, "parquet", "payload", "orders") == [b"before", b"after"]
