@@ -113,6 +113,7 @@ class Journal:
         self._is_urgent = False  # the open batch changes a table that is not paced
         self._close_at = 0.0  # the `monotonic` time until which the open batch is kept open, or 0
         self._close_timer: asyncio.TimerHandle | None = None
+        self._timer_seconds = 0.0  # the delay that `_close_timer` serves
         self._completed_deliveries = 0  # since the latest commit, before their rows were stored
 
     # ---- starting and stopping
@@ -280,6 +281,10 @@ class Journal:
     def add_waiter(self, waiter: CommitWaiter) -> None:
         """Notify *waiter* of each commit and failure until it returns False."""
         self._waiting[waiter] = None
+        if self._writer is not None:
+            key = 0 if type(waiter) is FutureWaiter else id(waiter)  # all futures may have one caller
+            waits = self._pacer.waits
+            waits[key] = waits.get(key, 0) + 1
         self._schedule()
 
     def record_clock_jump(self) -> None:
@@ -333,13 +338,14 @@ class Journal:
             self._loop.call_soon(self._hand_over)
         elif not self._close_at:
             self._close_at = monotonic() + self._pacer.delay_seconds
+            self._timer_seconds = self._pacer.delay_seconds
             if self._close_timer is None:
                 self._close_timer = self._loop.call_later(self._pacer.delay_seconds, self._on_close_timer)
 
     def _may_stay_open(self) -> bool:
         if self._is_urgent or not self._pacer.is_sustained:
             return False
-        if not self._waiting:
+        if not self._waiting or self._pacer.serves_fleet:
             return True
         return self._pacer.subscribers_are_faster and bool(self._unwritten[PART] or self._unwritten[DELIVERY])
 
@@ -369,9 +375,8 @@ class Journal:
                 deleted = sum(number in later and later[number] is None for number in stored)
                 completed += deleted
                 outstanding += len(stored) - deleted
-        delay = self._pacer.delay_seconds
         self._pacer.batch_committed(monotonic(), completed, outstanding)
-        if self._pacer.delay_seconds < delay:
+        if self._pacer.delay_seconds < self._timer_seconds:
             self._cancel_close_timer()
 
     def _hand_over(self) -> None:

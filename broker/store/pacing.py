@@ -1,11 +1,13 @@
 """Decides when the journal's open batch is worth keeping open a little longer.
 
 A commit costs as much CPU as many messages. If each batch closed as soon as the writer was free, a steady
-trickle of messages would keep the writer busy all the time. Under sustained load a batch waits in two cases:
+trickle of messages would keep the writer busy all the time. Under sustained load a batch waits if:
 
 - No packet waits for it, as with retained QoS 0 messages.
 - Subscribers have been acknowledging messages sooner than the disk stored them. A message that is
   acknowledged while its batch is open is never written, so its publisher usually gets PUBACK earlier.
+- Many clients publish, each only now and then. None is waiting to send its next message, so a slightly
+  later PUBACK costs no throughput.
 
 Pacing changes only when a batch closes. Nothing is acknowledged before its batch has committed.
 """
@@ -16,8 +18,13 @@ from broker.store.base import Table
 
 UNAWAITED_DELAY_SECONDS = 0.025
 SUBSCRIBER_DELAY_SECONDS = 0.002
+FLEET_DELAY_SECONDS = 0.005
 SUSTAINED_BATCHES = 16  # this many in a row establish a pattern
 IDLE_SECONDS = 2 * UNAWAITED_DELAY_SECONDS  # a writer that rests this long ends the pattern
+
+SAMPLE_SECONDS = 0.1  # waiters are counted over this long
+MIN_FLEET_WAITERS = 32  # in one sample
+MAX_FLEET_WAITS = 8  # by one waiter in one sample
 
 DELIVERY_TABLES = (Table.DELIVERY, Table.PART)
 PACED_TABLES = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, *DELIVERY_TABLES})
@@ -29,6 +36,10 @@ class CommitPacer:
     def __init__(self) -> None:
         self.is_sustained = False
         self.subscribers_are_faster = False
+        self.serves_fleet = False
+        self.waits: dict[int, int] = {}  # how often each waiter has waited in this sample, by its `id`
+        self._sample_batches = 0
+        self._sample_started_at = float("-inf")
         self._consecutive_batches = 0
         self._subscriber_lead = 0  # rises with each batch that the subscribers won, and falls otherwise
         self._ended_at = float("-inf")
@@ -36,6 +47,8 @@ class CommitPacer:
     @property
     def delay_seconds(self) -> float:
         """The longest time for which a batch is kept open."""
+        if self.serves_fleet:
+            return FLEET_DELAY_SECONDS
         return SUBSCRIBER_DELAY_SECONDS if self.subscribers_are_faster else UNAWAITED_DELAY_SECONDS
 
     def batch_closed(self, now: float) -> None:
@@ -43,6 +56,17 @@ class CommitPacer:
             self._consecutive_batches + 1 if now - self._ended_at < IDLE_SECONDS else 0
         )
         self.is_sustained = self._consecutive_batches >= SUSTAINED_BATCHES
+        self._sample_batches += 1
+        if now - self._sample_started_at >= SAMPLE_SECONDS:
+            self._end_sample(now)
+
+    def _end_sample(self, now: float) -> None:
+        # However slow the disk is, a client that is limited by it waits for every other batch.
+        limit = min(MAX_FLEET_WAITS, self._sample_batches // 2)
+        self.serves_fleet = len(self.waits) >= MIN_FLEET_WAITERS and max(self.waits.values()) < limit
+        self.waits.clear()
+        self._sample_batches = 0
+        self._sample_started_at = now
 
     def batch_committed(self, now: float, completed: int, outstanding: int) -> None:
         """Record how many of the batch's deliveries were *completed* by now, and how many were not."""

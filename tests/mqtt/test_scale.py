@@ -266,3 +266,38 @@ async def test_commit_waits_briefly_for_a_subscriber_that_is_faster_than_the_dis
         await machine.restart_as(kill=True)
         subscriber = await connected(machine.broker, "s", **PERSISTENT)
         assert (await subscriber.expect(Publish)).payload == b"unacknowledged"
+
+
+@pytest.mark.parametrize("devices", [1, pacing.MIN_FLEET_WAITERS])
+@run_async
+async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait(
+    tmp_path, monkeypatch, devices
+):
+    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS", "FLEET_DELAY_SECONDS"):
+        monkeypatch.setattr(pacing, constant, 3600)
+    async with Machine(tmp_path, by_hand()) as machine:
+        broker = machine.broker
+        await leave_session(broker, "s", "t")
+        publishers = [await connected(broker, f"p{number}") for number in range(devices)]
+        for number in range(pacing.MIN_FLEET_WAITERS):
+            await publishers[number % devices].publish("t", b"old", 1)
+        monkeypatch.setattr(pacing, "SAMPLE_SECONDS", 0)
+        await publishers[0].publish("t", b"old", 1)
+
+        commits = journal_of(broker).commits
+        for publisher in publishers:
+            publisher.send(Publish("t", b"new", 1, packet_id=1))
+            if devices > 1:
+                await publisher.expect_nothing()
+        if devices > 1:
+            await connected(broker, "newcomer", **PERSISTENT)  # a change to a session is never delayed
+        for publisher in publishers:
+            await publisher.expect(Puback)
+        assert journal_of(broker).commits == commits + 1
+
+        await machine.restart_as(kill=True)
+        subscriber = await connected(machine.broker, "s", **PERSISTENT)
+        for payload in [b"old"] * (pacing.MIN_FLEET_WAITERS + 1) + [b"new"] * devices:
+            packet = await subscriber.expect(Publish)
+            subscriber.send(Puback(packet.packet_id))
+            assert packet.payload == payload
