@@ -391,7 +391,7 @@ class Journal:
             self.open_batch += 1
             self._fsync = Fsync.NEVER
             self._update_pacer(None)
-            self._release(self.open_batch - 1)
+            self.mark_committed(self.open_batch - 1)
             return
         self._busy = True
         self._submit(self._writer, self._close_batch())
@@ -470,14 +470,14 @@ class Journal:
             log.warning("the store can be written again")
             self.on_status_change(None)
         self._update_pacer(changes)
-        self._release(batch.number)
+        self.mark_committed(batch.number)
         if any(self._open.values()) or self._waiting:
             if self._may_stay_open():
                 self._schedule()
             else:
                 self._hand_over()
 
-    def _release(self, number: int) -> None:
+    def mark_committed(self, number: int) -> None:
         """Mark batch *number* committed. Every delayed acknowledgement is released from here."""
         self.committed_batch = number
         if self.pending_batch <= number:

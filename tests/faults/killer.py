@@ -107,7 +107,7 @@ PLACES: dict[str, Place] = {
     "append deletion": Place(JOURNAL, "Journal.delete"),
     "close batch": Place(JOURNAL, "Journal._close_batch"),
     "commit": Place("broker.store.sqlite", "SqliteStore.write", something),
-    "release": Place(JOURNAL, "Journal._release"),
+    "release": Place(JOURNAL, "Journal.mark_committed"),
     # what leaves
     "CONNACK leaves": Place(SOCKETS, "EpollConnection.write", with_packet(wire.CONNACK)),
     "PUBLISH leaves": Place(SOCKETS, "EpollConnection.write", with_packet(wire.PUBLISH)),
