@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 from broker.acl.hook import AclFile
 from broker.broadcast.service import BroadcastService
@@ -55,6 +56,9 @@ from broker.threads import acquire_in_thread
 from broker.topic.tree import SubscriptionTree
 from broker.transport.base import Awake, LoopIteration
 
+if TYPE_CHECKING:
+    from broker.cluster.node import Node
+
 UNLIMITED_MESSAGES = 1_000_000_000
 OBJECT_OVERHEAD_BYTES = 300  # estimated size of the Python objects of a message or a subscription
 
@@ -64,9 +68,11 @@ def build_services(core: MqttState) -> list[Service]:
 
     Put a service that stores messages before the MQTT server, which publishes wills when it starts and stops.
     """
+    node = _cluster_node(core)
     queues = QueueService(core)
     mqtt_server = MqttServer(core)
     return [
+        *([] if node is None else [node]),
         queues,
         BroadcastService(core, Queues(queues)),
         *_bridge_services(core, queues),
@@ -77,6 +83,14 @@ def build_services(core: MqttState) -> list[Service]:
         Housekeeping(core),
         Listeners(core, mqtt_server),
     ]
+
+
+def _cluster_node(core: MqttState) -> Node | None:
+    if not core.config.cluster.enabled:
+        return None
+    from broker.cluster.node import Node  # needs an optional package
+
+    return Node(core)
 
 
 def _bridge_services(core: Core, queues: QueueService) -> list[Service]:
@@ -188,7 +202,10 @@ def configured_hooks(config: Config) -> list[HookBase]:
     if config.dedup.enabled:
         hooks.append(Dedup(config.dedup.maximum_producers))
     if config.message_log.path:
-        hooks.append(MessageLog(config.message_log))
+        settings = config.message_log
+        if config.cluster.enabled and settings.node == Config().message_log.node:
+            settings = replace(settings, node=config.node_name)
+        hooks.append(MessageLog(settings))
     return hooks
 
 

@@ -111,6 +111,9 @@ def describe_http(url: str, config: Config) -> str:
 
 def describe_store(config: Config) -> str:
     """Return where sessions and messages are stored, and which failures they survive."""
+    if config.cluster.enabled:
+        servers = ", ".join(config.cluster.servers)
+        return f"cluster node {config.node_name}: sessions and messages are kept in NATS at {servers}"
     store = config.store
     if store.path == IN_MEMORY:
         return "sessions and messages are kept in memory: a restart loses them"

@@ -139,7 +139,7 @@ def _read_settings(args: argparse.Namespace) -> Config:
     config = load(args.config, environ, sets, args.listen)
     if not config.addresses:
         raise ConfigError("listen is empty: the daemon needs an address, such as --listen 127.0.0.1:1883")
-    if not config.store.path:
+    if not config.store.path and not config.cluster.enabled:
         config = replace(config, store=replace(config.store, path=default_store_path()))
     try:
         return replace(config, hooks=tuple(dict.fromkeys((*config.hooks, *args.hooks))))

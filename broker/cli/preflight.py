@@ -28,7 +28,7 @@ def check_environment(config: Config) -> None:
         load_certificate(config)
         addresses.append((config.http.listen, parse_http_address(config.http.listen)))
     _check_listeners(addresses)
-    if config.store.path != IN_MEMORY:
+    if config.store.path != IN_MEMORY and not config.cluster.enabled:
         _check_store(config.store.path)
     if config.message_log.path and (problem := _folder_problem(config.message_log.path)):
         raise ConfigError(f"message_log.path: {problem}")

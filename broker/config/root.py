@@ -7,6 +7,8 @@ for it. Its variables, `--set` keys, reference and export from `broker.config` f
 from __future__ import annotations
 
 import os
+import re
+import socket
 from dataclasses import dataclass, field
 from functools import cache
 from operator import attrgetter
@@ -21,6 +23,7 @@ from broker.config.bridge import BridgeTopic as BridgeTopic
 from broker.config.broadcast import Broadcast as Broadcast
 from broker.config.cable import Cable as Cable
 from broker.config.channels import Channels as Channels
+from broker.config.cluster import Cluster as Cluster
 from broker.config.dedup import Dedup as Dedup
 from broker.config.http import Http as Http
 from broker.config.limits import Capacity as Capacity
@@ -34,11 +37,13 @@ from broker.config.network import Proxy as Proxy
 from broker.config.network import Tls as Tls
 from broker.config.network import Transport as Transport
 from broker.config.network import WebSocket as WebSocket
+from broker.config.paths import IN_MEMORY
 from broker.config.protocol import Protocol as Protocol
 from broker.config.queues import Queues as Queues
 from broker.config.queues import Streams as Streams
 from broker.config.schema import BadSetting, Like, Resolver, Section, Setting, settings_below, settings_of
 from broker.config.store import Store as Store
+from broker.transport.listen import parse_address
 
 _DEFAULT_LISTEN = ("tcp://127.0.0.1:1883",)
 
@@ -82,6 +87,7 @@ class Config(Section):
     acl: Acl = field(default_factory=Acl)
     http: Http = field(default_factory=Http)
     store: Store = field(default_factory=Store)
+    cluster: Cluster = field(default_factory=Cluster)
     cable: Cable = field(default_factory=Cable)
     channels: Channels = field(default_factory=Channels)
     queues: Queues = field(default_factory=Queues)
@@ -114,7 +120,18 @@ class Config(Section):
         """Every address to listen on."""
         return tuple(each.address for each in self.listener_settings)
 
+    @property
+    def node_name(self) -> str:
+        """`cluster.name`, or else the host name and the first port."""
+        if self.cluster.name:
+            return self.cluster.name
+        host = re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())[:58]
+        ports = (parse_address(address).port for address in self.addresses)
+        return next((f"{host}-{port}" for port in ports if port), host)
+
     def validate(self) -> None:
+        if self.cluster.enabled and self.store.path not in ("", IN_MEMORY):
+            raise BadSetting("store.path", self.store.path, 'empty when cluster.engine is "nats"')
         for each in self.listener_settings:
             if each.encrypted and not each.tls.certificate:
                 key, value = (

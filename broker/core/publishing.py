@@ -10,6 +10,8 @@ retained storage, routing and flow control. For QoS 2, `hold` and `release` are 
     program   no                     no            raised
     sys       no                     no            reported; still routed
 
+In a cluster, a `MessageForwarder` retains and routes the messages of every origin except sys.
+
 These methods run for every message, so they return an awaitable only when a hook has to wait.
 """
 
@@ -22,6 +24,7 @@ from typing import Any, Final
 
 from broker.config import Config
 from broker.core.access import Access
+from broker.core.cluster import MessageForwarder
 from broker.core.fan_out import FanOut
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_holds, combine_receipts
 from broker.core.router import Router
@@ -88,7 +91,7 @@ class PublishPipeline:
         self._overflowed = self._flow.overflowed
         self._drop_log = drop_log
         self._flush_pending = flush_pending
-        self._has_commit_hooks = hooks.has_on_accepted or hooks.has_on_taken or hooks.has_store_retained
+        self._always_in_steps = hooks.has_on_accepted or hooks.has_on_taken or hooks.has_store_retained
         self._has_store = journal.has_store
         # A topic with at most this many characters cannot exceed either limit.
         self._short_topic_length = min(
@@ -102,6 +105,13 @@ class PublishPipeline:
         self._throttles: dict[Source, asyncio.Future[Any]] = {}
         # Subscribers that the program reads. Its own `publish` must not wait for them.
         self.program_backlogs: set[Backlog] = set()
+        self._forwarder: MessageForwarder | None = None
+        self._will_append_ids: dict[Source, str] = {}  # of the wills that are being committed
+
+    def set_forwarder(self, forwarder: MessageForwarder) -> None:
+        """Send all further messages through a cluster."""
+        self._forwarder = forwarder
+        self._always_in_steps = True
 
     # ---- the whole path
 
@@ -149,8 +159,11 @@ class PublishPipeline:
         if receipt.throttle is not None:
             await asyncio.shield(receipt.throttle)
 
-    async def publish_will(self, source: Source, message: Message) -> None:
-        """Publish a will if the hooks allow it. Its topic and payload were checked at CONNECT."""
+    async def publish_will(self, source: Source, message: Message, append_id: str = "") -> None:
+        """Publish a will if the hooks allow it. Its topic and payload were checked at CONNECT.
+
+        In a cluster, wait until it is stored. See `MessageForwarder.submit` for *append_id*.
+        """
         self.start_expiry(message)
         info = source.info
         if self._hooks.checks_publish and info is not None:
@@ -159,9 +172,14 @@ class PublishPipeline:
             except MqttError as refusal:
                 self.report_refusal(source, message, refusal)
                 return
-        result = self.commit(source, message)
-        if not isinstance(result, Receipt):
-            await result
+        self._will_append_ids[source] = append_id
+        try:
+            result = self.commit(source, message)
+            receipt = result if isinstance(result, Receipt) else await result
+        finally:
+            self._will_append_ids.pop(source, None)
+        if receipt.hold is not None and receipt.hold.acknowledgement is not None:
+            await asyncio.wait([receipt.hold.acknowledgement])
 
     def start_expiry(self, message: Message) -> None:
         """Start the message's expiry now, capped by `limits.message_expiry_interval`."""
@@ -290,7 +308,7 @@ class PublishPipeline:
             acknowledged = True
         if (
             sinks
-            or self._has_commit_hooks
+            or self._always_in_steps
             or (acknowledged and (self._has_store or needs_check(self._context, message)))
         ):
             return self._commit_in_steps(source, message, dup, acknowledged, sinks)
@@ -319,6 +337,8 @@ class PublishPipeline:
         if self._hooks.has_on_accepted:
             self._accept(source, message)
         try:
+            if self._forwarder is not None:
+                self._forwarder.check(message, source.session)
             if acknowledged or sinks or message.retain:
                 self._check(source, message, sinks, acknowledged, False)
                 if message.retain and self._hooks.has_store_retained:
@@ -383,6 +403,11 @@ class PublishPipeline:
             hold = self._hooks.on_taken(source.info, message, dup, source.origin)
         if sinks:
             return self._take_with_sinks(source, message, acknowledged, sinks, changes, hold)
+        if self._forwarder is not None:
+            forwarded = self._forward(message)
+            hold = forwarded if hold is None else combine_holds(hold, forwarded)
+            receipt = MATCHED if hold is None else Receipt(True, 0, hold, NO_PROPERTIES, message)
+            return self._slow_down(source, receipt) if self._overflowed else receipt
         matched = self.distribute(message, True) if message.retain else self._router.route(message, True)
         if self._router.deferred is not None:
             hold = combine_holds(hold, self._start_fan_out(message))
@@ -392,6 +417,11 @@ class PublishPipeline:
         else:
             receipt = MATCHED if matched else UNMATCHED
         return self._slow_down(source, receipt) if self._overflowed else receipt
+
+    def _forward(self, message: Message, append_id: str = "", may_retain: bool = True) -> Hold | None:
+        assert self._forwarder is not None
+        retain = message.retain and may_retain and not self._hooks.has_store_retained
+        return self._forwarder.submit(message, retain, append_id)
 
     def _start_fan_out(self, message: Message) -> Hold:
         """Take over the deliveries that the router has deferred. Return what the publisher must wait for."""
@@ -416,7 +446,11 @@ class PublishPipeline:
         hold: Hold | None,
     ) -> Receipt:
         routed, written = _write_to_sinks(sinks, source, message)
-        matched = (routed is not None and self.distribute(routed)) or written.matched
+        if routed is not None and self._forwarder is not None:
+            hold = combine_holds(hold, self._forward(routed))
+            matched = True
+        else:
+            matched = (routed is not None and self.distribute(routed)) or written.matched
         batch = 0
         if acknowledged:
             batch = self._journal.require_commit(changes, message.topic_name) or written.batch
@@ -429,6 +463,9 @@ class PublishPipeline:
 
         A sink that kept a message from being routed can call this later.
         """
+        if self._forwarder is not None:
+            self._forward(message)
+            return True
         if message.retain and not self._hooks.has_store_retained:
             self._router.retain_builtin(message)
         return self._router.route(message, may_defer)
@@ -436,9 +473,12 @@ class PublishPipeline:
     def distribute_for(self, source: Source, message: Message) -> Receipt:
         """Like `distribute`, but return what *source* has to wait for: the store and slow subscribers."""
         self._flush_pending()
-        changes = self._journal.change_count
-        matched = self.distribute(message)
-        receipt = Receipt(matched, self._journal.require_commit(changes, message.topic_name))
+        if self._forwarder is not None:
+            receipt = Receipt(True, 0, self._forward(message))
+        else:
+            changes = self._journal.change_count
+            matched = self.distribute(message)
+            receipt = Receipt(matched, self._journal.require_commit(changes, message.topic_name))
         return self._slow_down(source, receipt) if self._overflowed else receipt
 
     async def _commit_regardless_after_hook(self, source: Source, message: Message, sinks: Sinks) -> Receipt:
@@ -465,13 +505,18 @@ class PublishPipeline:
             if routed is None:
                 return MATCHED
             message = routed
+        may_retain = True
         try:
             if message.retain:
                 self._router.check_retained_quota(message)
         except QuotaExceeded:
             self._context.dropped(source.client_id, message, "retained_full")
-            return MATCHED if self._router.route(message) else UNMATCHED
-        return MATCHED if self.distribute(message) else UNMATCHED
+            may_retain = False
+        if self._forwarder is not None and source.origin != "sys":
+            return Receipt(True, 0, self._forward(message, self._will_append_ids.get(source, ""), may_retain))
+        if message.retain and may_retain and not self._hooks.has_store_retained:
+            self._router.retain_builtin(message)
+        return MATCHED if self._router.route(message) else UNMATCHED
 
     def _slow_down(self, source: Source, receipt: Receipt) -> Receipt:
         """Add the waits that are due because the message just routed has overfilled a subscriber."""
@@ -508,6 +553,8 @@ class PublishPipeline:
             self._accept(source, message)
         hold = None
         try:
+            if self._forwarder is not None:
+                self._forwarder.check(message, session)
             self._check(source, message, sinks, True, session.state_recorder is not None)
             if not session.hold(packet_id, message):
                 raise _no_room_to_hold()
@@ -518,7 +565,9 @@ class PublishPipeline:
                 session.release_held(packet_id)
             self._take_back(source, message)
             raise
-        matched = bool(sinks) or self._router.has_subscribers(message.topic_name)
+        matched = (
+            bool(sinks) or self._forwarder is not None or self._router.has_subscribers(message.topic_name)
+        )
         batch = self._journal.require_commit(changes, message.topic_name) if self._has_store else 0
         if batch or hold is not None:
             return Receipt(matched, batch, hold)
@@ -531,12 +580,16 @@ class PublishPipeline:
         placeholder = Message(topic_name, b"", 2, client_id=message.client_id, expires_at=NEVER_ROUTED)
         if not session.hold(packet_id, placeholder):
             raise _no_room_to_hold()
-        hold = Hold(self._hooks.still_held())
-        matched = self.has_sink(topic_name) or self._router.has_subscribers(topic_name)
+        hold = Hold(self._pending_writes())
+        matched = (
+            self._forwarder is not None
+            or self.has_sink(topic_name)
+            or self._router.has_subscribers(topic_name)
+        )
         return Receipt(matched, self._journal.require_commit(changes, topic_name), hold)
 
     def release(
-        self, source: Source, message: Message, session: Session, packet_id: int
+        self, source: Source, message: Message, session: Session, packet_id: int, append_id: str = ""
     ) -> Receipt | Awaitable[Receipt]:
         """Route the *message* that is held as *packet_id*. After a MqttError it is still held."""
         expires_at = message.expires_at
@@ -548,16 +601,18 @@ class PublishPipeline:
                 self._context.dropped(source.client_id, message, "expired")
             return Receipt(False, self._journal.require_commit(changes, message.topic_name))
         if message.retain and self._hooks.has_store_retained:
-            return self._release_after_hook(source, message, session, packet_id)
-        return self._release(source, message, session, packet_id)
+            return self._release_after_hook(source, message, session, packet_id, append_id)
+        return self._release(source, message, session, packet_id, append_id)
 
     async def _release_after_hook(
-        self, source: Source, message: Message, session: Session, packet_id: int
+        self, source: Source, message: Message, session: Session, packet_id: int, append_id: str
     ) -> Receipt:
         await self._hooks.store_retained(message)
-        return self._release(source, message, session, packet_id)
+        return self._release(source, message, session, packet_id, append_id)
 
-    def _release(self, source: Source, message: Message, session: Session, packet_id: int) -> Receipt:
+    def _release(
+        self, source: Source, message: Message, session: Session, packet_id: int, append_id: str
+    ) -> Receipt:
         journal = self._journal
         changes = journal.change_count
         sinks = self._sinks_for(message.topic_name)
@@ -565,10 +620,13 @@ class PublishPipeline:
         receipt = MATCHED
         if sinks:
             routed, receipt = _write_to_sinks(sinks, source, message)
-        if routed is not None and routed.retain and not self._hooks.has_store_retained:
+        if routed is not None and self._forwarder is not None:
+            forwarded = combine_holds(receipt.hold, self._forward(routed, append_id))
+            receipt = Receipt(True, 0, forwarded, receipt.properties)
+        elif routed is not None and routed.retain and not self._hooks.has_store_retained:
             self._router.retain_builtin(routed)
         session.release_held(packet_id)
-        if routed is not None:
+        if routed is not None and self._forwarder is None:
             # Subscribers must not see the message before the store knows of the release. Otherwise a crash
             # and the client's repeated PUBREL would route it twice.
             if self._has_store:
@@ -624,7 +682,11 @@ class PublishPipeline:
 
     def duplicate_receipt(self) -> Receipt:
         """Return the receipt for a repeated message. It waits until the original has been stored."""
-        return Receipt(True, self._journal.pending_batch, Hold(self._hooks.still_held()))
+        return Receipt(True, self._journal.pending_batch, Hold(self._pending_writes()))
+
+    def _pending_writes(self) -> asyncio.Future[None] | None:
+        forwarded = None if self._forwarder is None else self._forwarder.pending()
+        return combine_futures(self._hooks.still_held(), forwarded)
 
     def revoke(self, source: Source, message: Message | None) -> None:
         """Undo a `commit` as far as possible, because its batch or its hold has failed."""
@@ -644,8 +706,8 @@ class PublishPipeline:
     # ---- the fast lane
 
     def can_bypass(self, topic_name: str) -> bool:
-        """Return False if the topic needs the pipeline: it is refused, or a sink handles it."""
-        if not topic_name:
+        """Return False if the topic needs the pipeline: it is refused, or a sink or a cluster handles it."""
+        if not topic_name or self._forwarder is not None:
             return False
         is_ordinary = topic_name[0] != "$" and len(topic_name) <= self._short_topic_length
         if is_ordinary and not self.sinks_watch_ordinary_topics:
@@ -668,6 +730,8 @@ class PublishPipeline:
 
     def run_sink(self, topic_name: str) -> TopicSink | None:
         """Return the sink whose `write_run` can replace the pipeline, because nothing else would act."""
+        if self._forwarder is not None:
+            return None
         sinks = self._sinks_for(topic_name)
         if len(sinks) != 1 or self._hooks.inspects_publish or self._hooks.has_on_taken:
             return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
+from broker.core.cluster import GroupDirectory
 from broker.core.fan_out import FanOut
 from broker.core.read_permissions import ReadPermissions
 from broker.hook.hooks import Hooks
@@ -48,12 +49,13 @@ class Router:
         self._overflowed = set() if flow is None else flow.overflowed
         self.deferred: list[Subscription] | None = None  # see `route`
         self.fan_outs: dict[str, FanOut] = {}  # the unfinished ones, by topic
+        self.directory: GroupDirectory | None = None  # set in a cluster
 
-    def route(self, message: Message, may_defer: bool = False) -> bool:
+    def route(self, message: Message, may_defer: bool = False, to_groups: bool = True) -> bool:
         """Deliver the message to every matching subscriber. Return False if there is none [MQTT5 3.3.4].
 
-        Only the publish pipeline calls this. When it returns, the message is in every session, except that
-        *may_defer* allows it to leave offline sessions in `deferred`, which the caller must take.
+        When this returns, the message is in every session, except that *may_defer* allows it to leave offline
+        sessions in `deferred`, which the caller must take. A cluster serves shared subscriptions itself.
         """
         topic_name = message.topic_name
         if self.fan_outs and topic_name in self.fan_outs:
@@ -81,7 +83,8 @@ class Router:
             else:
                 subscriber.deliver(message, subscription)
         for group in route.groups:
-            self._deliver_to_group(group, message)
+            if to_groups:
+                self._deliver_to_group(group, message)
         if message.qos:
             message.forget_frames()
             self.deferred = deferred
@@ -158,6 +161,8 @@ class Router:
     def pass_to_other_member(self, leaver: Any, delivery: Any) -> bool:
         """Give a shared delivery to another member of its group. Return False if none can take it."""
         message = delivery.message.original or delivery.message
+        if self.directory is not None:
+            return self.directory.pass_on(leaver.client_id, delivery.shared_filter, message)
         group = self.tree.group(delivery.shared_filter)
         if group is None:
             return False

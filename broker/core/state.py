@@ -10,6 +10,7 @@ from typing import Any
 
 from broker.config import Config
 from broker.core.access import Access
+from broker.core.cluster import ClusterNode
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
 from broker.core.router import DropCallback, Router
@@ -62,3 +63,8 @@ class Core:
     # Called after CONNACK. The fast lane skips these for a new, clean session without properties.
     on_session_attached: list[Callable[[Session, Connect], None]] = field(default_factory=list)
     on_session_detached: list[Callable[[Session], None]] = field(default_factory=list)
+
+    @property
+    def cluster(self) -> ClusterNode | None:
+        """This broker's node, or None with the local engine and until the services have been built."""
+        return next((service for service in self.services if isinstance(service, ClusterNode)), None)

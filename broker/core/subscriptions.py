@@ -193,7 +193,13 @@ class Subscriptions:
             subscriber.subscribe(subscription)
         if providers and _is_exclusive(providers):
             return existed
-        return self._tree.subscribe(subscriber, subscription)
+        return self._link(subscriber, subscription)
+
+    def _link(self, subscriber: Subscriber, subscription: Subscription) -> bool:
+        existed = self._tree.subscribe(subscriber, subscription)
+        if self._router.directory is not None and subscription.topic_filter.startswith("$share/"):
+            self._router.directory.join(subscriber, subscription)
+        return existed
 
     def activate(self, subscriber: Subscriber, subscription: Subscription) -> None:
         """Let the providers of a confirmed subscription begin delivering."""
@@ -205,7 +211,7 @@ class Subscriptions:
         providers = self._providers_for(subscription.topic_filter, session)
         self._restored.extend((provider, session, subscription) for provider in providers)
         if not _is_exclusive(providers):
-            self._tree.subscribe(session, subscription)
+            self._link(session, subscription)
 
     def announce_restored(self) -> None:
         """Tell the providers, which have loaded their own state by now, about the restored subscriptions."""
@@ -242,6 +248,8 @@ class Subscriptions:
         providers = self._providers_for(topic_filter, subscriber)
         if not self._tree.unsubscribe(subscriber, topic_filter) and not _is_exclusive(providers):
             return False
+        if self._router.directory is not None:
+            self._router.directory.leave(subscriber, topic_filter)
         for provider in providers:
             provider.unsubscribed(subscriber, topic_filter)
         return True

@@ -1,0 +1,165 @@
+"""Extends flow control across nodes.
+
+A node keeps routing the log when one of its subscribers is over its limit, and reports that subscriber to all
+nodes several times a second. Each node, the reporter included, represents it by a `ReportedBacklog`, for
+which `FlowControl` slows the matching publishers in the usual way. Reports that are not repeated expire.
+
+If a whole node falls behind the log, all nodes delay their appends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import Any
+
+from broker.cluster.commands import Commands
+from broker.cluster.lease import Lease
+from broker.core.state import Core
+from broker.packet.message import Message
+from broker.session.flow_control import Backlog
+from broker.topic.subscription import Subscription
+from broker.topic.tree import SubscriptionTree
+
+REPORT_INTERVAL_SECONDS = 0.1
+REPORT_LIFETIME_SECONDS = 3.0
+LAG_DELAY_SECONDS = 0.2
+MAX_REPORTED_FILTER_CHARACTERS = 4096  # a subscriber with more slows all publishers
+
+
+@dataclass(eq=False)
+class ReportedBacklog:
+    """A congested subscriber on any node. Implements Backlog."""
+
+    client_id: str
+    filters: set[str] = field(default_factory=set)
+    expires_at: float = 0.0
+    drained_bytes: int = 0
+    backlog_bytes: int = 0
+    completed_count: int = 0  # counts the reports, because the subscriber's own node detects a stall
+    connected: bool = True
+    waits_for_broker: bool = False
+
+
+class Congestion:
+    def __init__(self, core: Core, lease: Lease, commands: Commands) -> None:
+        self._core = core
+        self._flow = core.flow
+        self._lease = lease
+        self._commands = commands
+        self._local: dict[Backlog, set[str]] = {}  # with the filters that took each over its limit
+        self.reported: dict[tuple[str, str], ReportedBacklog] = {}  # by node ID and ClientID
+        self._tree: SubscriptionTree[Any] = SubscriptionTree()
+        self._is_reporting = False
+        self._delay_until = 0.0
+        commands.listeners["congested"] = self._on_report
+        commands.listeners["lagging"] = self._on_lag
+
+    def reset(self) -> None:
+        self._local.clear()
+        self._is_reporting = False
+        for key in tuple(self.reported):
+            self._remove(key)
+
+    # ---- on the subscriber's node
+
+    def note_overflow(self, message: Message) -> None:
+        """Report the subscribers that the message just routed has left over their limit."""
+        overflowed = self._flow.overflowed
+        for subscriber in overflowed:
+            self._local.setdefault(subscriber, set())
+        for subscription in self._core.tree.match(message.topic_name).direct:
+            if subscription.subscriber in overflowed:
+                self._local[subscription.subscriber].add(subscription.topic_filter)
+        overflowed.clear()
+        self._start_reporting()
+
+    def _start_reporting(self) -> None:
+        if not self._is_reporting:
+            self._is_reporting = True
+            self._lease.spawn(self._report_while_congested(), is_vital=True)
+
+    async def _report_while_congested(self) -> None:
+        while self._local or self.reported:
+            for subscriber in tuple(self._local):
+                self._report(subscriber)
+            for key, backlog in tuple(self.reported.items()):
+                if backlog.expires_at < monotonic():
+                    self._remove(key)
+            await asyncio.sleep(REPORT_INTERVAL_SECONDS)
+        self._is_reporting = False
+
+    def _report(self, subscriber: Backlog) -> None:
+        flow = self._flow
+        filters = list(self._local[subscriber])
+        if sum(map(len, filters)) > MAX_REPORTED_FILTER_CHARACTERS:
+            filters = ["#"]
+        excess = drained = 0
+        if subscriber in flow.congested and flow.is_consuming(subscriber):
+            excess = subscriber.backlog_bytes - flow.limit_bytes
+            drained = flow.congested[subscriber].drained_bytes
+        if excess <= 0:
+            del self._local[subscriber]
+        report = json.dumps([subscriber.client_id, filters, excess, drained]).encode()
+        self._commands.emit("congested", report)
+        self._on_report(self._lease.node_id, report)
+        if backlog := self.reported.get((self._lease.node_id, subscriber.client_id)):
+            # `Broker.publish` must not wait for a subscriber that may be waiting for it.
+            is_program = subscriber in self._core.publishing.program_backlogs
+            backlog.waits_for_broker = is_program or subscriber.waits_for_broker
+
+    async def wait_for_memory(self) -> None:
+        """Leave messages in the log while a consuming subscriber would drop them for lack of memory."""
+        while self._core.budget.is_exhausted and any(not each.waits_for_broker for each in self._local):
+            await asyncio.sleep(REPORT_INTERVAL_SECONDS / 10)
+
+    def report_lag(self) -> None:
+        self._commands.emit("lagging", b"")
+        self._on_lag(self._lease.node_id, b"")
+
+    # ---- on the publisher's node
+
+    def _on_report(self, node_id: str, report: bytes) -> None:
+        client_id, filters, excess, drained = json.loads(report)
+        key = (node_id, client_id)
+        if excess <= 0:
+            self._remove(key)
+            return
+        backlog = self.reported.setdefault(key, ReportedBacklog(client_id))
+        for topic_filter in set(filters) - backlog.filters:
+            backlog.filters.add(topic_filter)
+            self._tree.subscribe(backlog, Subscription(topic_filter))
+        backlog.expires_at = monotonic() + REPORT_LIFETIME_SECONDS
+        backlog.backlog_bytes = self._flow.limit_bytes + excess
+        backlog.completed_count += 1
+        self._flow.drained(backlog, max(0, drained - backlog.drained_bytes))
+        backlog.drained_bytes = drained
+        self._start_reporting()
+
+    def _remove(self, key: tuple[str, str]) -> None:
+        backlog = self.reported.pop(key, None)
+        if backlog is not None:
+            for topic_filter in backlog.filters:
+                self._tree.unsubscribe(backlog, topic_filter)
+            backlog.backlog_bytes = 0
+            self._flow.drained(backlog, 0)
+
+    def matching(self, topic_name: str) -> list[ReportedBacklog]:
+        """Return the congested subscribers with an ordinary subscription to the topic."""
+        return [subscription.subscriber for subscription in self._tree.match(topic_name).direct]
+
+    def charge(self, backlog: ReportedBacklog, message: Message) -> None:
+        """Make the publisher of the message wait for a congested recipient."""
+        backlog.backlog_bytes += message.size + self._core.sessions.context.overhead
+        self._flow.overflow(backlog)
+
+    def _on_lag(self, node_id: str, data: bytes) -> None:
+        self._delay_until = monotonic() + LAG_DELAY_SECONDS
+
+    async def wait_for_lagging_nodes(self) -> None:
+        """Delay one append. Appends never stop, because the lagging node may be waiting for one."""
+        delay = self._delay_until - monotonic()
+        if delay > 0:
+            await asyncio.sleep(delay)

@@ -1,0 +1,343 @@
+"""The connection to NATS. This is the only module that uses nats-py.
+
+It has two sockets. Messages from other nodes arrive on one and replies on the other, so that a flood of
+messages cannot delay the renewal of the lease. After any failure both clients are replaced. The library's own
+reconnection is off, because it would send buffered writes after the node has fenced itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import logging
+import random
+import secrets
+import ssl
+from collections import deque
+from collections.abc import Awaitable, Callable, Container
+from math import inf
+from time import monotonic
+from typing import Any, NamedTuple
+
+from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
+from broker.cluster.lease import Lease, fail
+from broker.config.cluster import Cluster
+from broker.errors import ConfigError, QuotaExceeded
+from broker.log_limiter import LogLimiter
+
+try:
+    from nats.aio.client import Client
+    from nats.aio.msg import Msg as Msg
+    from nats.errors import Error as NatsError
+except ImportError:
+    raise ConfigError(
+        "cluster.engine = \"nats\" needs nats-py: run pip install '.[nats]' in the pybroker source folder"
+    ) from None
+
+log = logging.getLogger("broker.cluster")
+
+HEADER_ALLOWANCE_BYTES = 1024  # the server counts headers against max_payload, but nats-py does not
+MAX_UNREAD_BYTES = 32 << 20  # for each subscription; further messages are discarded
+MAX_UNREAD_MESSAGES = 32_768
+MAX_UNSENT_BYTES = 1 << 20
+RETRY_SECONDS = 0.1
+CHANGE_SERVER_AFTER_SECONDS = 3.0  # a server that keeps failing may be gone, or cut off from the others
+MAX_REQUEST_TIMEOUT_SECONDS = 2.0
+
+Receiver = Callable[[Msg], Awaitable[None]]
+
+
+class Stored(NamedTuple):
+    """A record of a stream."""
+
+    subject: str
+    sequence: int
+    data: bytes
+
+
+class Sockets(NamedTuple):
+    control: Client
+    traffic: Client
+
+
+class Connection:
+    """Stays connected to one of the configured servers for the duration of a lease."""
+
+    def __init__(
+        self, settings: Cluster, name: str, lease: Lease, on_traffic: Receiver, on_command: Receiver
+    ) -> None:
+        self.lease = lease
+        self.max_bytes = (1 << 20) - HEADER_ALLOWANCE_BYTES  # of one write; the server's value replaces it
+        self.server_version = (0, 0, 0)
+        self.last_problem = "no answer"
+        self.retries = 0
+        self._prefix = settings.prefix
+        self._urls = deque(random.sample(settings.servers, len(settings.servers)))  # the current one is first
+        self._options = _client_options(settings, name)
+        self._on_traffic = on_traffic
+        self._on_command = on_command
+        self._sockets: Sockets | None = None
+        self._closing: set[asyncio.Task[None]] = set()
+        self._inbox = f"_INBOX.{secrets.token_hex(8)}"
+        self._failing_since = inf  # the first failed call since the last successful one
+        self._numbers = itertools.count()
+        self._requests: dict[str, asyncio.Future[Msg]] = {}  # by reply subject
+        self._log = LogLimiter(log, monotonic)
+
+    @property
+    def url(self) -> str:
+        return self._urls[0]
+
+    @property
+    def is_connected(self) -> bool:
+        sockets = self._sockets
+        return sockets is not None and sockets.control.is_connected and sockets.traffic.is_connected
+
+    # ---- connecting
+
+    async def open(self) -> None:
+        """Wait for a connection, and keep it up. Raise ClusterError if waiting cannot help."""
+        while not await self._connect_to_next():
+            await asyncio.sleep(2 * RETRY_SECONDS)
+        self.lease.spawn(self._reconnect_forever(), is_vital=True)
+
+    async def _reconnect_forever(self) -> None:
+        while True:
+            await asyncio.sleep(RETRY_SECONDS)
+            if not self.is_connected or monotonic() - self._failing_since > CHANGE_SERVER_AFTER_SECONDS:
+                self.disconnect()
+                try:
+                    if await self._connect_to_next():
+                        log.info("reconnected to NATS at %s", self.url)
+                except ClusterError as error:
+                    self.report(str(error))
+                    await asyncio.sleep(1)
+
+    async def _connect_to_next(self) -> bool:
+        self._urls.rotate()
+        node_id = self.lease.node_id
+        sockets = Sockets(Client(), Client())
+        causes: deque[Exception] = deque(maxlen=1)
+
+        async def on_error(error: Exception) -> None:
+            causes.append(error)
+            if self._sockets is sockets:
+                self.report(f"NATS at {self.url}: {error}")
+
+        try:
+            for client in sockets:
+                await client.connect([self.url], error_cb=on_error, **self._options)
+            await _subscribe(sockets.traffic, f"{self._prefix}.all.>", self._on_traffic)
+            await _subscribe(sockets.control, f"{self._prefix}.cmd.{node_id}", self._on_command)
+            await _subscribe(sockets.control, f"{self._prefix}.cmd.all", self._on_command)
+            await _subscribe(sockets.control, f"{self._inbox}.*", self._on_reply)
+            await sockets.traffic.flush(2)
+            if self.lease.is_held():
+                self._sockets = sockets
+        except Exception as error:  # nats-py also lets parsing errors through
+            self._explain_failure(causes[0] if causes else error)
+            return False
+        finally:
+            if self._sockets is not sockets:
+                self._close_later(sockets)
+        self.lease.check(node_id)
+        self._failing_since = inf
+        version = sockets.control.connected_server_version
+        self.server_version = (version.major, version.minor, version.patch)
+        self.max_bytes = sockets.control.max_payload - HEADER_ALLOWANCE_BYTES
+        return True
+
+    def _explain_failure(self, cause: Exception) -> None:
+        if "authorization" in str(cause).lower():
+            raise ClusterError(
+                f"NATS at {self.url} refused the credentials; check cluster.user and cluster.password, "
+                "cluster.token or cluster.credentials"
+            ) from None
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            raise ClusterError(
+                f"the certificate of NATS at {self.url} is invalid: {cause.verify_message} (cluster.tls_ca)"
+            ) from None
+        self.report(f"cannot reach NATS at {self.url}: {str(cause) or 'no answer'} (cluster.servers)")
+
+    def report(self, problem: str) -> None:
+        """Log a problem, unless it was logged recently."""
+        self.last_problem = problem
+        self._log.log(logging.WARNING, "nats", problem, "%s", problem)
+
+    def disconnect(self) -> None:
+        """Drop the sockets. While the lease lasts, the next server is tried."""
+        if self._sockets is not None:
+            self._close_later(self._sockets)
+            self._sockets = None
+        for reply in self._requests.values():
+            fail(reply, NoAnswer("the connection to NATS was lost"))
+
+    def _close_later(self, sockets: Sockets) -> None:
+        for client in sockets:
+            task = asyncio.create_task(_close(client))
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
+
+    async def wait_closed(self) -> None:
+        await asyncio.gather(*self._closing, return_exceptions=True)
+
+    # ---- sending
+
+    def check_size(self, size: int) -> None:
+        """Raise QuotaExceeded if a write is too large. The server would close the connection."""
+        if size > self.max_bytes:
+            raise self.size_error(size)
+
+    def size_error(self, size: int) -> QuotaExceeded:
+        maximum = self.max_bytes + HEADER_ALLOWANCE_BYTES
+        return QuotaExceeded(f"{size} bytes and their headers exceed the NATS max_payload of {maximum}")
+
+    async def send(
+        self, subject: str, data: bytes, reply: str = "", headers: dict[str, str] | None = None
+    ) -> bool:
+        """Publish without confirmation. Return False if there is no connection."""
+        self.check_size(len(data))
+        if self._sockets is not None:
+            with contextlib.suppress(NatsError, OSError):
+                await self._sockets.control.publish(subject, data, reply, headers)
+                return True
+        return False
+
+    async def send_live(self, data: bytes) -> bool:
+        """Send QoS 0 messages to the other nodes once the socket has room. Return False if they are lost."""
+        while self._sockets is not None and self._sockets.traffic.pending_data_size > MAX_UNSENT_BYTES:
+            await asyncio.sleep(0.005)
+        if self._sockets is not None:
+            with contextlib.suppress(NatsError, OSError):
+                await self._sockets.traffic.publish(f"{self._prefix}.all.live", data)
+                return True
+        return False
+
+    async def request(
+        self, subject: str, data: bytes, timeout: float, headers: dict[str, str] | None = None
+    ) -> bytes:
+        """Send one request and return its reply. Raise NoAnswer or Fenced."""
+        node_id = self.lease.node_id
+        self.lease.check(node_id)
+        loop = asyncio.get_running_loop()
+        inbox = f"{self._inbox}.{next(self._numbers)}"
+        reply = self._requests[inbox] = loop.create_future()
+        timer = loop.call_later(timeout, lambda: fail(reply, NoAnswer(f"no answer to {subject}")))
+        try:
+            if not await self.send(subject, data, inbox, headers):
+                raise NoAnswer("not connected to NATS")
+            message: Msg = await reply
+        except NoAnswer:
+            self.lease.check(node_id)
+            raise
+        finally:
+            timer.cancel()
+            del self._requests[inbox]
+        self.lease.check(node_id)
+        if message.headers and message.headers.get("Status") == "503":
+            raise NoResponders(f"no responders for {subject}")
+        return message.data
+
+    async def _on_reply(self, message: Msg) -> None:
+        reply = self._requests.get(message.subject)
+        if reply is not None and not reply.done():
+            reply.set_result(message)
+
+    async def call(
+        self, subject: str, data: bytes, expected: Container[int] = (), headers: dict[str, str] | None = None
+    ) -> dict[str, Any]:
+        """Repeat a JetStream request until it succeeds or fails with an *expected* code. Raise Fenced."""
+        node_id = self.lease.node_id
+        timeout = 1.0
+        for attempt in itertools.count():
+            try:
+                answer: dict[str, Any] = json.loads(await self.request(subject, data, timeout, headers))
+            except NoAnswer as error:
+                timeout = min(1.5 * timeout, MAX_REQUEST_TIMEOUT_SECONDS)
+                if self.is_connected:
+                    self.last_problem = str(error)
+            else:
+                if "error" not in answer or answer["error"].get("err_code") in expected:
+                    answer["was_repeated"] = attempt > 0
+                    self._failing_since = inf
+                    break
+                self.report(f"JetStream at {self.url} reports: {answer['error'].get('description')}")
+            self.retries += 1
+            self._failing_since = min(self._failing_since, monotonic())
+            await asyncio.sleep(RETRY_SECONDS * min(1 + attempt, 3))
+            self.lease.check(node_id)
+        return answer
+
+    async def collect(self, subject: str, data: bytes, is_last: Callable[[Msg], bool]) -> list[Msg]:
+        """Send a request with many replies. Return those up to the last one, or those that came in time."""
+        node_id = self.lease.node_id
+        replies: list[Msg] = []
+        is_complete = asyncio.Event()
+
+        async def receive(message: Msg) -> None:
+            replies.append(message)
+            if is_last(message):
+                is_complete.set()
+
+        if self._sockets is not None:
+            client = self._sockets.control
+            with contextlib.suppress(NatsError, OSError):  # including TimeoutError
+                subscription = await client.subscribe(client.new_inbox(), cb=receive)
+                try:
+                    await self.send(subject, data, subscription.subject)
+                    async with asyncio.timeout(MAX_REQUEST_TIMEOUT_SECONDS):
+                        await is_complete.wait()
+                finally:
+                    with contextlib.suppress(NatsError, OSError):
+                        await subscription.unsubscribe()
+        self.lease.check(node_id)
+        return replies
+
+
+async def _subscribe(client: Client, subject: str, receiver: Receiver) -> None:
+    maximum = max(MAX_UNREAD_BYTES, 2 * client.max_payload)
+    await client.subscribe(
+        subject, cb=receiver, pending_msgs_limit=MAX_UNREAD_MESSAGES, pending_bytes_limit=maximum
+    )
+
+
+async def _close(client: Client) -> None:
+    with contextlib.suppress(Exception):  # a client that never connected fails in various ways
+        async with asyncio.timeout(1):
+            await client.close()
+
+
+def _client_options(settings: Cluster, name: str) -> dict[str, Any]:
+    """Return the arguments of `Client.connect`. Raise ConfigError for an unusable file."""
+    try:
+        tls = ssl.create_default_context(cafile=settings.tls_ca) if settings.tls_ca else None
+    except OSError as error:
+        raise ConfigError(f"cluster.tls_ca: cannot load {settings.tls_ca}: {error.strerror}") from None
+    if settings.credentials:
+        _check_credentials(settings.credentials)
+    return {
+        "name": f"pybroker {name}",
+        "no_echo": True,
+        "allow_reconnect": False,
+        "max_reconnect_attempts": 1,
+        "reconnect_time_wait": 0,
+        "pending_size": 0,  # `publish` never waits; the callers limit what they send
+        "user": settings.user or None,
+        "password": settings.password or None,
+        "token": settings.token or None,
+        "user_credentials": settings.credentials or None,
+        "tls": tls,
+        "ping_interval": 5,
+    }
+
+
+def _check_credentials(path: str) -> None:
+    try:
+        with open(path, "rb") as file:
+            content = file.read(1 << 20)
+    except OSError as error:
+        raise ConfigError(f"cluster.credentials: cannot read {path}: {error.strerror}") from None
+    if b"BEGIN NATS USER JWT" not in content or b"BEGIN USER NKEY SEED" not in content:
+        raise ConfigError(f"cluster.credentials: {path} must contain a NATS user JWT and its NKEY seed")

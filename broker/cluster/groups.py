@@ -1,0 +1,342 @@
+"""Shared subscriptions across nodes [MQTT5 4.8.2].
+
+Each member has a shared record. The publisher's node chooses one member of each matching group and names it
+in the entry. The node that has this member delivers the message, or appends it again for another member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import secrets
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from broker.cluster.congestion import Congestion
+from broker.cluster.connection import Connection
+from broker.cluster.entries import Addressee, Codec
+from broker.cluster.errors import WriteConflict
+from broker.cluster.lease import resolve
+from broker.cluster.log import ClusterLog
+from broker.cluster.members import Members
+from broker.cluster.records import Record, SharedRecords
+from broker.core.state import Core
+from broker.packet.message import Message
+from broker.session.session import Session
+from broker.topic.shared import MemberReadiness
+from broker.topic.subscription import Subscriber, Subscription
+from broker.topic.tree import SubscriptionTree
+
+KIND = "member"
+PARALLEL_WRITES = 64
+WRITE_INTERVAL_SECONDS = 0.01  # two nodes overwrite each other's record while both have a moving session
+
+Key = tuple[str, str]  # a `$share/` filter and a member ID
+
+
+class MemberState(NamedTuple):
+    """The value of a member's record."""
+
+    node_id: str
+    client_id: str
+    user_name: str | None
+    kind: str  # "session", "program" or "client", for a client of another front end
+    qos: int
+    connected: bool
+
+
+@dataclass(eq=False, slots=True)
+class Member:
+    """A member on any node, as `SharedGroup` sees it."""
+
+    key: Key
+    state: MemberState
+    sequence: int
+    readiness: Callable[[Member, Message], MemberReadiness]
+
+    def turn(self, message: Message, subscription: Subscription) -> int:
+        return self.readiness(self, message)
+
+
+class Groups:
+    """Implements GroupDirectory."""
+
+    def __init__(
+        self,
+        core: Core,
+        nats: Connection,
+        shared: SharedRecords,
+        nodes: Members,
+        codec: Codec,
+        log: ClusterLog,
+        congestion: Congestion,
+        sync: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._core = core
+        self._nats = nats
+        self._lease = nats.lease
+        self._shared = shared
+        self._nodes = nodes
+        self._codec = codec
+        self._log = log
+        self._congestion = congestion
+        self._sync = sync
+        self._process_id = secrets.token_hex(8)
+        self._local: dict[Key, Subscription] = {}
+        self.reset()
+        shared.watch(KIND, self._on_record, keep_copy=False)
+        log.deliver_to_member = self.deliver
+        core.on_session_attached.append(lambda session, connect: self._update_session(session))
+        core.on_session_detached.append(self._update_session)
+
+    def reset(self) -> None:
+        """Forget the state of an ended lease. Only the program's own subscriptions outlast it."""
+        self.members: dict[Key, Member] = {}
+        self._tree: SubscriptionTree[Any] = SubscriptionTree()
+        self._local = {key: each for key, each in self._local.items() if _kind(each.subscriber) == "program"}
+        self._changed: set[Key] = set()
+        self._released: set[str] = set()  # ClientIDs, until the next loop iteration
+        # Former members, whose messages this node passes on until the future is done.
+        self._leaving: dict[Key, asyncio.Future[None]] = {}
+        self._next_sync: asyncio.Future[None] | None = None  # for the changes in `_changed`
+        self._last_sync: asyncio.Future[None] | None = None
+        self._is_writing = False
+        self._is_started = False
+
+    def start(self) -> None:
+        self._is_started = True
+        for subscription in self._local.values():
+            self.join(subscription.subscriber, subscription)
+        self._lease.spawn(self._delete_orphans_forever(), is_vital=True)
+
+    # ---- the members on this node
+
+    def _key(self, subscriber: Subscriber, shared_filter: str) -> Key:
+        if isinstance(subscriber, Session):
+            return shared_filter, subscriber.client_id
+        return shared_filter, f"{subscriber.client_id}@{self._process_id}"  # its ID is unique only here
+
+    def join(self, subscriber: Subscriber, subscription: Subscription) -> None:
+        key = self._key(subscriber, subscription.topic_filter)
+        self._local[key] = subscription
+        self._released.discard(subscriber.client_id)
+        if self._is_started:
+            if key not in self.members:  # `Broker.subscribe` takes effect on this node at once
+                self._add_member(key, self._state_of(subscription), 0)
+            self._write_and_sync(key)
+
+    def leave(self, subscriber: Subscriber, shared_filter: str) -> None:
+        key = self._key(subscriber, shared_filter)
+        if self._local.pop(key, None) is not None and self._is_started:
+            self._leaving[key] = self._write_and_sync(key)
+
+    def release(self, session: Session) -> None:
+        """Let a session move to another node with its memberships and messages. Remove it right after."""
+        for topic_filter in session.subscriptions:
+            self._local.pop((topic_filter, session.client_id), None)
+        self._released.add(session.client_id)
+        asyncio.get_running_loop().call_soon(self._released.discard, session.client_id)
+
+    def leave_all(self) -> None:
+        """End the memberships that cannot outlast this process."""
+        for subscription in tuple(self._local.values()):
+            if not isinstance(subscription.subscriber, Session):
+                self.leave(subscription.subscriber, subscription.topic_filter)
+
+    async def settle(self) -> None:
+        """Wait until every live node acts on the joins and leaves so far."""
+        if self._last_sync is not None:
+            await asyncio.shield(self._last_sync)
+
+    def _update_session(self, session: Session) -> None:
+        if self._local:
+            for topic_filter in session.subscriptions:
+                if (topic_filter, session.client_id) in self._local:
+                    self._write((topic_filter, session.client_id))
+
+    def _state_of(self, subscription: Subscription) -> MemberState:
+        subscriber = subscription.subscriber
+        is_session = isinstance(subscriber, Session)
+        user = subscriber if is_session else self._core.access.find(subscriber.client_id)
+        return MemberState(
+            self._lease.node_id,
+            subscriber.client_id,
+            None if user is None else user.user_name,
+            _kind(subscriber),
+            subscription.qos,
+            not is_session or subscriber.connected,
+        )
+
+    # ---- records
+
+    def _write_and_sync(self, key: Key) -> asyncio.Future[None]:
+        self._write(key)
+        if self._next_sync is None:
+            self._next_sync = self._last_sync = self._lease.future()
+        return self._next_sync
+
+    def _write(self, key: Key) -> None:
+        self._changed.add(key)
+        if self._is_started and not self._is_writing:
+            self._is_writing = True
+            self._lease.spawn(self._write_changes(), is_vital=True)
+
+    async def _write_changes(self) -> None:
+        while self._changed:
+            keys = list(self._changed)
+            self._changed.clear()
+            synced, self._next_sync = self._next_sync, None
+            for start in range(0, len(keys), PARALLEL_WRITES):
+                await asyncio.gather(*map(self._write_record, keys[start : start + PARALLEL_WRITES]))
+            if synced is not None:
+                self._lease.spawn(self._finish_changes(keys, synced), is_vital=True)
+            await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+        self._is_writing = False
+
+    async def _write_record(self, key: Key) -> None:
+        name = "\0".join(key)
+        if key in self._local:
+            await self._shared.put(KIND, name, json.dumps(self._state_of(self._local[key])).encode())
+        elif key in self._leaving:
+            # If the client has joined again on another node, that node keeps or restores the record.
+            record = await self._shared.get(KIND, name)
+            with contextlib.suppress(WriteConflict):
+                if not self._belongs_elsewhere(record):
+                    await self._shared.delete(KIND, name, record.sequence)
+
+    def _belongs_elsewhere(self, record: Record) -> bool:
+        node_id = _decode(record).node_id if record.value else ""
+        return node_id != self._lease.node_id and self._nodes.is_live(node_id)
+
+    async def _finish_changes(self, keys: list[Key], synced: asyncio.Future[None]) -> None:
+        await self._sync()
+        if self._leaving:
+            await self._log.catch_up()
+            await self._log.flush()
+        for key in keys:
+            if self._leaving.get(key) is synced:
+                del self._leaving[key]
+        resolve(synced)
+
+    def _on_record(self, record: Record) -> None:
+        shared_filter, _, member_id = record.name.partition("\0")
+        key = (shared_filter, member_id)
+        state = _decode(record) if record.value else None
+        if state is not None:
+            self._add_member(key, state, record.sequence)
+        elif member := self.members.pop(key, None):
+            self._tree.unsubscribe(member, shared_filter)
+        if key in self._local and (state is None or state.node_id != self._lease.node_id):
+            self._write(key)  # a former owner's write came late
+
+    def _add_member(self, key: Key, state: MemberState, sequence: int) -> None:
+        member = self.members.get(key)
+        if member is None:
+            member = self.members[key] = Member(key, state, sequence, self._readiness)
+            self._tree.subscribe(member, Subscription(key[0]))
+        member.state = state
+        member.sequence = sequence
+
+    async def _delete_orphans_forever(self) -> None:
+        """Delete the records that no node has claimed for a whole lease."""
+        while True:
+            orphans = [(each, each.sequence) for each in self.members.values() if self._is_orphan(each)]
+            await asyncio.sleep(self._lease.seconds)
+            for member, sequence in orphans:
+                if member.sequence == sequence and self._is_orphan(member):
+                    with contextlib.suppress(WriteConflict):
+                        await self._shared.delete(KIND, "\0".join(member.key), sequence)
+
+    def _is_orphan(self, member: Member) -> bool:
+        if member.state.node_id == self._lease.node_id:
+            return member.key not in self._local
+        return not self._nodes.is_known(member.state.node_id) and self._nodes.is_first()
+
+    # ---- messages
+
+    def _readiness(self, member: Member, message: Message) -> MemberReadiness:
+        state = member.state
+        local = self._local.get(member.key)
+        if local is None and member.key in self._leaving and state.node_id == self._lease.node_id:
+            return MemberReadiness.REFUSES
+        permissions = self._core.router.read_permissions
+        if (
+            permissions is not None
+            and state.kind != "program"
+            and not permissions.allows_user(state.user_name, state.client_id, message.topic_name)
+        ):
+            return MemberReadiness.REFUSES
+        if local is not None and state.kind == "session":
+            is_connected = local.subscriber.connected
+        else:
+            is_connected = state.connected and self._nodes.is_live(state.node_id)
+        if not is_connected:
+            can_queue = state.kind == "session" and message.qos and state.qos
+            return MemberReadiness.OFFLINE if can_queue else MemberReadiness.REFUSES
+        if (state.node_id, state.client_id) in self._congestion.reported:
+            return MemberReadiness.CONGESTED
+        return MemberReadiness.READY
+
+    def choose(self, message: Message) -> tuple[Addressee, ...]:
+        """Return one member of each group that matches a new message."""
+        addressees = []
+        for group in self._tree.match(message.topic_name).groups:
+            chosen = group.choose(message, None, self._core.config.protocol.shared_choice, message.client_id)
+            if chosen is None:
+                self._core.dropped("", message, "no_shared_member")
+                continue
+            member: Member = chosen[0]
+            addressees.append((*member.key, member.state.node_id))
+            backlog = self._congestion.reported.get((member.state.node_id, member.state.client_id))
+            if backlog is not None and message.qos:
+                self._congestion.charge(backlog, message)
+        return tuple(addressees)
+
+    def deliver(self, addressee: Addressee, message: Message) -> None:
+        """Deliver a message if its member is on this node, or pass it on if the member has just left."""
+        shared_filter, member_id, node_id = addressee
+        key = (shared_filter, member_id)
+        subscription = self._local.get(key)
+        if subscription is not None:
+            subscriber = subscription.subscriber
+            is_offline = isinstance(subscriber, Session) and not subscriber.connected
+            if not (is_offline and self._append_for_other(key, message, MemberReadiness.READY)):
+                self._core.router.deliver(subscriber, message, subscription)
+                if self._core.flow.overflowed:
+                    self._congestion.note_overflow(message)
+        elif key in self._leaving:
+            member = self.members.get(key)
+            has_rejoined = member is not None and member.state.node_id == node_id != self._lease.node_id
+            if has_rejoined and self._nodes.is_live(node_id):
+                return
+            if not self._append_for_other(key, message, MemberReadiness.CONGESTED):
+                self._core.dropped(member_id, message, "no_shared_member")
+
+    def pass_on(self, client_id: str, shared_filter: str, message: Message) -> bool:
+        if client_id in self._released or not self._is_started:
+            return True  # the session's next owner has the message
+        return self._append_for_other((shared_filter, client_id), message, MemberReadiness.CONGESTED)
+
+    def _append_for_other(self, key: Key, message: Message, worst: MemberReadiness) -> bool:
+        group = self._tree.group(key[0])
+        chosen = None if group is None else group.choose(message, self.members.get(key))
+        if chosen is None or self._readiness(chosen[0], message) > worst:
+            return False
+        member: Member = chosen[0]
+        entry = self._codec.encode(message, 0, ((*member.key, member.state.node_id),))
+        if len(entry) >= self._nats.max_bytes:
+            return False
+        self._log.add(entry)
+        return True
+
+
+def _decode(record: Record) -> MemberState:
+    return MemberState(*json.loads(record.value))
+
+
+def _kind(subscriber: Subscriber) -> str:
+    if isinstance(subscriber, Session):
+        return "session"
+    return "program" if getattr(subscriber, "is_program", False) else "client"

@@ -1,0 +1,177 @@
+"""The list of nodes: renews this node's record, and notices when another stops renewing its own."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any
+
+from broker.cluster.errors import WriteConflict
+from broker.cluster.lease import Lease
+from broker.cluster.records import Record, SharedRecords
+
+log = logging.getLogger("broker.cluster")
+
+KIND = "node"
+
+
+@dataclass(slots=True)
+class Peer:
+    fields: dict[str, Any]
+    seen_at: float
+    state: str = "live"  # becomes "dead" or "stopped" for good
+    is_reported: bool = False
+
+
+class Members:
+    """*describe* returns the fields of this node's record that are meant for people."""
+
+    def __init__(self, shared: SharedRecords, lease: Lease, describe: Callable[[], dict[str, Any]]) -> None:
+        self.on_dead: list[Callable[[str], None]] = []
+        self.renewal_seconds = min(1.0, lease.seconds / 8)
+        self.checkpointed_at = monotonic()
+        self._shared = shared
+        self._lease = lease
+        self._describe = describe
+        self._checkpoint = 0
+        self._former_ids: list[str] = []  # and the current one, until they are marked as stopped
+        self.reset()
+        shared.watch(KIND, self._on_record, keep_copy=False)
+
+    def reset(self) -> None:
+        self._peers: dict[str, Peer] = {}
+        self._sequence = 0  # of this node's record
+        self._is_watching = False
+        self._has_left = False
+        self._writing = asyncio.Lock()
+
+    def live(self) -> list[str]:
+        """Return the sorted IDs of the live nodes, including this one."""
+        return sorted(filter(self.is_live, self._peers))
+
+    def dead(self) -> list[str]:
+        """Return the IDs of the dead and stopped nodes that have not been forgotten."""
+        return sorted(node_id for node_id in self._peers if not self.is_live(node_id))
+
+    def is_live(self, node_id: str) -> bool:
+        peer = self._peers.get(node_id)
+        return peer is not None and peer.state == "live"
+
+    def is_known(self, node_id: str) -> bool:
+        return node_id in self._peers
+
+    def is_first(self) -> bool:
+        """Return True on one node, which does the cleaning up. Two may briefly do so at once."""
+        return self.live()[:1] == [self._lease.node_id]
+
+    def name_of(self, node_id: str) -> str:
+        peer = self._peers.get(node_id)
+        return node_id if peer is None else str(peer.fields["name"])
+
+    def describe(self) -> list[dict[str, Any]]:
+        return [
+            {"id": node_id, "state": peer.state, "is_self": node_id == self._lease.node_id}
+            | {key: peer.fields[key] for key in ("name", "checkpoint", "clients", "started_at")}
+            for node_id, peer in self._peers.items()
+        ]
+
+    def set_checkpoint(self, position: int) -> None:
+        """Declare that this node's saved sessions are complete up to *position*."""
+        self._checkpoint = position
+        self.checkpointed_at = monotonic()
+
+    async def read_checkpoint(self, node_id: str) -> int:
+        record = await self._shared.get(KIND, node_id)
+        return int(json.loads(record.value)["checkpoint"]) if record.value else 0
+
+    async def forget(self, node_id: str) -> None:
+        """Delete the record of a dead node whose sessions have all been adopted."""
+        await self._shared.delete(KIND, node_id)
+
+    # ---- this node
+
+    async def join(self, checkpoint: int) -> None:
+        while self._former_ids:
+            await self._mark_stopped(self._former_ids[-1])
+            self._former_ids.pop()
+        self._former_ids.append(self._lease.node_id)
+        self.set_checkpoint(checkpoint)
+        await self._renew()
+        self._lease.spawn(self._renew_forever(), is_vital=True)
+        await self._shared.reach(self._sequence)
+
+    async def _mark_stopped(self, node_id: str) -> None:
+        """Save the other nodes from waiting for a former lease of this node to run out."""
+        while (record := await self._shared.get(KIND, node_id)).value:
+            value = json.dumps(json.loads(record.value) | {"stopped": True}).encode()
+            try:
+                await self._shared.put(KIND, node_id, value, record.sequence)
+            except WriteConflict:
+                continue
+            return
+
+    async def leave(self) -> None:
+        self._has_left = True
+        await self._renew(stopped=True)
+
+    async def _renew_forever(self) -> None:
+        while True:
+            await asyncio.sleep(self._lease.renewed_at + self.renewal_seconds - monotonic())
+            if self._has_left:
+                return
+            await self._renew()
+
+    async def _renew(self, stopped: bool = False) -> None:
+        lease = self._lease
+        async with self._writing:
+            fields = {"checkpoint": self._checkpoint, "lease": lease.seconds, "stopped": stopped}
+            value = json.dumps(self._describe() | fields).encode()
+            sent_at = monotonic()
+            try:
+                self._sequence = await self._shared.put(KIND, lease.node_id, value, self._sequence)
+            except WriteConflict:
+                lease.fence("its record in NATS was removed")
+            else:
+                lease.renewed_at = sent_at
+
+    # ---- other nodes
+
+    def start_watching(self) -> None:
+        self._is_watching = True
+        self._lease.spawn(self._watch_forever(), is_vital=True)
+
+    def _on_record(self, record: Record) -> None:
+        node_id = record.name
+        if not record.value:
+            if peer := self._peers.pop(node_id, None):
+                self._report(node_id, peer)
+            return
+        fields = json.loads(record.value)
+        peer = self._peers.setdefault(node_id, Peer(fields, 0))
+        peer.fields = fields
+        peer.seen_at = monotonic()
+        if fields["stopped"]:
+            peer.state = "stopped"
+            self._report(node_id, peer)
+
+    async def _watch_forever(self) -> None:
+        while True:
+            asked_at = monotonic()
+            await self._shared.catch_up()  # proves that no renewal before `asked_at` was missed
+            for node_id, peer in tuple(self._peers.items()):
+                if peer.state == "live" and asked_at - peer.seen_at > peer.fields["lease"]:
+                    peer.state = "dead"
+                    log.warning("node %s is dead: it has not renewed its lease", self.name_of(node_id))
+                if peer.state != "live":
+                    self._report(node_id, peer)
+            await asyncio.sleep(self.renewal_seconds)
+
+    def _report(self, node_id: str, peer: Peer) -> None:
+        if self._is_watching and not (peer.is_reported or self._has_left or node_id == self._lease.node_id):
+            peer.is_reported = True
+            for callback in self.on_dead:
+                callback(node_id)

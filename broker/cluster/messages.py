@@ -1,0 +1,131 @@
+"""Takes messages from the publish pipeline and sends them to all nodes.
+
+QoS 1 and 2 go through the log, even to subscribers on this node. QoS 0 is delivered here at once, and sent to
+the other nodes without being stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from broker.cluster.congestion import Congestion
+from broker.cluster.connection import Connection
+from broker.cluster.entries import DIRECT, Addressee, Codec, encode_properties
+from broker.cluster.errors import Fenced
+from broker.cluster.groups import Groups
+from broker.cluster.lease import fail
+from broker.cluster.log import ClusterLog
+from broker.cluster.outbox import Batch, Outbox
+from broker.cluster.retained import RetainedMessages
+from broker.core.state import Core
+from broker.errors import MqttError
+from broker.hook.base import Hold
+from broker.packet.message import Message
+from broker.session.session import Session
+
+FRAMING_BYTES = 64  # the headers of an entry, and of the batch or record around it
+MAX_NAMES_BYTES = 2 * 65535 + FRAMING_BYTES  # the longest topic and ClientID
+
+
+class Forwarder:
+    """Implements MessageForwarder."""
+
+    def __init__(
+        self,
+        core: Core,
+        nats: Connection,
+        codec: Codec,
+        log: ClusterLog,
+        retained: RetainedMessages,
+        groups: Groups,
+        congestion: Congestion,
+    ) -> None:
+        self._core = core
+        self._nats = nats
+        self._lease = nats.lease
+        self._codec = codec
+        self._log = log
+        self._retained = retained
+        self._groups = groups
+        self._congestion = congestion
+        self._router = core.router
+        self._overflowed = core.flow.overflowed
+        self.live = Outbox(nats, core.budget, self._send_live)
+        self.has_joined = False
+        self.is_available = False
+        self.dropped = 0  # QoS 0 messages that were not sent to the other nodes
+
+    def check(self, message: Message, publisher: Session | None) -> None:
+        if not self.has_joined:
+            raise Fenced()
+        size = len(message.payload)
+        if message.properties:
+            size += len(encode_properties(message))
+        if size + MAX_NAMES_BYTES > self._nats.max_bytes:
+            names = message.topic_name + message.client_id
+            self._nats.check_size(size + len(names.encode()) + FRAMING_BYTES)
+        outbox = self._log.outbox if message.qos else self.live
+        if outbox.room is not None and not self._core.budget.has_room(size):
+            raise self._core.budget.limit_error()
+        if self._congestion.reported and message.qos and publisher is not None:
+            for backlog in self._congestion.matching(message.topic_name):
+                self._core.flow.check_relay(publisher, backlog)
+
+    def submit(self, message: Message, retain: bool, append_id: str = "") -> Hold | None:
+        if self._overflowed:
+            self._overflowed.clear()
+        if not (self.has_joined and self._lease.is_held()):
+            return _failed(Fenced())
+        if message.topic_name.startswith("$SYS/"):
+            if retain:
+                self._router.retain_builtin(message)
+            self._router.route(message)
+            return None
+        members = self._groups.choose(message) if self._groups.members else ()
+        entry = self._codec.encode(message, DIRECT, members)
+        if len(entry) + FRAMING_BYTES // 2 > self._nats.max_bytes:
+            if not message.qos:
+                self._core.dropped(message.client_id, message, "store_failed")
+            return _failed(self._nats.size_error(len(entry)))
+        if not message.qos and not append_id:
+            return self._submit_live(message, retain, entry, members)
+        batch = self._log.add(entry, append_id)
+        if retain:
+            batch.retained = self._retained.write(message)
+        if self._congestion.reported:
+            for backlog in self._congestion.matching(message.topic_name):
+                self._congestion.charge(backlog, message)
+        room = self._log.outbox.room
+        if room is None or batch.hold is None:
+            return batch.hold
+        return Hold(batch.hold.acknowledgement, room)
+
+    def pending(self) -> asyncio.Future[None] | None:
+        return self._log.outbox.pending()
+
+    def _submit_live(
+        self, message: Message, retain: bool, entry: bytes, members: tuple[Addressee, ...]
+    ) -> Hold | None:
+        hold = None
+        if self.is_available or retain:
+            batch = self.live.add(entry)
+            if retain:
+                batch.retained = self._retained.write(message)
+            if self.live.room is not None:
+                hold = Hold(reading=self.live.room)
+        else:
+            self.dropped += 1
+        self._router.route(message, False, False)
+        for addressee in members:
+            self._groups.deliver(addressee, message)
+        return hold
+
+    async def _send_live(self, batch: Batch) -> None:
+        if not await self._nats.send_live(batch.encode()):
+            self.dropped += len(batch.entries)
+
+
+def _failed(error: MqttError) -> Hold:
+    future = asyncio.get_running_loop().create_future()
+    fail(future, error)
+    return Hold(future)

@@ -1,0 +1,348 @@
+"""Node: assembles the parts of a cluster member, and takes it through its states.
+
+    joining -> ready <-> unavailable -> fenced -> joining
+
+A node is *unavailable* when NATS has not answered for two seconds, and then refuses new clients. Before its
+lease runs out it *fences* itself: it closes its clients, forgets their state and joins again under a new ID.
+The other nodes can therefore take over the sessions of a silent node without asking it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+from time import monotonic
+from typing import Any, TypeVar
+
+from broker.cluster.commands import Commands, EventCallback
+from broker.cluster.congestion import Congestion
+from broker.cluster.connection import RETRY_SECONDS, Connection, Msg, Stored
+from broker.cluster.entries import Codec
+from broker.cluster.errors import ClusterError, Fenced, NoAnswer
+from broker.cluster.groups import Groups
+from broker.cluster.lease import Lease
+from broker.cluster.log import POLL_SECONDS, ClusterLog
+from broker.cluster.members import Members
+from broker.cluster.messages import Forwarder
+from broker.cluster.records import Records, SharedRecords
+from broker.cluster.retained import RetainedMessages
+from broker.cluster.streams import Streams
+from broker.core.cluster import ClusterNode, CommandHandler
+from broker.errors import MqttError, ReasonCode
+from broker.mqtt.state import MqttState
+
+log = logging.getLogger("broker.cluster")
+
+UNAVAILABLE_AFTER_SECONDS = 2.0
+PACKET_ALLOWANCE_BYTES = 3072  # for the ClientID and the shared subscriptions that an entry names
+MIN_LEAVE_SECONDS = 1.0
+
+T = TypeVar("T")
+
+
+class Node(ClusterNode):
+    """The first service to start and the last to stop."""
+
+    def __init__(self, core: MqttState) -> None:
+        self.core = core
+        self.settings = core.config.cluster
+        self.name = core.config.node_name
+        self.state = "stopped"
+        self.counters = Counter(claims=0, adopted_sessions=0, fences=0)
+        self.on_fence: list[Callable[[], None]] = []  # close clients and forget state, without writing
+        self.on_rejoin: list[Callable[[], Awaitable[None]]] = []  # run under the new ID, before "ready"
+        self.on_sync: list[Callable[[], Awaitable[None]]] = []  # finish the writes begun so far
+        # Called with each new record of a queue or stream, or with None if some were missed.
+        self.on_log_record: list[Callable[[Stored | None], None]] = []
+
+        self._lease = lease = Lease(self.settings.lease, self._fence)
+        self.nats = nats = Connection(self.settings, self.name, lease, self._on_traffic, self._on_command)
+        self.streams = Streams(nats, self.settings)
+        self.records = Records(self.streams.state)
+        self.shared = SharedRecords(self.streams.shared)
+        self.members = Members(self.shared, lease, self._describe)
+        self.codec = codec = Codec(core.clock, core.wall)
+        self._commands = Commands(nats, self.settings.prefix)
+        self._congestion = congestion = Congestion(core, lease, self._commands)
+        self.log = ClusterLog(core, self.streams.log, codec, congestion)
+        self._retained = RetainedMessages(core, lease, self.shared, codec)
+        self.groups = Groups(core, nats, self.shared, self.members, codec, self.log, congestion, self.sync)
+        self._forwarder = Forwarder(core, nats, codec, self.log, self._retained, self.groups, congestion)
+
+        self._started_at = 0.0
+        self._last_log_record = 0
+        self._fence_reason = ""
+        self._supervisor: asyncio.Task[None] | None = None
+        self.on_command("sync", self._answer_sync)
+        core.publishing.set_forwarder(self._forwarder)
+        core.router.directory = self.groups
+
+    # ---- status
+
+    @property
+    def id(self) -> str:
+        return self._lease.node_id
+
+    @property
+    def maximum_packet_size(self) -> int:
+        return self.nats.max_bytes - min(PACKET_ALLOWANCE_BYTES, self.nats.max_bytes // 2)
+
+    @property
+    def is_available(self) -> bool:
+        return self._lease.is_held() and self.state == "ready"
+
+    def check_available(self) -> None:
+        """Raise MqttError with Reason Code 0x88 unless the node accepts new clients."""
+        if not self.is_available:
+            raise MqttError(self.problem() or "", ReasonCode.SERVER_UNAVAILABLE)
+
+    def problem(self) -> str | None:
+        if self.state == "ready":
+            return None
+        if self.state == "unavailable":
+            return "NATS is not answering (cluster.servers)"
+        return f"this node is not connected to its NATS cluster: it is {self.state} (cluster.servers)"
+
+    def describe_nodes(self) -> list[dict[str, Any]]:
+        return self.members.describe()
+
+    def _describe(self) -> dict[str, Any]:
+        return {"name": self.name, "clients": len(self.core.clients), "started_at": self._started_at}
+
+    def gauges(self) -> dict[str, int | str]:
+        follower = self.log.follower
+        values: dict[str, int | str] = {
+            "state": self.state,
+            "nodes": len(self.members.live()),
+            "lag": max(0, follower.newest - follower.sequence),
+            "checkpoint_age_ms": round(1e3 * (monotonic() - self.members.checkpointed_at)),
+            "append_time_us": round(1e6 * self.log.append_seconds),
+            "appends": self.log.appends,
+            "retries": self.nats.retries,
+            "gaps": follower.gaps + self.shared.follower.gaps,
+            "qos0_dropped": self._forwarder.dropped,
+            **self.counters,
+        }
+        return {f"cluster/{name}": value for name, value in values.items()}
+
+    def _set_state(self, state: str) -> None:
+        self.state = state
+        self._forwarder.is_available = state == "ready"
+
+    # ---- joining and leaving
+
+    async def load(self) -> None:
+        self._started_at = self.core.wall()
+        seconds = self.settings.join_timeout
+        try:
+            async with asyncio.timeout(seconds):
+                await self._join()
+        except TimeoutError:
+            raise ClusterError(
+                f"cannot join the cluster within {seconds:g} s: {self.nats.last_problem}"
+            ) from None
+        except Fenced:
+            raise ClusterError(f"cannot join the cluster: {self._fence_reason}") from None
+        self._set_state("ready")
+
+    async def start(self) -> None:
+        self.members.start_watching()
+        self._supervisor = asyncio.create_task(self._supervise())
+
+    async def _join(self) -> None:
+        self._reset()
+        self._lease.begin()
+        await self.nats.open()
+        self._set_state("joining")
+        await self.streams.ensure()
+        await self.shared.load()
+        await self.log.start()
+        await self.members.join(self.log.applied)
+        self._lease.check(self.id)
+        self.groups.start()
+        self._forwarder.has_joined = True
+        self.spawn(self._poll_log_records())
+        self.spawn(self._retained.delete_expired_forever(self.members.is_first))
+        for records in (self.records, self.shared):
+            self.spawn(records.purge_tombstones_forever(self.members.is_first))
+        log.info("node %s has joined the cluster through %s as %s", self.name, self.nats.url, self.id)
+
+    async def _supervise(self) -> None:
+        while self.state != "stopped":
+            await asyncio.sleep(RETRY_SECONDS)
+            if not self._lease.is_held():
+                await self._rejoin()
+                continue
+            due_at = self._lease.renewed_at + self.members.renewal_seconds
+            is_silent = monotonic() - due_at > UNAVAILABLE_AFTER_SECONDS
+            if is_silent and self.state == "ready":
+                log.warning("NATS is not answering, so new clients are refused: %s", self.nats.last_problem)
+            elif not is_silent and self.state == "unavailable":
+                log.info("NATS is answering again")
+            self._set_state("unavailable" if is_silent else "ready")
+
+    async def _rejoin(self) -> None:
+        await self._lease.wait_ended()
+        try:
+            await self._join()
+            for callback in self.on_rejoin:
+                await callback()
+            self._lease.check(self.id)
+        except Exception as error:
+            if not isinstance(error, ClusterError | Fenced):
+                log.exception("unexpected error while joining the cluster")
+            self.nats.report(f"cannot join the cluster again: {error}")
+            self._fence(str(error))
+            await asyncio.sleep(1)
+        else:
+            self._set_state("ready")
+            self.members.start_watching()
+
+    def _fence(self, reason: str) -> None:
+        had_joined = self._forwarder.has_joined
+        self._fence_reason = reason
+        self._end_lease("stopped" if self.state == "stopped" else "fenced")
+        if not had_joined:
+            return
+        log.error("node %s has fenced itself and closes its clients: %s", self.name, reason)
+        self.counters["fences"] += 1
+        for callback in self.on_fence:
+            try:
+                callback()
+            except Exception:
+                log.exception("unexpected error while fencing")
+
+    def _end_lease(self, state: str) -> None:
+        self._set_state(state)
+        self._forwarder.has_joined = False
+        self._lease.end()
+        self.nats.disconnect()
+        self._reset()
+
+    def _reset(self) -> None:
+        self._last_log_record = 0
+        self.shared.follower.reset()
+        self._forwarder.live.reset()
+        for part in (self.members, self.log, self.groups, self._retained, self._congestion):
+            part.reset()
+
+    async def stop(self) -> None:
+        was_available = self.is_available
+        self.state = "stopped"
+        supervisor, self._supervisor = self._supervisor, None
+        try:
+            while supervisor is not None and supervisor.cancel():  # nats-py can swallow a cancellation
+                await asyncio.wait([supervisor], timeout=RETRY_SECONDS)
+            if was_available:
+                await self._leave()
+        finally:
+            self._end_lease("stopped")
+            await self._lease.wait_ended()
+            await self.nats.wait_closed()
+
+    async def _leave(self) -> None:
+        self.groups.leave_all()
+        try:
+            with contextlib.suppress(TimeoutError):  # another node may be silent
+                async with asyncio.timeout(MIN_LEAVE_SECONDS):
+                    await self.groups.settle()
+            async with asyncio.timeout(max(MIN_LEAVE_SECONDS, self.core.config.capacity.grace_time)):
+                await self._forwarder.live.flush()
+                await self.log.flush()
+                await self.members.leave()
+        except (TimeoutError, Fenced):
+            log.warning("stopped without an answer from NATS; the other nodes take over after cluster.lease")
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run *work* until the node fences itself or stops. Errors other than Fenced are logged."""
+        return self._lease.spawn(work)
+
+    # ---- talking to other nodes
+
+    def on_command(self, name: str, handler: CommandHandler) -> None:
+        self._commands.handlers[name] = handler
+
+    def on_event(self, name: str, callback: EventCallback) -> None:
+        self._commands.listeners[name] = callback
+
+    def emit(self, name: str, data: bytes) -> None:
+        """Send an event to all other nodes. It may be lost."""
+        self._commands.emit(name, data)
+
+    async def ask(self, node_id: str, name: str, data: bytes = b"", timeout: float = 1.0) -> bytes:
+        """Send a request once and return the answer. Raise NoAnswer."""
+        return await self._commands.ask(node_id, name, data, timeout)
+
+    async def ask_all(self, name: str, data: bytes = b"", timeout: float = 1.0) -> dict[str, bytes]:
+        answers = {}
+
+        async def ask(node_id: str) -> None:
+            with contextlib.suppress(NoAnswer):
+                answers[node_id] = await self.ask(node_id, name, data, timeout)
+
+        await asyncio.gather(*(ask(node_id) for node_id in self.members.live() if node_id != self.id))
+        return answers
+
+    async def sync(self) -> None:
+        """Wait until each live node has seen the shared records so far and stored its earlier batches."""
+        own_id = self.id
+
+        async def sync_with(node_id: str) -> None:
+            timeout = 1.0
+            while self.members.is_live(node_id):
+                with contextlib.suppress(NoAnswer):
+                    await self.ask(node_id, "sync", timeout=timeout)
+                    return
+                timeout = min(2 * timeout, self.settings.lease / 2)
+                await asyncio.sleep(RETRY_SECONDS)
+
+        await self.shared.catch_up()
+        await asyncio.gather(*map(sync_with, self.members.live()))
+        self._lease.check(own_id)
+
+    async def _answer_sync(self, data: bytes) -> bytes:
+        await self.shared.catch_up()
+        for callback in self.on_sync:
+            await callback()
+        await self.log.flush()
+        return b""
+
+    # ---- receiving
+
+    async def _on_command(self, message: Msg) -> None:
+        if self._lease.is_held():
+            self._commands.receive(message)
+
+    async def _on_traffic(self, message: Msg) -> None:
+        if not self._lease.is_held():
+            return
+        prefix, _, suffix = message.subject.split(".", 2)
+        if suffix == "live":
+            await self.log.route_batch(message.data)
+            return
+        stored = Stored(f"{prefix}.{suffix}", int((message.headers or {})["Nats-Sequence"]), message.data)
+        if suffix == "log":
+            self.log.follower.offer(stored)
+        elif suffix.startswith("k."):
+            self.shared.follower.offer(stored)
+        elif suffix.startswith("l."):
+            self._report_missed_log_records(stored.sequence - 1)
+            self._last_log_record = max(self._last_log_record, stored.sequence)
+            for callback in self.on_log_record:
+                callback(stored)
+
+    def _report_missed_log_records(self, sequence: int) -> None:
+        if sequence > self._last_log_record:
+            self._last_log_record = sequence
+            for callback in self.on_log_record:
+                callback(None)
+
+    async def _poll_log_records(self) -> None:
+        while True:
+            last = (await self.streams.logs.bounds()).last
+            await asyncio.sleep(RETRY_SECONDS)  # its copy may be on the way
+            self._report_missed_log_records(last)
+            await asyncio.sleep(POLL_SECONDS)

@@ -1,0 +1,266 @@
+"""The four JetStream streams of a cluster. Every operation is repeated until it succeeds or raises Fenced."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from base64 import b64decode
+from collections.abc import AsyncIterator, Container
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from broker.cluster.connection import RETRY_SECONDS, Connection, Msg, Stored
+from broker.cluster.errors import ClusterError, NoAnswer, NoResponders, WriteConflict
+from broker.config.cluster import Cluster
+
+# JetStream's error codes.
+NO_MESSAGE = 10037
+STREAM_EXISTS = 10058
+NO_STREAM = 10059
+WRONG_LAST_SEQUENCE = 10071
+JETSTREAM_DISABLED = (10039, 10076)
+CREATION_ADVICE = {
+    10047: "lower cluster.log_bytes or raise the server's max_file_store",
+    10065: "choose another cluster.prefix",
+    10074: "set cluster.replicas to 1, or run a NATS cluster",
+}
+
+OLDEST_SERVER = (2, 9, 0)
+OLDEST_REPLICATED_SERVER = (2, 10, 27)  # conditional writes are not atomic in 2.9; this is the oldest tested
+NANOSECONDS = 1_000_000_000
+DUPLICATE_WINDOW_SECONDS = 120
+MAX_SINGLE_READS = 32  # longer ranges are read with a consumer
+PULL_RECORDS = 512
+SETTING_NAMES = {"num_replicas": "cluster.replicas", "max_bytes": "cluster.log_bytes"}
+
+
+def name_hash(name: str) -> str:
+    """Return the subject token that stands for *name*."""
+    return blake2b(name.encode(), digest_size=16).hexdigest()
+
+
+class Bounds(NamedTuple):
+    first: int
+    last: int
+    size: int  # bytes
+
+
+class Stream:
+    """One stream. Reads are answered by its leader, so they are never stale."""
+
+    def __init__(self, nats: Connection, name: str, subjects: str, config: dict[str, Any]) -> None:
+        self.nats = nats
+        self.name = name
+        self.subjects = subjects
+        self._config = {"name": name, "subjects": [subjects], **config}
+        self._numbers = itertools.count()
+
+    def subject(self, suffix: str) -> str:
+        return self.subjects.removesuffix(">") + suffix
+
+    async def _call(self, action: str, body: dict[str, Any], expected: Container[int] = ()) -> dict[str, Any]:
+        return await self.nats.call(f"$JS.API.{action}.{self.name}", json.dumps(body).encode(), expected)
+
+    async def ensure(self) -> None:
+        """Create the stream if it is missing. Raise ClusterError if it is configured differently."""
+        answer = await self._call("STREAM.INFO", {}, [NO_STREAM])
+        if "error" in answer:
+            answer = await self._call("STREAM.CREATE", self._config, [STREAM_EXISTS, *CREATION_ADVICE])
+        if error := answer.get("error"):
+            await asyncio.sleep(RETRY_SECONDS)  # another node may be creating it
+            answer = await self._call("STREAM.INFO", {}, [NO_STREAM])
+            if "error" in answer:
+                advice = CREATION_ADVICE.get(error["err_code"], "try again")
+                raise ClusterError(f"cannot create NATS stream {self.name}: {error['description']}; {advice}")
+        for key, wanted in self._config.items():
+            found = answer["config"].get(key)
+            if found != wanted:
+                setting = f" ({SETTING_NAMES[key]})" if key in SETTING_NAMES and wanted != -1 else ""
+                raise ClusterError(
+                    f"NATS stream {self.name} is configured differently: its {key} is {found}, but this node "
+                    f"needs {wanted}{setting}; use the same settings on all nodes, or another cluster.prefix"
+                )
+
+    # ---- writing
+
+    async def append(self, subject: str, data: bytes, expect: int | None = None, append_id: str = "") -> int:
+        """Store a record once and return its sequence.
+
+        Raise WriteConflict unless the subject's last sequence is *expect*. The data of such a write must be
+        unique, because it shows whether an attempt without an answer has succeeded.
+        """
+        node_id = self.nats.lease.node_id
+        headers = {}
+        if expect is not None:
+            headers["Nats-Expected-Last-Subject-Sequence"] = str(expect)
+        if append_id or expect is None:
+            headers["Nats-Msg-Id"] = append_id or f"{node_id}-{next(self._numbers)}"
+        was_repeated = False
+        while True:
+            answer = await self.nats.call(subject, data, [WRONG_LAST_SEQUENCE], headers)
+            was_repeated = was_repeated or answer["was_repeated"]
+            if "error" not in answer:
+                if answer.get("seq"):  # 0 while an earlier attempt is being replicated
+                    return int(answer["seq"])
+            elif was_repeated and (winner := await self.next(subject, (expect or 0) + 1)):
+                if winner.data == data:
+                    return winner.sequence
+                break
+            elif await self._last_sequence(subject) != expect:
+                break
+            # A write to this subject is being replicated. It may be an earlier attempt, and it may fail.
+            await asyncio.sleep(RETRY_SECONDS / 5)
+            self.nats.lease.check(node_id)
+        raise WriteConflict(f"{subject} has changed since sequence {expect}")
+
+    async def _last_sequence(self, subject: str) -> int:
+        stored = await self.last(subject)
+        return 0 if stored is None else stored.sequence
+
+    async def purge(self, subject: str, before: int | None = None) -> None:
+        """Delete the subject's records, or only those with a sequence below *before*."""
+        if before is None or before > 1:  # to the server, 0 and 1 mean everything
+            await self._call("STREAM.PURGE", {"filter": subject, "seq": before or 0})
+
+    # ---- reading
+
+    async def bounds(self) -> Bounds:
+        state = (await self._call("STREAM.INFO", {}))["state"]
+        return Bounds(state["first_seq"], state["last_seq"], state["bytes"])
+
+    async def last(self, subject: str) -> Stored | None:
+        return await self._get({"last_by_subj": subject})
+
+    async def next(self, subject: str, sequence: int) -> Stored | None:
+        """Return the subject's first record at or after *sequence*."""
+        return await self._get({"seq": max(sequence, 1), "next_by_subj": subject})
+
+    async def _get(self, query: dict[str, Any]) -> Stored | None:
+        found = (await self._call("STREAM.MSG.GET", query, [NO_MESSAGE])).get("message")
+        if found is None:
+            return None
+        return Stored(found["subject"], found["seq"], b64decode(found.get("data", "")))
+
+    async def read(self, subject: str, start: int = 1, end: int | None = None) -> AsyncIterator[Stored]:
+        """Yield the records from *start* to *end* inclusive, or until there are no more."""
+        node_id = self.nats.lease.node_id
+        for count in itertools.count(1):
+            self.nats.lease.check(node_id)
+            if end is not None and start > end:
+                return
+            stored = await self.next(subject, start)
+            if stored is None or (end is not None and stored.sequence > end):
+                return
+            yield stored
+            start = stored.sequence + 1
+            if count % MAX_SINGLE_READS == 0 and (end is None or end - start > MAX_SINGLE_READS):
+                async for stored in self._consume(subject, start, end):
+                    self.nats.lease.check(node_id)
+                    yield stored
+                    start = stored.sequence + 1
+
+    async def _consume(self, subject: str, start: int, end: int | None) -> AsyncIterator[Stored]:
+        """Yield records from a temporary consumer. Stop early if anything goes wrong."""
+        config = {
+            "deliver_policy": "by_start_sequence",
+            "opt_start_seq": start,
+            "filter_subject": subject,
+            "ack_policy": "none",
+            "mem_storage": True,
+            "num_replicas": 1,
+            "inactive_threshold": 5 * NANOSECONDS,  # the server then deletes the consumer
+        }
+        body = json.dumps({"stream_name": self.name, "config": config}).encode()
+        try:
+            answer = json.loads(await self.nats.request(f"$JS.API.CONSUMER.CREATE.{self.name}", body, 1))
+        except NoAnswer:
+            return
+        count = 0
+        while "error" not in answer:
+            replies = await self._pull(answer["name"], count)
+            if not replies:
+                return
+            for reply in replies:
+                count += 1
+                sequence, number, remaining = _delivery_numbers(reply)
+                if number != count or (end is not None and sequence > end):
+                    return
+                yield Stored(reply.subject, sequence, reply.data)
+                if not remaining:
+                    return
+
+    async def _pull(self, consumer: str, count: int) -> list[Msg]:
+        def is_last(reply: Msg) -> bool:
+            if not reply.reply:  # a status message
+                return True
+            _, number, remaining = _delivery_numbers(reply)
+            return number >= count + PULL_RECORDS or not remaining
+
+        body = {"batch": PULL_RECORDS, "max_bytes": 2 * self.nats.max_bytes, "no_wait": True}
+        subject = f"$JS.API.CONSUMER.MSG.NEXT.{self.name}.{consumer}"
+        replies = await self.nats.collect(subject, json.dumps(body).encode(), is_last)
+        return [reply for reply in replies if reply.reply]
+
+
+def _delivery_numbers(reply: Msg) -> tuple[int, int, int]:
+    """Return a record's sequence in the stream and in the consumer, and the number of records after it."""
+    metadata = reply.metadata
+    return metadata.sequence.stream, metadata.sequence.consumer, metadata.num_pending
+
+
+class Streams:
+    def __init__(self, nats: Connection, settings: Cluster) -> None:
+        self._nats = nats
+        self._settings = settings
+        self.log = self._define("LOG", "log", max_bytes=settings.log_bytes)  # batches of messages
+        self.shared = self._define("SHARED", "k.>", max_msgs_per_subject=1)  # copied to every node
+        self.state = self._define("STATE", "s.>", max_msgs_per_subject=1, republish=None)  # read on demand
+        self.logs = self._define("STREAMS", "l.>")  # queues and streams
+
+    def _define(self, name: str, subjects: str, **overrides: Any) -> Stream:
+        prefix = self._settings.prefix
+        config = {
+            "storage": "file",
+            "retention": "limits",
+            "discard": "old",
+            "num_replicas": self._settings.replicas,
+            "max_age": 0,
+            "max_bytes": -1,
+            "max_msgs": -1,
+            "max_msg_size": -1,
+            "max_msgs_per_subject": -1,
+            "duplicate_window": DUPLICATE_WINDOW_SECONDS * NANOSECONDS,
+            "republish": {"src": f"{prefix}.{subjects}", "dest": f"{prefix}.all.{subjects}"},
+        }
+        return Stream(self._nats, f"{prefix.upper()}_{name}", f"{prefix}.{subjects}", config | overrides)
+
+    async def ensure(self) -> None:
+        """Check the server, and create or check the streams. Raise ClusterError."""
+        replicas = self._settings.replicas
+        oldest = OLDEST_REPLICATED_SERVER if replicas > 1 else OLDEST_SERVER
+        if self._nats.server_version < oldest:
+            found, needed = (".".join(map(str, each)) for each in (self._nats.server_version, oldest))
+            raise ClusterError(
+                f"nats-server {found} at {self._nats.url} is too old: "
+                f"cluster.replicas = {replicas} needs {needed} or later"
+            )
+        if not await self._has_jetstream():
+            raise ClusterError(
+                f"JetStream is not enabled at {self._nats.url}: start nats-server with -js, "
+                "and enable it for the account if you use accounts"
+            )
+        for stream in (self.log, self.shared, self.state, self.logs):
+            await stream.ensure()
+
+    async def _has_jetstream(self) -> bool:
+        for _ in range(5):
+            try:
+                answer = json.loads(await self._nats.request("$JS.API.INFO", b"", 1))
+            except NoResponders:
+                await asyncio.sleep(RETRY_SECONDS)
+            except NoAnswer:
+                return True  # the servers may be electing a leader
+            else:
+                return answer.get("error", {}).get("err_code") not in JETSTREAM_DISABLED
+        return False

@@ -1,0 +1,84 @@
+"""The [cluster] section."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
+from urllib.parse import urlsplit
+
+from broker.config.schema import (
+    BYTES,
+    HIDDEN,
+    MIB,
+    SECONDS,
+    BadSetting,
+    Between,
+    FilePath,
+    Like,
+    Resolver,
+    Section,
+    Timeout,
+)
+
+DEFAULT_NATS_PORT = 4222
+MIN_REPLICATED_LEASE_SECONDS = 15
+
+
+def _resolve_server(text: str, folder: str) -> str:
+    if "@" in text:
+        allowed = "URLs without credentials; use cluster.user and cluster.password, or cluster.token"
+        raise BadSetting("cluster.servers", HIDDEN, allowed)
+    try:
+        url = urlsplit(text if "://" in text else f"nats://{text}")
+        if url.scheme in ("nats", "tls") and url.hostname and url.path in ("", "/") and not url.query:
+            host = f"[{url.hostname}]" if ":" in url.hostname else url.hostname
+            return f"{url.scheme}://{host}:{url.port or DEFAULT_NATS_PORT}"
+    except ValueError:
+        pass
+    raise ValueError('URLs like "nats://HOST:PORT" or "tls://HOST:PORT"')
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cluster(Section):
+    """Runs this broker as one of several nodes on NATS JetStream. See [cluster.md](cluster.md)."""
+
+    engine: Literal["local", "nats"] = "local"
+    """With `nats`, sessions and messages are kept in NATS instead of `store.path`. Needs the `nats` extra."""
+    servers: Annotated[tuple[str, ...], Resolver(_resolve_server)] = ()
+    """All NATS servers that the node may use, as `nats://HOST:PORT` or `tls://HOST:PORT`."""
+    user: str = ""
+    """User name for NATS."""
+    password: str = field(default="", repr=False)
+    """Password of `user`."""
+    token: str = field(default="", repr=False)
+    """Token for NATS, instead of a user name."""
+    credentials: FilePath = ""
+    """A NATS `.creds` file, instead of a user name."""
+    tls_ca: FilePath = ""
+    """Certificates of the authorities that sign the servers' certificates. Setting this requires TLS."""
+    name: Annotated[str, Like("[A-Za-z0-9_-]{0,64}", "up to 64 letters, digits, underscores or hyphens")] = ""
+    """Name of this node, and the default of `message_log.node`. If empty, the host name and first port."""
+    prefix: Annotated[str, Like("[a-z0-9_-]{1,32}", "1 to 32 of a-z, 0-9, underscores and hyphens")] = "mq"
+    """Prefix of the NATS subjects and streams. The nodes with the same prefix form one cluster."""
+    replicas: Annotated[int, Between(1, 5)] = 1
+    """Number of NATS servers that keep a copy of each stream. Must be the same on all nodes."""
+    log_bytes: Annotated[int, Between(MIB), BYTES] = 1024 * MIB
+    """Size of the log of QoS 1 and 2 messages. Allow twice what all sessions queue, plus a minute of
+    traffic. Must be the same on all nodes."""
+    lease: Annotated[float, Between(1, 120), SECONDS] = 15.0
+    """Time after which a silent node counts as dead. With replicas, at least 15 s to outlast an election."""
+    checkpoint_interval: Timeout = 1.0
+    """Time between saves of changed sessions. If a node dies, QoS 1 messages since then may be repeated."""
+    join_timeout: Timeout = 30.0
+    """Time that a starting node has to reach NATS and load the shared state."""
+
+    @property
+    def enabled(self) -> bool:
+        return self.engine != "local"
+
+    def validate(self) -> None:
+        if self.enabled and not self.servers:
+            raise BadSetting("cluster.engine", self.engine, '"local", or cluster.servers must be set')
+        if self.replicas > 1 and self.lease < MIN_REPLICATED_LEASE_SECONDS:
+            allowed = f"at least {MIN_REPLICATED_LEASE_SECONDS} when cluster.replicas is more than 1"
+            raise BadSetting("cluster.lease", self.lease, allowed)

@@ -1,0 +1,76 @@
+"""What the rest of the broker knows about a cluster. `broker.cluster` implements these interfaces."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
+
+from broker.core.service import Service
+from broker.hook.base import Hold
+from broker.packet.message import Message
+from broker.session.session import Session
+from broker.topic.subscription import Subscriber, Subscription
+
+CommandHandler = Callable[[bytes], Awaitable[bytes]]
+
+
+class MessageForwarder(Protocol):
+    """Retains and routes messages on all nodes, as the last step of the publish pipeline."""
+
+    def check(self, message: Message, publisher: Session | None) -> None:
+        """Raise MqttError if the cluster cannot take the message."""
+
+    def submit(self, message: Message, retain: bool, append_id: str = "") -> Hold | None:
+        """Take the message, and return what its publisher must wait for. Errors are reported in the hold.
+
+        Of several messages with the same *append_id*, only the first is routed.
+        """
+
+    def pending(self) -> asyncio.Future[None] | None:
+        """Return a future that is done when the QoS 1 and 2 messages so far are stored, unless they are."""
+
+
+class GroupDirectory(Protocol):
+    """Tracks the members of shared subscriptions on all nodes."""
+
+    def join(self, subscriber: Subscriber, subscription: Subscription) -> None: ...
+
+    def leave(self, subscriber: Subscriber, shared_filter: str) -> None: ...
+
+    def pass_on(self, client_id: str, shared_filter: str, message: Message) -> bool:
+        """Give the message to a member other than *client_id*. Return False if none can take it."""
+
+
+class ClusterNode(Service, ABC):
+    """This broker as a member of a cluster."""
+
+    name: str
+    state: str  # "joining", "ready", "unavailable", "fenced" or "stopped"
+
+    @property
+    @abstractmethod
+    def id(self) -> str:
+        """A random ID that changes whenever the node joins."""
+
+    @property
+    @abstractmethod
+    def maximum_packet_size(self) -> int:
+        """The size of the largest PUBLISH that the cluster can store."""
+
+    @abstractmethod
+    def problem(self) -> str | None:
+        """Return the reason why the node refuses new clients, if it does."""
+
+    @abstractmethod
+    def describe_nodes(self) -> list[dict[str, Any]]:
+        """Return the known nodes in a form that can be encoded as JSON."""
+
+    @abstractmethod
+    def on_command(self, name: str, handler: CommandHandler) -> None:
+        """Answer the requests called *name*. Each runs in a task of its own."""
+
+    @abstractmethod
+    async def ask_all(self, name: str, data: bytes = b"", timeout: float = 1.0) -> dict[str, bytes]:
+        """Send a request to the other live nodes. Return the answers that came in time, by node ID."""
