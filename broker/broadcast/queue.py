@@ -19,6 +19,8 @@ from broker.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
+    """The last number that a node has read, its count of unread messages, and whether it is receiving."""
+
     mark: int
     unread: int
     active: bool

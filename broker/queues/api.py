@@ -54,7 +54,7 @@ class LogAdministration:
 
     @in_broker_loop
     async def list(self) -> builtins.list[QueueDescription]:
-        """Return all of them, sorted by name."""
+        """Return a description of each queue or stream, sorted by name."""
         self._check()
         logs = (log for log in self._logs if log.name.startswith(QUEUE) == self._is_queues)
         return sorted(
@@ -63,7 +63,7 @@ class LogAdministration:
 
     @in_broker_loop
     async def describe(self, name: str) -> QueueDescription | None:
-        """Return the description, or None if *name* is not defined."""
+        """Return the description of a queue or stream, or None if it does not exist."""
         self._check()
         log = self._logs.get(self._log_name(name))
         return None if log is None or log.is_provisional else describe_log(log)
@@ -134,10 +134,11 @@ class Queues(LogAdministration):
         properties: Properties | None = None,
         expect: int | None = None,
     ) -> dict[str, int]:
-        """Append a payload to all the queues or to none. Return its index in each, once it is stored.
+        """Append *message* to all of *queues* or to none. Return its index in each, once it is stored.
 
-        With *expect*, append only if that is the newest index of the one queue, or else raise Conflict.
-        Also raise TopicNameInvalid, PacketTooLarge, QuotaExceeded or StoreUnavailable.
+        *client* names the publisher, and *properties* are as in `Broker.publish`. With *expect*, append only
+        if that is the newest index of the one queue, or else raise Conflict. Also raise TopicNameInvalid,
+        PacketTooLarge, QuotaExceeded or StoreUnavailable.
         """
         self._check()
         _check_client_name(client)
@@ -171,11 +172,14 @@ class Queues(LogAdministration):
         in_flight: int | None = None,
         ack_wait: float | None = None,
     ) -> QueueSession:
-        """Return the client's session, to use with `async with` and `async for`.
+        """Return the session of the queue client named *client*, for `async with` and `async for`.
 
         *start* places a new cursor and *seek* moves an existing one: "oldest", "newest", an index or a
-        datetime. Members of a *group* share one cursor. Entering the session raises SessionActive if the
-        client has another one.
+        datetime. Members of a *group* share one cursor. *in_flight* and *ack_wait* override the settings of
+        the same names.
+
+        Entering the session raises SessionActive if the client has another one, and MqttError if *epoch* is
+        given and differs from the queue's.
         """
         _check_client_name(client)
         check_text("group", group)

@@ -12,7 +12,7 @@ from broker.queues.names import QUEUE
 
 @dataclass(frozen=True, slots=True)
 class QueueDescription:
-    """A queue or stream. It holds `newest - oldest + 1` messages."""
+    """A queue or stream. It holds the indexes from *oldest* to *newest*, with a total size of *bytes*."""
 
     name: str
     epoch: str
@@ -33,7 +33,7 @@ class QueueDescription:
 
 @dataclass(frozen=True, slots=True)
 class CursorDescription:
-    """A client's progress in the queue *name*."""
+    """A client's progress in the queue *name*. See [the fields](queues.md#how-a-queue-works)."""
 
     name: str
     acked_index: int  # the highest acknowledged index
@@ -64,6 +64,7 @@ class ClientDescription:
 
     @property
     def active(self) -> bool:
+        """True while the client has a session."""
         return self.session is not None
 
     def to_json(self) -> dict[str, Any]:

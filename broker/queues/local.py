@@ -45,7 +45,14 @@ def queue_log_names(queues: object) -> list[str]:
 
 
 class StreamRecord:
-    """A message with its position in a log."""
+    """A message with its position in a log.
+
+    Attributes:
+        message (Message): The stored message.
+        offset (int): Its position, counted from 1.
+        epoch (str): The epoch of the log.
+        dropped: The offsets before this one that retention deleted undelivered, if any.
+    """
 
     def __init__(self, assignment: Assignment) -> None:
         self.message = assignment.message
@@ -64,7 +71,13 @@ class StreamRecord:
 
 
 class QueueDelivery(StreamRecord):
-    """A queue message to acknowledge or reject. Both raise LeaseLost once the session has ended."""
+    """A queue message to acknowledge or reject. Both raise LeaseLost once the session has ended.
+
+    Attributes:
+        queue (str): The name of the queue.
+        index (int): The same as `offset`.
+        redelivered (int): The number of earlier deliveries.
+    """
 
     def __init__(self, assignment: Assignment, feed: LocalFeed) -> None:
         super().__init__(assignment)
@@ -229,14 +242,14 @@ class LocalReader(Generic[Item]):
 
 
 class StreamSubscription(LocalReader[StreamRecord]):
-    """The result of `broker.streams.subscribe`."""
+    """An async iterator of StreamRecord and an async context manager. `Streams.subscribe` returns it."""
 
     def _wrap(self, assignment: Assignment) -> StreamRecord:
         return StreamRecord(assignment)
 
 
 class QueueSession(LocalReader[QueueDelivery]):
-    """The result of `broker.queues.subscribe`."""
+    """An async iterator of QueueDelivery and an async context manager. `Queues.subscribe` returns it."""
 
     def __init__(self, feed: LocalFeed, log_names: Sequence[str], group: str, options: ReadOptions) -> None:
         super().__init__(feed, [Target(name, group=group) for name in log_names], options)
