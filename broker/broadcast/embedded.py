@@ -10,6 +10,7 @@ from broker.broadcast.backend import (
     BrokerStopped,
     Feed,
     Inventory,
+    LockLost,
     QueueUnavailable,
     ReceiverActive,
     Start,
@@ -17,7 +18,7 @@ from broker.broadcast.backend import (
 from broker.errors import LeaseLost, SessionActive, StoreUnavailable
 from broker.queues.api import Queues
 from broker.queues.descriptions import ClientDescription
-from broker.queues.local import QueueDelivery, QueueSession
+from broker.queues.local import LeaseRevoked, QueueDelivery, QueueSession
 
 QUEUE_NAME = "bq"
 PUBLISHER_ID = "$local/broadcast"
@@ -69,23 +70,26 @@ class EmbeddedFeed:
         self._delivery: QueueDelivery | None = None
 
     async def lock(self, start: Start) -> None:
-        # Subscribing puts a new cursor at the oldest message, which would hide the gap before it.
-        self._mark = _mark_of(await self._queues.describe_client(self._node))
+        await self.close()
+        self._delivery = None
         with _translate_errors(self._node):
+            # Subscribing puts a new cursor at the oldest message, which would hide the gap before it.
+            self._mark = _mark_of(await self._queues.describe_client(self._node))
             self._session = await self._queues.subscribe(
                 self._node, QUEUE_NAME, start=start, ack_wait=0
             ).__aenter__()
-        if start == "newest" and not self._mark:
-            self._mark = _mark_of(await self._queues.describe_client(self._node))
+            if start == "newest" and not self._mark:
+                self._mark = _mark_of(await self._queues.describe_client(self._node))
 
     async def poll(self) -> Backlog:
         assert self._session is not None
-        if self._delivery is None:
-            self._delivery = await anext(self._session, None)
-        if self._delivery is None:
-            raise BrokerStopped
+        with _translate_errors(self._node):
+            if self._delivery is None:
+                self._delivery = await anext(self._session, None)
+            if self._delivery is None:
+                raise BrokerStopped
+            stored = await _stored_numbers(self._queues)
         number = self._delivery.index
-        stored = await _stored_numbers(self._queues)
         return Backlog(self._mark, min(stored.start, number), max(stored.stop - 1, number), [number])
 
     async def read(self, number: int) -> bytes | None:
@@ -124,5 +128,7 @@ def _translate_errors(node: str) -> Iterator[None]:
         raise ReceiverActive(f"node {node!r} has an active receiver: {error}") from None
     except StoreUnavailable as error:
         raise QueueUnavailable(str(error)) from error
-    except LeaseLost:  # a local lease ends only with the broker
+    except LeaseRevoked:
+        raise LockLost from None
+    except LeaseLost:  # otherwise a lease ends only with the broker
         raise BrokerStopped from None

@@ -75,10 +75,7 @@ class QueueClients:
         self._journal.check_open()
         self._journal.check_writable()
         if client is None:
-            if 0 < self._maximum <= len(self._clients):
-                reason = "too many queue clients"
-                setting = f"queues.maximum_clients = {self._maximum}"
-                raise QuotaExceeded(f"{reason} ({setting})", reason_string=reason)
+            self._check_count()
             f"{name}{user_name}".encode()  # raise here for a lone surrogate, which would fail every commit
             now = float(self._storage.wall())
             client = QueueClient(self._journal.new_id(), name, user_name, persistent, now)
@@ -111,6 +108,11 @@ class QueueClients:
     def _add_client(self, client: QueueClient) -> None:
         self._clients[client.name] = client
         self._storage.budget.reserve(client.memory_cost)
+
+    def _check_count(self) -> None:
+        if 0 < self._maximum <= len(self):
+            reason = "too many queue clients"
+            raise QuotaExceeded(f"{reason} (queues.maximum_clients = {self._maximum})", reason_string=reason)
 
     def _check_memory(self, size: int) -> None:
         budget = self._storage.budget

@@ -311,7 +311,7 @@ class Log:
         point = self._find_in_memory(self._retention_point())
         if point is not None:
             self._drop_seen_before(point)
-        elif self.storage.journal.ready:
+        elif self.storage.is_readable:
             self._is_trimming = True
             self.storage.spawn(self._trim_in_background())
 

@@ -43,9 +43,10 @@ class Logs:
         cursor_interval: float = 0.1,
         maximum_clients: int = 0,
         node: str = "local",
+        storage: LogStorage | None = None,
     ) -> None:
         self._journal = journal
-        self._storage = LogStorage(journal, budget, wall)
+        self._storage = storage or LogStorage(journal, budget, wall)
         self._appender = Appender(self._storage, self.delete)
         self._logs: dict[str, Log] = {}
         self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
@@ -215,9 +216,9 @@ class Logs:
         size = sum(map(len, encoded))
         if log.retention.reject:
             count = log.staged_newest + 1 - log.oldest + len(messages)
-            _check_fits(log.name, log.retention, count, log.staged_size + size)
+            check_fits(log.name, log.retention, count, log.staged_size + size)
         else:
-            _check_fits(log.name, log.retention, len(messages), size)
+            check_fits(log.name, log.retention, len(messages), size)
         log.policy.check_room(0, size)
         self._storage.check_memory(size + len(messages) * RECORD_OVERHEAD_BYTES)
         return self._appender.stage_run(log, messages, timestamp_ms, encoded)
@@ -255,11 +256,11 @@ class Logs:
             if log is None:
                 new_logs += 1
                 memory += LOG_OVERHEAD_BYTES + len(name)
-                _check_fits(name, policy.retention_for(name), 1, size)
+                check_fits(name, policy.retention_for(name), 1, size)
             elif log.retention.reject:
-                _check_fits(name, log.retention, log.staged_newest + 2 - log.oldest, log.staged_size + size)
+                check_fits(name, log.retention, log.staged_newest + 2 - log.oldest, log.staged_size + size)
             else:  # older records make room, but retention must not drop this one immediately
-                _check_fits(name, log.retention, 1, size)
+                check_fits(name, log.retention, 1, size)
             new_bytes += size
             policy.check_room(new_logs, new_bytes)
             needs[policy] = (new_logs, new_bytes)
@@ -274,16 +275,19 @@ class Logs:
                 await log.enforce_retention()
             except StoreUnavailable as error:
                 logger.error("cannot apply retention to %.100r: %s", log.name, error)
-            now = float(self._storage.wall())
-            if log.readers or log.staged_newest >= log.oldest or self.clients.has_cursor_on(log.name):
-                log.used_at = now
-            elif 0 < log.retention.expiry <= now - log.used_at and not log.deleted:
+            if self._has_expired(log):
                 self.delete(log.name)
             if count % LOGS_PER_STEP == 0:
                 await asyncio.sleep(0)
 
+    def _has_expired(self, log: Log) -> bool:
+        now = float(self._storage.wall())
+        if log.readers or log.staged_newest >= log.oldest or self.clients.has_cursor_on(log.name):
+            log.used_at = now
+        return 0 < log.retention.expiry <= now - log.used_at and not log.deleted
 
-def _check_fits(name: str, retention: Retention, count: int, size: int) -> None:
+
+def check_fits(name: str, retention: Retention, count: int, size: int) -> None:
     if 0 < retention.maximum_messages < count:
         limit = f"maximum_messages = {retention.maximum_messages}"
     elif 0 < retention.maximum_bytes < size:

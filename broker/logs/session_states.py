@@ -33,8 +33,11 @@ class SessionStates:
         restored, self._restored = self._restored, {}
         return restored
 
-    def save(self, key: str, encode: Callable[[], bytes]) -> int:
-        """Store the result of `encode()` under *key*. Return the journal batch, or 0 without a store."""
+    def save(self, key: str, encode: Callable[[], bytes], urgent: bool = False) -> int:
+        """Store the result of `encode()` under *key*. Return the journal batch, or 0 without a store.
+
+        A cluster waits for its next checkpoint unless the change is *urgent*.
+        """
         if not self._storage.is_durable:
             return 0
         row_id = self._row_ids.get(key)

@@ -61,6 +61,10 @@ class LogStorage:
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._tasks: set[asyncio.Task[None]] = set()
 
+    @property
+    def is_readable(self) -> bool:
+        return self.journal.ready
+
     # ---- memory
 
     def check_memory(self, size: int) -> None:

@@ -6,7 +6,7 @@ import builtins
 from collections.abc import Iterable
 from itertools import count
 
-from broker.errors import ClientIdentifierNotValid, PacketTooLarge, SessionActive, TopicNameInvalid
+from broker.errors import ClientIdentifierNotValid, PacketTooLarge, TopicNameInvalid
 from broker.gateway.arguments import check_text, wrong_type
 from broker.gateway.program import build_message
 from broker.logs import QueueClient
@@ -56,6 +56,7 @@ class LogAdministration:
     async def list(self) -> builtins.list[QueueDescription]:
         """Return a description of each queue or stream, sorted by name."""
         self._check()
+        await self._logs.refresh()
         logs = (log for log in self._logs if log.name.startswith(QUEUE) == self._is_queues)
         return sorted(
             (describe_log(log) for log in logs if not log.is_provisional), key=lambda each: each.name
@@ -65,6 +66,7 @@ class LogAdministration:
     async def describe(self, name: str) -> QueueDescription | None:
         """Return the description of a queue or stream, or None if it does not exist."""
         self._check()
+        await self._logs.refresh()
         log = self._logs.get(self._log_name(name))
         return None if log is None or log.is_provisional else describe_log(log)
 
@@ -72,6 +74,7 @@ class LogAdministration:
     async def trim(self, name: str, before: int) -> int:
         """Delete the messages below index *before*, acknowledged or not. Return their number."""
         self._check()
+        await self._logs.refresh()
         _check_index("before", before)
         log = self._logs.get(self._log_name(name))
         if log is None:
@@ -90,17 +93,13 @@ class LogAdministration:
         Subscriptions stay. They continue from index 1 of a new epoch once the name is used again.
         """
         self._check()
+        await self._logs.refresh()
         log_name = self._log_name(name)
         log = self._logs.get(log_name)
         if log is None:
             return False
         is_followed = log.readers > 0 and not self._is_queues
-        self._logs.delete(log_name)
-        if is_followed:  # a publish alone would not start recording again
-            self._logs.open(log_name)
-        for client in self._logs.clients:
-            self._logs.clients.delete_cursor(client, log_name)
-        await self._logs.sync()
+        await self._logs.remove(log_name, is_followed)  # a publish alone would not start recording again
         return True
 
 
@@ -210,37 +209,25 @@ class Queues(LogAdministration):
         _check_client_name(name)
         if user_name is not None:
             check_text("user_name", user_name)
-        client = self._logs.clients.register(name, bool(persistent), user_name)
-        await self._logs.sync()
-        return self._describe(client)
+        return self._describe(await self._service.membership.register(name, bool(persistent), user_name))
 
     @in_broker_loop
     async def unregister(self, name: str) -> bool:
         """Delete a client and its cursors. Return False if it is unknown; raise SessionActive if active."""
         self._check(writing=True)
-        existed = self._logs.clients.unregister(name)
-        await self._logs.sync()
-        return existed
+        return await self._service.membership.unregister(name)
 
     @in_broker_loop
     async def forget(self, client: str, queue: str) -> bool:
         """Delete one cursor. Return False if there is none; raise SessionActive while it is being read."""
         self._check(writing=True)
-        log_name = self._log_name(queue)
-        registered = self._logs.clients.get(client)
-        if registered is None or log_name not in registered.cursors:
-            return False
-        lease = self._logs.leases.get(client)
-        if lease is not None and self._service.membership.is_reading(registered.cursors[log_name]):
-            raise SessionActive(lease.node, lease.connected_at)
-        self._logs.clients.delete_cursor(registered, log_name)
-        await self._logs.sync()
-        return True
+        return await self._service.membership.forget(client, self._log_name(queue))
 
     @in_broker_loop
     async def describe_client(self, name: str) -> ClientDescription | None:
         """Return the description, or None if the client is unknown. A group is called `$share/<group>`."""
         self._check()
+        await self._logs.refresh()
         client = self._logs.clients.get(name)
         return None if client is None else self._describe(client)
 
@@ -248,6 +235,7 @@ class Queues(LogAdministration):
     async def list_clients(self, queue: str | None = None) -> builtins.list[ClientDescription]:
         """Return all clients and groups, or those with a cursor in *queue*, sorted by name."""
         self._check()
+        await self._logs.refresh()
         log_name = None if queue is None else self._log_name(queue)
         clients = (client for client in self._logs.clients if log_name is None or log_name in client.cursors)
         return sorted(map(self._describe, clients), key=lambda client: client.name)
@@ -273,7 +261,7 @@ class Streams(LogAdministration):
     async def record(self, topic_name: str) -> QueueDescription:
         """Start recording a topic, unless it has a stream already."""
         self._check()
-        log = self._logs.open(stream_target(self._log_name(topic_name)).log_name)
+        log = await self._logs.define(stream_target(self._log_name(topic_name)).log_name)
         await self._logs.sync()
         return describe_log(log)
 

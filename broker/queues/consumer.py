@@ -52,7 +52,7 @@ class Assignment:
     redelivered: int  # earlier deliveries
     dropped: tuple[int, int] | None
     generation: int
-    dead_reason: str = ""  # set while the dead-letter queue refuses the record
+    dead_reason: str = ""  # set once the record is bound for the dead-letter queue
 
     @property
     def is_current(self) -> bool:
@@ -269,14 +269,21 @@ class Consumer:
             self.ack(assignment)
             return
         message = dead_letter(queue, assignment.record, reason)
+        assignment.dead_reason = reason
         try:
             logs.check_append([dead_log], message)
         except MqttError as error:
-            text = "cannot move a message to %s, retrying: %s"
-            self._context.warnings.log(logging.WARNING, "dead letter", dead_log, text, dead_log, error)
-            assignment.dead_reason = reason
-            self.requeue(assignment, DEAD_LETTER_RETRY_SECONDS)
-            return
+            self._retry_dead_letter(assignment, dead_log, error)
+        else:
+            self._move(assignment, dead_log, message)
+
+    def _retry_dead_letter(self, assignment: Assignment, dead_log: str, error: BaseException) -> None:
+        text = "cannot move a message to %s, retrying: %s"
+        self._context.warnings.log(logging.WARNING, "dead letter", dead_log, text, dead_log, error)
+        self.requeue(assignment, DEAD_LETTER_RETRY_SECONDS)
+
+    def _move(self, assignment: Assignment, dead_log: str, message: Message) -> None:
+        logs = self._context.logs
         logs.append([dead_log], message, owned=True)
         self.ack(assignment)
         logs.clients.flush()  # the copy and the acknowledgement commit together
@@ -293,6 +300,10 @@ class Consumer:
     def seek(self, offset: int) -> None:
         """Forget everything outstanding and continue at *offset*."""
         self.cursor.seek(self.lease, offset)
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget all assignments, because the cursor has jumped."""
         for assigned in tuple(self._assigned):
             self._unassign(assigned)
         self.close()

@@ -30,6 +30,9 @@ class Feed:
         """Arrange for `take` to be called soon, but not from within this call."""
         raise NotImplementedError
 
+    def lease_lost(self) -> None:
+        """Called in a cluster when this node may no longer read as the client. Its members are waiting."""
+
     def wake(self, member: Member) -> None:
         if member not in self._ready:
             self._ready[member] = None

@@ -24,6 +24,10 @@ Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 Item = TypeVar("Item", bound="StreamRecord")
 
 
+class LeaseRevoked(LeaseLost):
+    """The session ended because its node was cut off from the cluster. A new one can be opened."""
+
+
 def in_broker_loop(method: Method) -> Method:
     """Make a coroutine method of an object with a `_service` callable from any thread."""
 
@@ -90,6 +94,7 @@ class QueueDelivery(StreamRecord):
 
     def _check_open(self) -> None:
         if self._feed.is_closed:
+            self._feed.check_lease()
             raise LeaseLost(f"this session of client {self._feed.client_id!r:.100} has ended")
 
     @in_broker_loop
@@ -102,6 +107,7 @@ class QueueDelivery(StreamRecord):
         was_outstanding = self._assignment.consumer.ack(self._assignment)
         if durable:
             await self._service.sync(self._assignment.consumer.log.name)
+            self._feed.check_lease()
         return was_outstanding
 
     @in_broker_loop
@@ -127,6 +133,7 @@ class LocalFeed(Feed):
         super().__init__(client_id)
         self.service = service
         self.is_closed = False
+        self._has_lost_lease = False
         # A message waits here for its reader, so that cancelling a read from another thread loses nothing.
         self.taken: deque[Assignment] = deque()
         self._ack_wait = ack_wait
@@ -140,7 +147,7 @@ class LocalFeed(Feed):
     async def add(self, targets: Sequence[Target], options: ReadOptions) -> None:
         membership = self.service.membership
         self.service.check_usable(any(target.log_name.startswith(QUEUE) for target in targets))
-        resolved = [await membership.resolve_times(target.log_name, options) for target in targets]
+        resolved = await membership.prepare(self, targets, options)
         if self.is_closed:
             raise BrokerError("the subscription has ended; create a new one")
         members = [
@@ -165,6 +172,14 @@ class LocalFeed(Feed):
             self.remove(log_name)
         self.service.on_stop.discard(self.close)
         self.notify()
+
+    def lease_lost(self) -> None:
+        self._has_lost_lease = True
+        self.close()
+
+    def check_lease(self) -> None:
+        if self._has_lost_lease:
+            raise LeaseRevoked(f"this node lost the lease of client {self.client_id!r:.100}; subscribe again")
 
     async def fill(self) -> None:
         """Wait until `taken` has a message or the feed is closed."""
@@ -230,6 +245,7 @@ class LocalReader(Generic[Item]):
             except BrokerError:
                 if not feed.is_closed:  # otherwise the broker's loop ended because it has stopped
                     raise
+        feed.check_lease()
         raise StopAsyncIteration
 
     def __aiter__(self) -> AsyncIterator[Item]:

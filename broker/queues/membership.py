@@ -9,10 +9,20 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 from broker.errors import MqttError, NotAuthorized, SessionActive
-from broker.logs import Cursor, Lease, Leases, Log
+from broker.logs import Cursor, Lease, Leases, Log, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import Feed
-from broker.queues.names import GROUP, NEWEST, OLDEST, QUEUE, InvalidOption, ReadOptions, Start, refusal
+from broker.queues.names import (
+    GROUP,
+    NEWEST,
+    OLDEST,
+    QUEUE,
+    InvalidOption,
+    ReadOptions,
+    Start,
+    Target,
+    refusal,
+)
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 
 
@@ -36,13 +46,46 @@ class Membership:
         for consumer in self._consumers.values():
             consumer.wake()
 
-    def is_reading(self, cursor: Cursor) -> bool:
-        return cursor in self._consumers
+    # ---- registrations
+
+    async def register(self, name: str, persistent: bool, user_name: str | None) -> QueueClient:
+        client = self._logs.clients.register(name, persistent, user_name)
+        await self._logs.sync()
+        return client
+
+    def update_registration(self, feed: Feed) -> None:
+        """Apply `persistent` of a resumed session, which need not subscribe again. Raise MqttError."""
+        lease = self._logs.leases.get(feed.client_id)
+        if lease is not None and lease.holder is feed:
+            self._logs.clients.register(feed.client_id, bool(feed.registration().persistent))
+
+    async def unregister(self, name: str) -> bool:
+        existed = self._logs.clients.unregister(name)
+        await self._logs.sync()
+        return existed
+
+    async def forget(self, name: str, log_name: str) -> bool:
+        client = self._logs.clients.get(name)
+        if client is None or log_name not in client.cursors:
+            return False
+        lease = self._logs.leases.get(name)
+        if lease is not None and client.cursors[log_name] in self._consumers:
+            raise SessionActive(lease.node, lease.connected_at)
+        self._logs.clients.delete_cursor(client, log_name)
+        await self._logs.sync()
+        return True
+
+    async def expire_transient(self, retention_seconds: float) -> None:
+        self._logs.clients.expire_transient(retention_seconds)
 
     # ---- joining
 
-    async def resolve_times(self, log_name: str, options: ReadOptions) -> ReadOptions:
-        """Replace the times in *options* by offsets, as `join` requires. This may read the store."""
+    async def prepare(self, feed: Feed, targets: Sequence[Target], options: ReadOptions) -> list[ReadOptions]:
+        """Do the part of joining that has to wait. Return each target's options for `join`."""
+        return [await self._resolve_times(target.log_name, options) for target in targets]
+
+    async def _resolve_times(self, log_name: str, options: ReadOptions) -> ReadOptions:
+        """Replace the times in *options* by offsets. This may read the store."""
 
         async def resolve(start: Start | None) -> Start | None:
             if start is None or start.time is None:
@@ -69,7 +112,7 @@ class Membership:
             consumer.add(member)
             seek = options.seek or (options.start if member.target.is_stream else None)
             if seek is not None:
-                consumer.seek(_offset(cursor.log, seek))
+                consumer.seek(start_offset(cursor.log, seek))
                 self._logs.clients.flush()
 
     def rejoin(self, feed: Feed, member: Member) -> None:
@@ -77,9 +120,13 @@ class Membership:
         log_name = member.target.log_name
         self._feeds.setdefault(log_name, {})[member] = feed
         self._waiting[member] = feed
-        if log_name in self._logs or member.cursor is None or not log_name.startswith(QUEUE):
+        if self._may_resume(member):
             with suppress(MqttError):  # another session is active, or a limit is reached
                 self.join(feed, [(member, ReadOptions(in_flight=member.in_flight))])
+
+    def _may_resume(self, member: Member) -> bool:
+        log_name = member.target.log_name
+        return log_name in self._logs or member.cursor is None or not log_name.startswith(QUEUE)
 
     def _check_client(self, feed: Feed, member: Member) -> None:
         if member.target.is_stream or member.target.group:
@@ -90,6 +137,9 @@ class Membership:
         wanted = feed.registration()
         if client is not None and wanted.check_owner and client.user_name != wanted.user_name:
             raise refusal(NotAuthorized, "the queue client belongs to another user")
+        self._check_lease(feed)
+
+    def _check_lease(self, feed: Feed) -> None:
         lease = self._logs.leases.get(feed.client_id)
         if lease is not None and lease.holder is not feed:
             raise SessionActive(lease.node, lease.connected_at)
@@ -108,7 +158,7 @@ class Membership:
 
     def registered_cursor(self, member: Member) -> Cursor | None:
         """Return the cursor that a queue subscription would continue with."""
-        client = self._logs.clients.get(_client_name(member))
+        client = self._logs.clients.get(client_name(member))
         cursor = client.cursors.get(member.target.log_name) if client else None
         return None if cursor is None or cursor.log.deleted else cursor
 
@@ -120,16 +170,11 @@ class Membership:
         if member.target.is_stream:
             if member.cursor is not None and member.cursor.log is log:
                 return member.cursor
-            return stream_cursor(log, _offset(log, NEWEST if member.cursor is None else OLDEST))
+            return stream_cursor(log, start_offset(log, NEWEST if member.cursor is None else OLDEST))
 
         clients = self._logs.clients
-        name = _client_name(member)
-        persistent, user_name, _ = feed.registration()
-        if member.target.group:  # one persistent member makes the group persistent, and no user owns it
-            persistent = persistent or None
-            user_name = None
-        if self._policies.get(log_name, DEFAULT_POLICY).persistent:
-            persistent = True
+        name = client_name(member)
+        persistent, user_name = self._registration(feed, member.target)
         known = clients.get(name)
         was_persistent = known is not None and known.persistent
         client = clients.register(name, was_persistent if persistent is None else persistent, user_name)
@@ -141,7 +186,17 @@ class Membership:
             return cursor
         self._context.core.journal.check_writable()
         undo.callback(clients.delete_cursor, client, log_name)
-        return clients.open_cursor(client, log, _offset(log, options.seek or options.start or OLDEST))
+        return clients.open_cursor(client, log, start_offset(log, options.seek or options.start or OLDEST))
+
+    def _registration(self, feed: Feed, target: Target) -> tuple[bool | None, str | None]:
+        """Return `persistent` and the User Name for the client that reads *target*."""
+        persistent, user_name, _ = feed.registration()
+        if target.group:  # one persistent member makes the group persistent, and no user owns it
+            persistent = persistent or None
+            user_name = None
+        if self._policies.get(target.log_name, DEFAULT_POLICY).persistent:
+            persistent = True
+        return persistent, user_name
 
     def _start_consumer(self, feed: Feed, member: Member, cursor: Cursor) -> Consumer:
         is_stream = member.target.is_stream
@@ -176,12 +231,15 @@ class Membership:
             return
         consumer.close()
         del self._consumers[consumer.cursor]
+        if consumer.lease is not self._stream_lease:
+            self._release(consumer)
+
+    def _release(self, consumer: Consumer) -> None:
         lease = consumer.lease
-        if lease is not self._stream_lease:
-            self._lease_users[lease] -= 1
-            if not self._lease_users[lease]:
-                del self._lease_users[lease]
-                lease.release()
+        self._lease_users[lease] -= 1
+        if not self._lease_users[lease]:
+            del self._lease_users[lease]
+            lease.release()
 
     # ---- housekeeping
 
@@ -214,11 +272,11 @@ def stream_cursor(log: Log, start: int) -> Cursor:
     return Cursor(0, "", log, start, lambda cursor: None)
 
 
-def _client_name(member: Member) -> str:
+def client_name(member: Member) -> str:
     return GROUP + member.target.group if member.target.group else member.client_id
 
 
-def _offset(log: Log, start: Start) -> int:
+def start_offset(log: Log, start: Start) -> int:
     if start.offset is not None:
         return start.offset
     return log.newest + 1 if start.newest else log.oldest

@@ -68,7 +68,10 @@ class QueueProvider(FilterProvider):
     ) -> ReadOptions:
         target, start = parse_filter(subscription.topic_filter)
         self._check_enabled(target)
-        return await self._membership.resolve_times(target.log_name, parse_options(properties, target, start))
+        options = parse_options(properties, target, start)
+        if source.session is None:
+            return options
+        return (await self._membership.prepare(self._feed(source.session), [target], options))[0]
 
     def subscribed(self, subscriber: Subscriber, subscription: Subscription, prepared: ReadOptions) -> None:
         self._feed(subscriber).subscribe(subscription, parse_filter(subscription.topic_filter)[0], prepared)
@@ -89,11 +92,8 @@ class QueueProvider(FilterProvider):
             return
         feed = self._feed(session)
         feed.persistent_option = "true" if option is None else option
-        logs = self._context.logs
-        lease = logs.leases.get(session.client_id)
-        if lease is not None and lease.holder is feed:  # a resumed session, which need not subscribe again
-            with suppress(MqttError):
-                logs.clients.register(session.client_id, bool(feed.registration().persistent))
+        with suppress(MqttError):
+            self._membership.update_registration(feed)
 
     # ---- restarts
 
@@ -103,16 +103,19 @@ class QueueProvider(FilterProvider):
             session = self._context.core.sessions.get(client_id)
             if session is None or session.state_recorder is None:
                 logs.session_states.delete(client_id)
-                continue
-            feed = self._feed(session)
-            try:
-                await restore_feed(feed, stored, logs, self._membership)
-            except (LookupError, TypeError, ValueError, MqttError) as error:
-                text = "cannot restore the queue deliveries of %s; it continues from its cursors: %r"
-                logger.error(text, quote(client_id), error)
-            for topic_filter in tuple(feed.members):
-                if not self.serves(session, topic_filter):  # the settings have changed
-                    feed.unsubscribe(topic_filter)
+            else:
+                await self.restore_feed(session, stored)
+
+    async def restore_feed(self, session: Session, stored: bytes) -> None:
+        feed = self._feed(session)
+        try:
+            await restore_feed(feed, stored, self._context.logs, self._membership)
+        except (LookupError, TypeError, ValueError, MqttError) as error:
+            text = "cannot restore the queue deliveries of %s; it continues from its cursors: %r"
+            logger.error(text, quote(session.client_id), error)
+        for topic_filter in tuple(feed.members):
+            if not self.serves(session, topic_filter):  # the settings have changed
+                feed.unsubscribe(topic_filter)
 
     def restored(self, session: Session, subscription: Subscription) -> None:
         self._feed(session).member_for(subscription, parse_filter(subscription.topic_filter)[0])

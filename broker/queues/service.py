@@ -37,13 +37,7 @@ class QueueService(Service):
         settings = core.config.queues
         self.core = core
         self.policies: dict[str, QueuePolicy] = {}  # by log name
-        self.logs = Logs(
-            core.journal,
-            core.budget,
-            core.wall,
-            cursor_interval=settings.cursor_interval,
-            maximum_clients=settings.maximum_clients,
-        )
+        self.logs = self._make_logs()
         self.logs.set_policy(QUEUE, queue_limits(settings, self.policies))
         self.logs.set_policy("", stream_limits(core.config.streams))
         self.logs.on_change = self._log_changed
@@ -54,16 +48,34 @@ class QueueService(Service):
         self.has_streams = settings.enabled
 
         context = ConsumerContext(core, self.logs, LogLimiter(logger, core.clock))
-        self.membership = Membership(context, self.policies)
+        self.membership = self._make_membership(context)
         self._provider = QueueProvider(context, self.membership, self._prefixes)
         self._status = StatusTopics(core, self.logs)
-        self._sink = LogSink(core, self.logs, self.policies, self.has_queues)
+        self._sink = self._make_sink()
         if settings.enabled:
             core.publishing.add_sink(self._sink)
 
         self.loop: asyncio.AbstractEventLoop | None = None  # set while the broker runs
         self.on_stop: set[Callable[[], None]] = set()  # ends the open Python subscriptions
         self._due = {"retention": core.clock() + RETENTION_INTERVAL_SECONDS, "status": 0.0, "dropped": 0.0}
+
+    # A cluster replaces these three parts.
+
+    def _make_logs(self) -> Logs:
+        core = self.core
+        return Logs(
+            core.journal,
+            core.budget,
+            core.wall,
+            cursor_interval=core.config.queues.cursor_interval,
+            maximum_clients=core.config.queues.maximum_clients,
+        )
+
+    def _make_membership(self, context: ConsumerContext) -> Membership:
+        return Membership(context, self.policies)
+
+    def _make_sink(self) -> LogSink:
+        return LogSink(self.core, self.logs, self.policies, self.has_queues)
 
     def _log_changed(self, log_name: str) -> None:
         self._sink.log_changed(log_name)
@@ -112,7 +124,7 @@ class QueueService(Service):
             self._due[name] = next_due
 
     async def _enforce_retention(self) -> None:
-        self.logs.clients.expire_transient(self.core.config.queues.transient_retention)
+        await self.membership.expire_transient(self.core.config.queues.transient_retention)
         await self.logs.enforce_retention()
         self.membership.discard_dropped()
 

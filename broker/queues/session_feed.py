@@ -215,7 +215,7 @@ class SessionFeed(Feed):
             session.track(delivery)
             self.in_flight[delivery] = Unacknowledged(member, consumer.log, assignment.record, assignment)
             batch = 0
-            if self.save() and qos == 2:  # a crash must not resend it under another packet ID
+            if self.save(qos == 2) and qos == 2:  # a crash must not resend it under another packet ID
                 batch = self._context.core.journal.require_commit(-1, consumer.log.name)
             if not client.publish(message, qos, False, options.identifiers, delivery.packet_id, False, batch):
                 session.abandon(delivery)
@@ -240,7 +240,7 @@ class SessionFeed(Feed):
             return
         if delivery.state is not DONE:
             self.in_flight[delivery] = None
-        is_stored = self.save()
+        is_stored = self.save(delivery.qos == 2)
         if sent is None or sent.assignment is None:
             return
         assignment = sent.assignment
@@ -257,11 +257,11 @@ class SessionFeed(Feed):
 
     # ---- the store (read by `restore.py`)
 
-    def save(self) -> bool:
+    def save(self, urgent: bool = False) -> bool:
         """Store the state with the journal's open batch. Return False if the session is not stored."""
         if self.session.state_recorder is None:
             return False
-        self._context.logs.session_states.save(self.client_id, self._encode)
+        self._context.logs.session_states.save(self.client_id, self._encode, urgent)
         return True
 
     def _encode(self) -> bytes:

@@ -167,10 +167,15 @@ class LogSink(TopicSink):
             append.owned = True  # there is no sender to try again after a failed commit
         if type(source) is StreamPublisher:
             source.result = append
-            return None, Receipt(True, append.batch)
+            return None, self._receipt(source, message, append)
         if type(source) is ProgramAppend:
             source.result = append
-        return message, Receipt(True, append.batch, None, _positions(append))
+        return message, self._receipt(source, message, append)
+
+    def _receipt(self, source: Source, message: Message, append: Append) -> Receipt:
+        if type(source) is StreamPublisher:
+            return Receipt(True, append.batch)
+        return Receipt(True, append.batch, None, position_properties(append))
 
     def write_run(self, source: Source, messages: list[Message]) -> tuple[int, list[bytes]] | None:
         topic_name = messages[0].topic_name
@@ -208,7 +213,7 @@ def _expected_index(source: Source, message: Message) -> int | None:
     return None
 
 
-def _positions(append: Append) -> Properties:
+def position_properties(append: Append) -> Properties:
     """Return the User Properties of the acknowledgement."""
     if len(append.logs) == 1:
         index = str(append.offsets[0])
