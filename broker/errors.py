@@ -1,4 +1,4 @@
-"""Reason Codes, and every exception that carries one [MQTT5 2.4]."""
+"""Reason Codes and exceptions."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from enum import IntEnum
 
 
 class ReasonCode(IntEnum):
-    """The one byte that says how an operation ended [MQTT5 2.4]; 0x80 and above are failures."""
+    """The result of an MQTT operation [MQTT5 2.4]. Codes from 0x80 are failures."""
 
     SUCCESS = 0x00
     NORMAL_DISCONNECTION = 0x00
@@ -57,17 +57,17 @@ class ReasonCode(IntEnum):
 
 
 class BrokerError(Exception):
-    """Every error this package raises on purpose."""
+    """Base class of this package's exceptions."""
 
 
 class ConfigError(BrokerError):
-    """A setting that cannot be used; the message names the key, its source and the way out."""
+    """A setting is invalid. The message names the setting, its source and how to fix it."""
 
 
 class StoreError(BrokerError):
-    """A store that cannot be opened, read or written; the message names the file and the way out.
+    """The store cannot be opened, read or written. The message names the file and the cause.
 
-    *full* says that only room is missing: what it refused may succeed later.
+    *full* is true if the disk is full, so that the operation may succeed later.
     """
 
     def __init__(self, text: str, *, full: bool = False) -> None:
@@ -76,10 +76,14 @@ class StoreError(BrokerError):
 
 
 class MqttError(BrokerError):
-    """An error that a peer hears as a Reason Code.
+    """An error that is reported to the client as a Reason Code. A hook raises it to refuse a request.
 
-    `str(error)` is for our own log. What the peer may read is *reason_string* (a short, fixed
-    sentence, or None), *user_properties* and, with 0x9C and 0x9D, *server_reference*.
+    Args:
+        text: The message for the broker's log. The client does not see it.
+        reason: The Reason Code. Each subclass has its own default.
+        reason_string: A short explanation for an MQTT 5 client.
+        user_properties: Name and value pairs for an MQTT 5 client.
+        server_reference: Another server to use, with the codes 0x9C and 0x9D.
     """
 
     reason: ReasonCode = ReasonCode.UNSPECIFIED_ERROR
@@ -102,25 +106,25 @@ class MqttError(BrokerError):
 
 
 class MalformedPacket(MqttError):
-    """Bytes that are no packet [MQTT5 4.13]."""
+    """A packet cannot be parsed (0x81) [MQTT5 4.13]."""
 
     reason = ReasonCode.MALFORMED_PACKET
 
 
 class ProtocolError(MqttError):
-    """A packet that parses and is not allowed here [MQTT5 4.13]."""
+    """A packet can be parsed, but breaks the protocol (0x82) [MQTT5 4.13]."""
 
     reason = ReasonCode.PROTOCOL_ERROR
 
 
 class UnknownProtocol(MqttError):
-    """A CONNECT whose Protocol Name is not ours: the connection is closed without a byte."""
+    """The Protocol Name in CONNECT is not MQTT's. The connection is closed without a reply."""
 
     reason = ReasonCode.UNSUPPORTED_PROTOCOL_VERSION
 
 
 class UnsupportedProtocolVersion(MqttError):
-    """A CONNECT for a version that is not served; *level* decides the form of the CONNACK."""
+    """The client's MQTT version is not served (0x84). Its Protocol Level, *level*, selects the reply."""
 
     reason = ReasonCode.UNSUPPORTED_PROTOCOL_VERSION
 
@@ -130,81 +134,109 @@ class UnsupportedProtocolVersion(MqttError):
 
 
 class ClientIdentifierNotValid(MqttError):
+    """The ClientID is not accepted (0x85)."""
+
     reason = ReasonCode.CLIENT_IDENTIFIER_NOT_VALID
 
 
 class BadUserNameOrPassword(MqttError):
+    """The credentials are wrong (0x86)."""
+
     reason = ReasonCode.BAD_USER_NAME_OR_PASSWORD
 
 
 class NotAuthorized(MqttError):
+    """The client lacks permission (0x87)."""
+
     reason = ReasonCode.NOT_AUTHORIZED
 
 
 class BadAuthenticationMethod(MqttError):
+    """The Authentication Method is unsupported or differs from the one in use (0x8C)."""
+
     reason = ReasonCode.BAD_AUTHENTICATION_METHOD
 
 
 class TopicNameInvalid(MqttError):
-    """A Topic Name that breaks section 4.7, or that is not accepted here."""
+    """A Topic Name is invalid or not accepted (0x90) [MQTT5 4.7]."""
 
     reason = ReasonCode.TOPIC_NAME_INVALID
 
 
 class TopicFilterInvalid(MqttError):
-    """A Topic Filter that breaks section 4.7 or 4.8.2, or that is not accepted here."""
+    """A Topic Filter is invalid or not accepted (0x8F) [MQTT5 4.7, 4.8.2]."""
 
     reason = ReasonCode.TOPIC_FILTER_INVALID
 
 
 class ReceiveMaximumExceeded(MqttError):
+    """The client has too many unacknowledged messages in flight (0x93)."""
+
     reason = ReasonCode.RECEIVE_MAXIMUM_EXCEEDED
 
 
 class TopicAliasInvalid(MqttError):
+    """A Topic Alias is 0 or above the maximum (0x94)."""
+
     reason = ReasonCode.TOPIC_ALIAS_INVALID
 
 
 class PacketTooLarge(MqttError):
+    """A packet or message exceeds the size limit (0x95)."""
+
     reason = ReasonCode.PACKET_TOO_LARGE
 
 
 class QuotaExceeded(MqttError):
+    """A limit on memory, storage or counts is reached (0x97)."""
+
     reason = ReasonCode.QUOTA_EXCEEDED
 
 
 class PayloadFormatInvalid(MqttError):
+    """The payload is not in the declared or required format (0x99)."""
+
     reason = ReasonCode.PAYLOAD_FORMAT_INVALID
 
 
 class RetainNotSupported(MqttError):
+    """Retained messages are disabled (0x9A)."""
+
     reason = ReasonCode.RETAIN_NOT_SUPPORTED
 
 
 class QosNotSupported(MqttError):
+    """The QoS is above `limits.maximum_qos` (0x9B)."""
+
     reason = ReasonCode.QOS_NOT_SUPPORTED
 
 
 class SharedSubscriptionsNotSupported(MqttError):
+    """Shared subscriptions are not available (0x9E)."""
+
     reason = ReasonCode.SHARED_SUBSCRIPTIONS_NOT_SUPPORTED
 
 
 class SubscriptionIdentifiersNotSupported(MqttError):
+    """Subscription Identifiers are disabled (0xA1)."""
+
     reason = ReasonCode.SUBSCRIPTION_IDENTIFIERS_NOT_SUPPORTED
 
 
 class WildcardSubscriptionsNotSupported(MqttError):
+    """Wildcards are not allowed in this filter (0xA2)."""
+
     reason = ReasonCode.WILDCARD_SUBSCRIPTIONS_NOT_SUPPORTED
 
 
 class ImplementationSpecificError(MqttError):
-    """A valid packet that this broker could not process: a hook or a store failed."""
+    """A valid request could not be processed, for example because a hook failed (0x83)."""
 
     reason = ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
 
 
 class StoreUnavailable(MqttError):
-    """What should have been stored was not: 0x97 when the disk is full, else 0x83."""
+    """A change could not be stored (0x97 if the disk is full, otherwise 0x83)."""
 
     def __init__(self, failure: StoreError) -> None:
         full = failure.full
@@ -238,23 +270,29 @@ class LeaseLost(BrokerError):
 
 
 class AcknowledgeOnly(ImplementationSpecificError):
-    """A hook's word on a PUBLISH: acknowledge it as if it had been routed, and do nothing else with it."""
+    """Raised by a hook to acknowledge a PUBLISH as successful without routing or retaining it."""
 
 
 class PacketIdentifierInUse(MqttError):
+    """The Packet Identifier belongs to an unfinished exchange (0x91)."""
+
     reason = ReasonCode.PACKET_IDENTIFIER_IN_USE
 
 
 class SessionTakenOver(MqttError):
+    """Another connection has taken over the ClientID (0x8E)."""
+
     reason = ReasonCode.SESSION_TAKEN_OVER
 
 
 class KeepAliveTimeout(MqttError):
+    """The client sent nothing for 1.5 times its Keep Alive (0x8D)."""
+
     reason = ReasonCode.KEEP_ALIVE_TIMEOUT
 
 
 class StreamEnded(MqttError):
-    """The stream has ended without DISCONNECT."""
+    """The connection ended without DISCONNECT."""
 
 
 class ProbeEnded(StreamEnded):
@@ -262,8 +300,10 @@ class ProbeEnded(StreamEnded):
 
 
 class DisconnectedByClient(MqttError):
-    """The client said DISCONNECT, with this Reason Code."""
+    """The client sent DISCONNECT with this Reason Code."""
 
 
 class ServerShuttingDown(MqttError):
+    """The broker is stopping (0x8B)."""
+
     reason = ReasonCode.SERVER_SHUTTING_DOWN

@@ -17,7 +17,7 @@ from broker.packet.packets import Connect, Properties, SubscribeRequest
 
 @dataclass(slots=True, eq=False)
 class ClientInfo(ContextOwner):
-    """A hook's view of one connection."""
+    """A hook's view of one connection. The guide describes [each field](hooks.md#clientinfo)."""
 
     client_id: str
     version: Version = Version.MQTT_5
@@ -91,7 +91,8 @@ class Notes(Protocol):
     def check(self) -> None:
         """Raise StoreUnavailable if the store cannot be written."""
 
-    def get(self, key: str) -> bytes | None: ...
+    def get(self, key: str) -> bytes | None:
+        """Return the value, or None if the key does not exist."""
 
     def put(self, key: str, value: bytes) -> None:
         """Set a value. It is visible at once and stored with the next commit."""
@@ -109,10 +110,15 @@ SessionState = Literal["created", "resumed", "taken_over", "expired", "ended"]
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Futures that a publisher must wait for. They can be shared: the broker never cancels them."""
+    """Futures that a publisher must wait for. They can be shared: the broker never cancels them.
 
-    acknowledgement: asyncio.Future[None] | None = None  # delays PUBACK or PUBREC; an error refuses
-    reading: asyncio.Future[None] | None = None  # pauses reading from the publisher
+    Attributes:
+        acknowledgement: Delays PUBACK or PUBREC. An error in it refuses the message.
+        reading: Pauses reading from the publisher.
+    """
+
+    acknowledgement: asyncio.Future[None] | None = None
+    reading: asyncio.Future[None] | None = None
 
 
 class BrokerApi(Protocol):
@@ -126,13 +132,16 @@ class BrokerApi(Protocol):
         qos: int = 0,
         retain: bool = False,
         properties: Properties | None = None,
-    ) -> int: ...
+    ) -> int:
+        """Publish as the program itself. See `Broker.publish`."""
 
-    def notes(self, owner: str) -> Notes: ...
+    def notes(self, owner: str) -> Notes:
+        """Return the key-value table named *owner*."""
 
     async def disconnect(
         self, client_id: str, reason: int = ..., *, server_reference: str | None = ...
-    ) -> bool: ...
+    ) -> bool:
+        """Close a client's connection. See `Broker.disconnect`."""
 
     def ask_again(self, client_id: str | None = None) -> None:
         """Apply changed permissions to one client, or to all clients, including their queued messages."""
@@ -144,11 +153,17 @@ class HookBase:
     An `async def` method can be overridden by a plain function, but not the reverse. To refuse a request,
     return False, or raise a MqttError from `broker.errors` to choose the Reason Code. Hooks run in order
     until one refuses. Methods described as "Called ..." are notifications and cannot refuse.
+
+    Attributes:
+        id: The hook's name in logs. Defaults to the class name.
+        holds: Set to False if `on_taken` never returns a Hold, so that QoS 1 and 2 can use the fast lane.
+        checks_restored_wills: Set to True if `may_publish` needs only the ClientID and User Name. It is then
+            also called for wills after a restart.
     """
 
-    id: str = ""  # the hook's name in logs; defaults to the class name
-    holds: bool = True  # on_taken may hold acknowledgements; False lets the fast lane take QoS 1 and 2
-    checks_restored_wills: bool = False  # may_publish needs only the names, so ask it again after a restart
+    id: str = ""
+    holds: bool = True
+    checks_restored_wills: bool = False
 
     async def init(self, broker: BrokerApi) -> None:
         """Set up the hook before the first connection. An exception prevents the broker from starting."""

@@ -1,9 +1,8 @@
-"""One table, PacketType -> (decode, encode), for MQTT 3.1, 3.1.1 and 5.0.
+"""Encode and decode the packets of MQTT 3.1, 3.1.1 and 5.0.
 
-Decoding takes the body of a packet (what follows the fixed header) and raises an MqttError for all
-that the standard calls malformed or a protocol error. Encoding gives whole packets and raises
-ValueError for what must never be sent. Topic Filters are only checked as strings; `topic/name.py`
-knows their grammar.
+Decoders take a packet's body, which follows the fixed header, and raise MqttError for a Malformed Packet or a
+Protocol Error. Encoders return complete packets and raise ValueError for one that must not be sent. Topic
+Filters are checked only as strings; `topic/name.py` checks their syntax.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ _CLIENT_LEAVE_CODES: Final = _LEAVE_CODES | {0x04}
 _SERVER_LEAVE_CODES: Final = _LEAVE_CODES | {0x87, 0x89, 0x8B, 0x8D, 0x8E, 0x8F, *range(0x9A, 0xA3)}
 _SUBACK_CODES_3: Final = frozenset({0x00, 0x01, 0x02, 0x80})
 
-# What `fit` leaves out, in this order, for a client with a small Maximum Packet Size.
+# `fit` omits these properties, in order, to meet a client's Maximum Packet Size.
 _DROPPABLE: Final = ("reason_string", "user_property", "response_information", "server_reference")
 
 
@@ -82,25 +81,24 @@ _DROPPABLE: Final = ("reason_string", "user_property", "response_information", "
 
 
 def read_publish(flags: int, data: bytes, at: int, end: int, dialect: Dialect) -> Publish:
-    """The PUBLISH whose body is `data[at:end]`; of *flags* only the low four bits count.
+    """Decode the PUBLISH whose body is `data[at:end]`. Only the low four bits of *flags* are used.
 
-    A hot path: *data* may hold other packets around it, nothing is copied but topic and payload.
-    benchmarks/codec.py: field by field 730 ns in 3.1.1 and 930 in 5.0, this 410 and 430 (CPython
-    3.11, 2 cores, QoS 0, 64 bytes). The plain version is the oracle in tests/packet/test_codec.py.
+    This hot path reads in place, so *data* may contain other packets. tests/packet/test_codec.py compares it
+    with a straightforward decoder.
     """
     begin = at + 2
     if begin > end:
-        raise MalformedPacket("PUBLISH cut off")
+        raise MalformedPacket("PUBLISH is truncated")
     topic_end = at = begin + (data[at] << 8 | data[at + 1])
     qos, packet_id = flags >> 1 & 3, 0
     if qos:
         at += 2
     if at > end or qos == 3 or flags & 0x0E == 0x08:
-        raise MalformedPacket("PUBLISH cut off, with QoS 3, or with QoS 0 and DUP")
+        raise MalformedPacket("PUBLISH is truncated, has QoS 3, or sets DUP at QoS 0")
     if qos:
         packet_id = data[topic_end] << 8 | data[topic_end + 1]
         if packet_id == 0:
-            raise ProtocolError("packet identifier 0")
+            raise ProtocolError("packet identifier must not be 0")
     topic_name = dialect.names[data[begin:topic_end]]
     block = None
     if dialect.five:
@@ -124,7 +122,7 @@ def read_publish(flags: int, data: bytes, at: int, end: int, dialect: Dialect) -
 
 
 def _long_block(data: bytes, at: int, end: int, dialect: Dialect) -> tuple[PropertyBlock, int]:
-    """Properties with a length of more than one byte, or that are not all there; the offset after them."""
+    """Read properties that are truncated or have a multi-byte length. Return them and the next offset."""
     length, width = read_varint(data[at : min(at + 4, end)], 0)
     begin = at + width
     stop = begin + length
@@ -135,7 +133,7 @@ def _long_block(data: bytes, at: int, end: int, dialect: Dialect) -> tuple[Prope
 
 def _check_side(block: PropertyBlock, dialect: Dialect) -> None:
     if dialect.from_client and "subscription_identifier" in block.properties:
-        raise ProtocolError("subscription identifier from a client")
+        raise ProtocolError("a client's PUBLISH must not have a subscription identifier")
 
 
 def _check_empty_topic(properties: Properties, dialect: Dialect) -> None:
@@ -150,11 +148,11 @@ def decode_publish(flags: int, body: bytes, dialect: Dialect) -> Publish:
 
 
 def encode_publish(packet: Publish, version: Version) -> bytes:
-    """A PUBLISH as a client sends it; the server's own go through `message.py`."""
+    """Encode a PUBLISH as a client sends it. The broker's deliveries use `message.py`."""
     if not packet.topic_name and not (version == MQTT_5 and "topic_alias" in packet.properties):
         raise ValueError("empty topic name")
     if packet.qos == 0 and (packet.dup or packet.packet_id):
-        raise ValueError("QoS 0 has neither DUP nor a packet identifier")
+        raise ValueError("a QoS 0 PUBLISH must not have DUP or a packet identifier")
     out = bytearray(string_bytes(sendable_topic(packet.topic_name)))
     if sendable_qos(packet.qos):
         write_packet_id(out, packet.packet_id)
@@ -171,7 +169,7 @@ Ack = TypeVar("Ack", Puback, Pubrec, Pubrel, Pubcomp)
 def _ack(
     packet_class: type[Ack], first: int, place: Place, codes: frozenset[int]
 ) -> tuple[Decode, Callable[[Ack, Version], bytes]]:
-    """decode and encode of one of the four; in 5.0 a body may end after the identifier or the code."""
+    """Return the decoder and encoder of one acknowledgement type. MQTT 5 may omit code and properties."""
 
     def decode_ack(flags: int, body: bytes, dialect: Dialect) -> Ack:
         packet_id, at = read_packet_id(body, 0)
@@ -191,7 +189,7 @@ def _ack(
     def encode_ack(packet: Ack, version: Version) -> bytes:
         packet_id = packet.packet_id
         if not 0 < packet_id < 0x10000:
-            raise ValueError(f"packet identifier {packet_id}")
+            raise ValueError(f"packet identifier must be 1 to 65535, got {packet_id}")
         raw = packet_id.to_bytes(2, "big")
         if not (packet.reason_code or packet.properties) or version != MQTT_5:
             return short + raw
@@ -226,13 +224,13 @@ def decode_subscribe(flags: int, body: bytes, dialect: Dialect) -> Subscribe:
 
 
 def _subscribe_request(topic_filter: str, options: int, five: bool) -> SubscribeRequest:
-    """Subscription Options [MQTT5 3.8.3.1]; 3.x has only the QoS there."""
+    """Decode Subscription Options [MQTT5 3.8.3.1]. MQTT 3 has only the QoS."""
     if options & (0xC0 if five else 0xFC):
         raise MalformedPacket("reserved bits in the subscription options")
     qos, retain_handling = options & 3, options >> 4
     if qos == 3 or retain_handling == 3:
-        breach = ProtocolError if five else MalformedPacket
-        raise breach("QoS 3 or retain handling 3 in the subscription options")
+        error_class = ProtocolError if five else MalformedPacket
+        raise error_class("QoS 3 or retain handling 3 in the subscription options")
     return SubscribeRequest(topic_filter, qos, options & 0x04 != 0, options & 0x08 != 0, retain_handling)
 
 
@@ -244,7 +242,7 @@ def encode_subscribe(packet: Subscribe, version: Version) -> bytes:
         raise ValueError("SUBSCRIBE without a topic filter")
     for request in packet.requests:
         if request.retain_handling not in (0, 1, 2):
-            raise ValueError(f"retain handling {request.retain_handling}")
+            raise ValueError(f"retain handling must be 0, 1 or 2, got {request.retain_handling}")
         write_string(out, request.topic_filter)
         options = sendable_qos(request.qos)
         if version == MQTT_5:
@@ -392,7 +390,7 @@ Decode = Callable[[int, bytes, Dialect], Any]
 
 
 class Codec(NamedTuple):
-    """One packet type: its class, the flags of its fixed header (None: they mean something), its code."""
+    """The class, header flags, decoder and encoder of a packet type. *flags* is None if they vary."""
 
     packet: type[Any]
     flags: int | None
@@ -430,26 +428,26 @@ _TOPIC_NAMES: Final = {strict: TopicNames(strict) for strict in (True, False)}
 def decode(
     packet_type: int, flags: int, body: bytes, version: Version, strict: bool = True, from_client: bool = True
 ) -> Packet:
-    """One packet from the two halves of its first byte and its body.
+    """Decode a packet from its type, flags and body. A CONNECT supplies its own version.
 
-    Raises an MqttError with the code the peer is to hear. A CONNECT brings its own version.
+    Raise MqttError with the Reason Code to send to the peer.
     """
     return decode_body(packet_type, flags, body, Dialect(version, strict, from_client, _TOPIC_NAMES[strict]))
 
 
 def decode_body(packet_type: int, flags: int, body: bytes, dialect: Dialect) -> Packet:
-    """As `decode`, for those that keep a Dialect."""
+    """Like `decode`, for callers that already have a Dialect."""
     packet: Packet = check_header(packet_type, flags, dialect).decode(flags, body, dialect)
     return packet
 
 
 def check_header(packet_type: int, flags: int, dialect: Dialect) -> Codec:
-    """The codec for this first byte; raises what is wrong with it, before anything else [B01]."""
+    """Validate a packet's first byte and return its codec. These errors take precedence over others."""
     codec: Codec | None = CODECS.get(packet_type)  # type: ignore[call-overload]
     if codec is None or (packet_type == PacketType.AUTH and not dialect.five):
-        raise MalformedPacket(f"packet type {packet_type}")
+        raise MalformedPacket(f"unknown packet type {packet_type}")
     if packet_type in (_ONLY_SERVERS if dialect.from_client else _ONLY_CLIENTS):
-        raise ProtocolError(f"{PacketType(packet_type).name} from the wrong side")
+        raise ProtocolError(f"{PacketType(packet_type).name} is not allowed in this direction")
     if flags != codec.flags and codec.flags is not None:
         _check_flags(packet_type, flags, codec.flags, dialect)
     return codec
@@ -458,19 +456,19 @@ def check_header(packet_type: int, flags: int, dialect: Dialect) -> Codec:
 def _check_flags(packet_type: int, flags: int, wanted: int, dialect: Dialect) -> None:
     dup_allowed = dialect.version == MQTT_3_1 and packet_type in _DUP_IN_3_1
     if not dup_allowed or flags & ~0x08 != wanted:
-        raise MalformedPacket(f"flags {flags:04b} on {PacketType(packet_type).name}")
+        raise MalformedPacket(f"invalid flags {flags:04b} on {PacketType(packet_type).name}")
 
 
 def encode(packet: Packet, version: Version) -> bytes:
-    """The whole packet. Raises ValueError for one that must not be sent."""
+    """Return the encoded packet. Raise ValueError if it must not be sent."""
     return _ENCODE[type(packet)](packet, version)
 
 
 def fit(packet: Packet, version: Version, limit: int | None) -> bytes | None:
-    """*packet* encoded in at most *limit* bytes, the client's Maximum Packet Size [MQTT5 3.1.2.11.4].
+    """Encode *packet* within *limit* bytes, the client's Maximum Packet Size [MQTT5 3.1.2.11.4].
 
-    Properties the peer can do without are left out, one by one, until it fits; None if it never does.
-    Not for PUBLISH: whose properties are the publisher's.
+    Omit optional properties until it fits, or return None if it cannot. Do not use this for PUBLISH, whose
+    properties must be forwarded unchanged.
     """
     raw = encode(packet, version)
     properties = getattr(packet, "properties", NO_PROPERTIES)

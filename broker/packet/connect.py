@@ -1,4 +1,4 @@
-"""CONNECT and CONNACK: where the protocol and its version are agreed on [MQTT5 3.1, 3.2]."""
+"""Encode and decode CONNECT and CONNACK [MQTT5 3.1, 3.2]."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ _BRIDGE: Final = 0x80
 _CONNACK_CODES: Final = frozenset(
     {0x00, *range(0x80, 0x8B), 0x8C, 0x90, 0x95, 0x97, *range(0x99, 0x9E), 0x9F}
 )
-_RETURN_CODES: Final = range(6)  # of 3.x
+_RETURN_CODES: Final = range(6)  # MQTT 3
 
 
 def read_protocol(body: bytes) -> tuple[Version, bool, int]:
-    """Version and bridge bit of a CONNECT, and the offset after them [MQTT5 3.1.2.1, 3.1.2.2].
+    """Return a CONNECT's version, its bridge bit and the next offset [MQTT5 3.1.2.1, 3.1.2.2].
 
-    Works on the first bytes of a body too. Raises UnknownProtocol or UnsupportedProtocolVersion.
+    The start of the body is enough. Raise UnknownProtocol or UnsupportedProtocolVersion.
     """
     try:
         name, at = read_binary(body, 0)
@@ -65,11 +65,11 @@ def read_protocol(body: bytes) -> tuple[Version, bool, int]:
     except MalformedPacket as error:
         raise UnknownProtocol("CONNECT ends before its protocol level") from error
     if name not in (b"MQTT", b"MQIsdp"):
-        raise UnknownProtocol(f"protocol name {name[:16]!r}")
+        raise UnknownProtocol(f"unknown protocol name {name[:16]!r}")
     bridge = level in (3 | _BRIDGE, 4 | _BRIDGE)
     version = _LEVELS.get((name, level & ~_BRIDGE if bridge else level))
     if version is None:
-        raise UnsupportedProtocolVersion(f"{name.decode()} level {level}", level)
+        raise UnsupportedProtocolVersion(f"unsupported protocol version: {name.decode()} level {level}", level)
     return version, bridge, at
 
 
@@ -96,16 +96,16 @@ def decode_connect(flags: int, body: bytes, dialect: Dialect) -> Connect:
 
 
 def _left_out(body: bytes, at: int, version: Version) -> bool:
-    """MQTT 3.1 let a payload end before the credentials its flags announce."""
+    """Return True if the payload ends before the announced credentials, which only MQTT 3.1 allows."""
     return version == MQTT_3_1 and at == len(body)
 
 
 def _check_connect_flags(bits: int, dialect: Dialect) -> None:
-    """The Connect Flags [MQTT5 3.1.2.3]."""
+    """Validate the Connect Flags [MQTT5 3.1.2.3]."""
     if bits & 0x01:
         raise MalformedPacket("reserved connect flag is set")
     if bits & 0x18 == 0x18:
-        raise MalformedPacket("will QoS 3")
+        raise MalformedPacket("will QoS must be 0, 1 or 2, got 3")
     if bits & 0x38 and not bits & 0x04:
         raise MalformedPacket("will QoS or will retain without a will")
     if bits & 0xC0 == 0x40 and not dialect.five:
@@ -114,13 +114,13 @@ def _check_connect_flags(bits: int, dialect: Dialect) -> None:
 
 def _read_will(bits: int, body: bytes, at: int, dialect: Dialect) -> tuple[Will, int]:
     properties, at = read_block(body, at, Place.WILL, dialect)
-    topic_name, at = read_string(body, at, dialect.strict)  # it travels: 3.1 is no excuse [B21]
+    topic_name, at = read_string(body, at, dialect.strict)  # also in 3.1, since it is forwarded
     payload, at = read_binary(body, at)
     return Will(topic_name, payload, bits >> 3 & 3, bits & 0x20 != 0, properties), at
 
 
 def encode_connect(packet: Connect, version: Version) -> bytes:
-    """The version is the packet's own; *version* does not count here."""
+    """Encode a CONNECT in `packet.version`, ignoring *version*."""
     version, will = packet.version, packet.will
     bits = packet.clean_start << 1 | (packet.user_name is not None) << 7 | (packet.password is not None) << 6
     if will is not None:
@@ -153,7 +153,7 @@ def decode_connack(flags: int, body: bytes, dialect: Dialect) -> Connack:
         raise MalformedPacket("reserved bit in CONNACK")
     known(code, _CONNACK_CODES if dialect.five else _RETURN_CODES)
     if bits and code:
-        raise ProtocolError("session present on a refusal")
+        raise ProtocolError("a CONNACK with an error code must not set Session Present")
     properties, at = read_block(body, at, Place.CONNACK, dialect)
     check_authentication(properties)
     check_end(body, at)
@@ -163,7 +163,7 @@ def decode_connack(flags: int, body: bytes, dialect: Dialect) -> Connack:
 def encode_connack(packet: Connack, version: Version) -> bytes:
     sendable(packet.reason_code, _CONNACK_CODES if version == MQTT_5 else _RETURN_CODES)
     if packet.session_present and packet.reason_code:
-        raise ValueError("session present on a refusal")
+        raise ValueError("a CONNACK with an error code must not set Session Present")
     out = bytearray((packet.session_present and version != MQTT_3_1, packet.reason_code))
     write_block(out, packet.properties, Place.CONNACK, version)
     return whole(0x20, out)

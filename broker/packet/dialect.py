@@ -1,4 +1,4 @@
-"""How to read what one peer sends, and the rules that every packet type shares."""
+"""Decoding options for one peer, and helpers shared by all packet types."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _BLOCKS: Final = {strict: PropertyBlocks(strict) for strict in (True, False)}
 
 
 class Dialect:
-    """The version a peer speaks and the manners it is held to. Never changed once made.
+    """A peer's protocol version and validation rules. Instances are shared and must not be modified.
 
-    *strict* refuses disallowed code points; MQTT 3.1 had no such rule, so `strings` is False there.
-    Topic Names go by *names*, whatever the version: they travel on to other clients.
+    *strict* rejects disallowed code points. MQTT 3.1 has no such rule, so `strings` is False for it. Topic
+    Names reach other clients, so *names* validates them in the same way for every version.
     """
 
     __slots__ = ("blocks", "five", "from_client", "names", "strict", "strings", "version")
@@ -36,7 +36,7 @@ class Dialect:
 
 
 def dialect_of(version: Version, strict: bool, from_client: bool, names: TopicNames) -> Dialect:
-    """The Dialect, one for all readers that share *names*."""
+    """Return the Dialect for these options, cached in *names*."""
     key = version, strict, from_client
     found: Dialect | None = names.dialects.get(key)
     if found is None:
@@ -47,12 +47,12 @@ def dialect_of(version: Version, strict: bool, from_client: bool, names: TopicNa
 def read_packet_id(body: bytes, at: int) -> tuple[int, int]:
     packet_id, at = read_uint16(body, at)
     if packet_id == 0:
-        raise ProtocolError("packet identifier 0")
+        raise ProtocolError("packet identifier must not be 0")
     return packet_id, at
 
 
 def read_block(body: bytes, at: int, place: Place, dialect: Dialect) -> tuple[Properties, int]:
-    """The property block of *place*; 3.x has none."""
+    """Return the properties and the next offset. MQTT 3 has no properties."""
     if not dialect.five:
         return NO_PROPERTIES, at
     return read_properties(body, at, len(body), place, dialect.strings)
@@ -60,7 +60,7 @@ def read_block(body: bytes, at: int, place: Place, dialect: Dialect) -> tuple[Pr
 
 def check_end(body: bytes, at: int) -> None:
     if at != len(body):
-        raise MalformedPacket(f"{len(body) - at} bytes left over")
+        raise MalformedPacket(f"{len(body) - at} unexpected bytes at the end of the packet")
 
 
 def check_authentication(properties: Properties) -> None:
@@ -69,43 +69,43 @@ def check_authentication(properties: Properties) -> None:
 
 
 def known(code: int, codes: Container[int]) -> int:
-    """*code* as received, if the packet may carry it."""
+    """Return a received Reason Code. Raise ProtocolError if it is not in *codes*."""
     if code not in codes:
-        raise ProtocolError(f"reason code 0x{code:02X} has no meaning here")
+        raise ProtocolError(f"reason code 0x{code:02X} is not valid for this packet type")
     return code
 
 
 def write_packet_id(out: bytearray, packet_id: int) -> None:
     if packet_id == 0:
-        raise ValueError("packet identifier 0")
+        raise ValueError("packet identifier must not be 0")
     write_uint16(out, packet_id)
 
 
 def write_block(out: bytearray, properties: Properties, place: Place, version: Version) -> None:
-    """The property block of *place*; to 3.x nothing, whatever the properties are."""
+    """Append the properties, or nothing for MQTT 3."""
     if version == MQTT_5:
         write_properties(out, properties, place)
 
 
 def sendable(code: int, codes: Container[int]) -> int:
-    """*code* to be sent, if the packet may carry it; ValueError if not."""
+    """Return an outgoing Reason Code. Raise ValueError if it is not in *codes*."""
     if code not in codes:
-        raise ValueError(f"reason code 0x{code:02X} has no meaning here")
+        raise ValueError(f"reason code 0x{code:02X} is not valid for this packet type")
     return int(code)
 
 
 def sendable_qos(qos: int) -> int:
     if qos not in (0, 1, 2):
-        raise ValueError(f"QoS {qos}")
+        raise ValueError(f"QoS must be 0, 1 or 2, got {qos}")
     return int(qos)
 
 
 def sendable_topic(topic_name: str) -> str:
     if "+" in topic_name or "#" in topic_name:
-        raise ValueError("topic name holds a wildcard")
+        raise ValueError("topic name must not contain the wildcards + or #")
     return topic_name
 
 
 def whole(first: int, body: bytes | bytearray) -> bytes:
-    """A packet of its first byte and its body; ValueError above 268435455 bytes of body."""
+    """Build a packet from its first byte and body. Raise ValueError above 268,435,455 bytes of body."""
     return b"".join((first.to_bytes(1, "big"), varint_bytes(len(body)), body))

@@ -1,4 +1,4 @@
-"""The small closed sets of the protocol."""
+"""Packet types, QoS levels and protocol versions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class PacketType(IntEnum):
 
 
 class QoS(IntEnum):
-    """How often a message may arrive [MQTT5 4.3]."""
+    """Quality of Service: the delivery guarantee of a message [MQTT5 4.3]."""
 
     AT_MOST_ONCE = 0
     AT_LEAST_ONCE = 1

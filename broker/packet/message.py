@@ -1,4 +1,4 @@
-"""Message: what is routed and stored, and its bytes as PUBLISH."""
+"""The Message that the broker routes and stores, and its encoding as PUBLISH."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _FIRST_BYTES = tuple(bytes((0x30 | flags,)) for flags in range(16))
 
 
 class _Heads(dict[int, bytes]):
-    """Remaining Length << 4 | flags -> the fixed header of such a PUBLISH; bounded."""
+    """A bounded cache of PUBLISH fixed headers, keyed by `remaining_length << 4 | flags`."""
 
     def __missing__(self, key: int) -> bytes:
         if len(self) >= 4096:
@@ -53,12 +53,12 @@ class _Heads(dict[int, bytes]):
         return head
 
 
-_HEADS = _Heads()  # 150 ns less a message than to make it (CPython 3.11)
+_HEADS = _Heads()
 _RETAINED_HEADS: Final = tuple(bytes((0x31, length)) for length in range(128))
 
 
 class _EncodedTopics(dict[str, bytes]):
-    """Topic Name -> the same as UTF-8 Encoded String; bounded as `TopicNames` is."""
+    """A cache of Topic Names encoded with their length, with the same bounds as `TopicNames`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,23 +73,28 @@ class _EncodedTopics(dict[str, bytes]):
         return raw
 
 
-# benchmarks/codec.py: string_bytes() takes 230 ns, this 40 (CPython 3.11, 2 cores).
 ENCODED_TOPICS: Final = _EncodedTopics()
 
 Frames = dict[int, tuple[bytes, bytes]]  # (5.0 or not, qos, retain) in four bits -> (head, tail)
 
 
-NEVER_ROUTED: Final = -1e15  # `expires_at` of what is held for QoS 2 alone; no clock comes near it
+NEVER_ROUTED: Final = -1e15  # `expires_at` of a QoS 2 placeholder, which is acknowledged but not routed
 
 
 @dataclass(slots=True, init=False)
 class Message:
-    """An Application Message on its way.
+    """An MQTT Application Message. Subscribers share it, so use `with_` instead of setting a field.
 
-    *properties* are those of `travelling`. *client_id* is the publisher's. *expires_at* is in seconds
-    of the broker's clock; None: never. Once routed a message is shared: change it with `with_`, since
-    setting a field leaves the caches behind. *block* is what *properties* are on the wire: whoever made
-    the one of the other sets it; None: not known yet.
+    Attributes:
+        topic_name: The topic, with any alias resolved.
+        payload: The content.
+        qos: 0, 1 or 2.
+        retain: The RETAIN flag.
+        properties: The forwarded MQTT 5 properties: `payload_format_indicator`, `message_expiry_interval`,
+            `content_type`, `response_topic`, `correlation_data` and `user_property` (a list of pairs).
+        client_id: The publisher's ClientID. Empty for the broker and the embedding program.
+        expires_at: The deadline in seconds on the broker's clock, or None if there is none.
+        mark: A hook's own data. Copies keep it, and a restart loses it.
     """
 
     topic_name: str
@@ -99,19 +104,19 @@ class Message:
     properties: Properties
     client_id: str
     expires_at: float | None
-    # What hooks made this message of, for one subscriber; handed on to another one it is made anew.
+    # The message before delivery hooks changed it, in case it moves to another subscriber.
     original: Message | None = field(init=False, repr=False, compare=False)
-    # The row of a durable store that holds it; copies of `bare` share it.
+    # The store's row for this message, shared with copies from `bare`.
     record: Any = field(init=False, repr=False, compare=False)
+    # The encoded form of `properties`, or None until it is known.
     block: PropertyBlock | None = field(init=False, repr=False, compare=False)
-    # A hook's own note, for when it hears of this message again; copies have it, restarts forget it.
     mark: Any = field(init=False, repr=False, compare=False)
     _size: int = field(init=False, repr=False, compare=False)
     _frames: Frames | None = field(init=False, repr=False, compare=False)
     _left: int | None = field(init=False, repr=False, compare=False)  # see `count_down`
     _ages_at: float = field(init=False, repr=False, compare=False)
 
-    def __init__(  # by hand, as in Publish
+    def __init__(  # written out so that mypyc compiles it
         self,
         topic_name: str,
         payload: bytes = b"",
@@ -139,7 +144,7 @@ class Message:
 
     @property
     def size(self) -> int:
-        """About the bytes it takes: topic, payload and property values; counted once."""
+        """The approximate memory used by the topic, payload and properties, in bytes."""
         if self._size < 0:
             taken, block = 0, self.block
             if self.properties:
@@ -149,23 +154,23 @@ class Message:
 
     @property
     def wire(self) -> bytes:
-        """Its 5.0 properties on the wire, without their length and without Message Expiry Interval."""
+        """The encoded MQTT 5 properties, without their length or the Message Expiry Interval."""
         block = self.block or publish_block(self.properties)
-        if len(block.wire) <= PropertyBlocks.LONGEST:  # else it would be kept and counted by nobody
+        if len(block.wire) <= PropertyBlocks.LONGEST:  # a longer block would escape the memory budget
             self.block = block
         return block.wire
 
     def expire_after(self, interval: int, now: float) -> None:
-        """Its deadline, *interval* seconds from *now*: for a second from now that is what is left."""
+        """Set the deadline to *interval* seconds after *now*."""
         self.expires_at = now + interval
         self._left = interval
         self._ages_at = now + 1
         self._frames = None
 
     def count_down(self, now: float) -> int | None:
-        """The seconds until it expires, rounded up, never below 0 [MQTT5 3.3.2.3.3]; None: it does not.
+        """Return the seconds until expiry, rounded up and at least 0, or None [MQTT5 3.3.2.3.3].
 
-        The frames that are asked for afterwards say so. They are made anew only when a second has passed.
+        Later calls of `frame` use this value. Cached frames are discarded only after a second has passed.
         """
         if self.expires_at is not None and now >= self._ages_at:
             left = max(0, ceil(self.expires_at - now))
@@ -175,7 +180,7 @@ class Message:
         return self._left
 
     def bare(self) -> Message:
-        """A copy to keep: without the encoded frames, which can be made again."""
+        """Return a copy for storing, without the cached frames."""
         copy = self.with_()
         copy.original, copy.record, copy.block, copy._size = (
             self.original, self.record, self.block, self._size
@@ -183,15 +188,15 @@ class Message:
         return copy
 
     def forget_frames(self) -> None:
-        """Whoever could be sent the same bytes has them: what is in flight need not hold them twice."""
+        """Discard the cached frames after routing, so that the payload is not held twice."""
         self._frames = None
 
     def changed(self) -> None:
-        """Fields were set in place: what was made of the old ones is forgotten."""
+        """Reset the caches after fields were set in place."""
         self._size, self._frames, self._left, self._ages_at = -1, None, None, 0.0
 
     def with_(self, **changes: Any) -> Message:
-        """A copy with other fields and without caches; an unknown field raises AttributeError."""
+        """Return a copy with the given fields replaced. Raise AttributeError for an unknown field."""
         copy = Message(
             self.topic_name,
             self.payload,
@@ -207,15 +212,15 @@ class Message:
         return copy
 
     def __reduce__(self) -> tuple[type[Message], tuple[Any, ...]]:
-        """For copy and pickle: without caches, as `with_`."""
+        """Leave the caches out of copies and pickles."""
         fields = (self.topic_name, self.payload, self.qos, self.retain)
         return Message, (*fields, self.properties, self.client_id, self.expires_at)
 
     def frame(self, version: Version, qos: int, retain: bool) -> tuple[bytes, bytes]:
-        """(head, tail) of its PUBLISH, DUP 0, made once per 5.0 or not, *qos* and *retain*.
+        """Return the cached (head, tail) of the PUBLISH packet, with DUP 0.
 
-        QoS 0: head is the whole packet. QoS 1, 2: the Packet Identifier (two bytes) goes between.
-        Message Expiry Interval is what `count_down` said last.
+        At QoS 0 the head is the whole packet. Otherwise the two-byte Packet Identifier goes between the
+        parts. The Message Expiry Interval is the last result of `count_down`.
         """
         key = (version is MQTT_5) << 3 | qos << 1 | retain
         frames = self._frames
@@ -242,7 +247,7 @@ class Message:
             self._frames = {8: (_HEADS[length << 4] + topic + tail, b"")}
 
     def _sent_properties(self) -> bytes:
-        """All properties on the wire, with what is left of the Message Expiry Interval."""
+        """Return the encoded properties, with the remaining Message Expiry Interval."""
         block, left = self.block, self._left
         if block is not None and block.expiry is None and left is None:
             return block.head
@@ -273,20 +278,20 @@ def encode_publish(
     topic_alias: int = 0,
     with_topic: bool = True,
 ) -> bytes:
-    """The PUBLISH that brings *message* to one subscriber; to 3.x without any property.
+    """Encode *message* as a PUBLISH for one subscriber. MQTT 3 gets no properties.
 
-    *message_expiry_interval* (seconds left) takes the place of the one received. *with_topic* False
-    needs 5.0 and a *topic_alias*. Raises ValueError for what the standard forbids to send.
+    *message_expiry_interval* replaces the received value. `with_topic=False` needs MQTT 5 and a
+    *topic_alias*. Raise ValueError for a packet that the standard forbids.
     """
     if bool(qos) != bool(packet_id) or (dup and not qos):
-        raise ValueError("QoS, packet identifier and DUP do not go together")
+        raise ValueError("QoS 1 and 2 need a packet identifier, and QoS 0 allows neither one nor DUP")
     five = version == MQTT_5
     if with_topic:
         topic = ENCODED_TOPICS[message.topic_name]
     elif five and topic_alias:
         topic = b"\0\0"
     else:
-        raise ValueError("neither topic name nor topic alias")
+        raise ValueError("PUBLISH needs a topic name or a topic alias")
     identifier = packet_id.to_bytes(2, "big") if qos else b""
     block = b""
     if five:
@@ -302,9 +307,9 @@ def encode_publish(
 
 
 def numbered_packets(messages: Iterable[Message], version: Version, first: int) -> bytes:
-    """The PUBLISH of each of *messages* with QoS 1 and with identifiers from *first* on.
+    """Encode *messages* at QoS 1, with consecutive Packet Identifiers from *first*.
 
-    For what nobody else is sent, and so without the caches of `frame`, which is the plain version.
+    The packets have one recipient, so this skips the cache of `Message.frame`.
     """
     parts: list[bytes] = []
     five, block = version is MQTT_5, b""
@@ -317,27 +322,26 @@ def numbered_packets(messages: Iterable[Message], version: Version, first: int) 
     return b"".join(parts)
 
 
-# A retained message that is nothing but its PUBLISH: QoS 0, no properties, an ASCII Topic Name. The packet,
-# as a 3.x client is sent it and of less than 16,384 bytes, the Topic Name, and the publisher's ClientID. Half
-# the memory of a Message, and none of the garbage collector's time, which leaves alone what is a mere tuple
-# (3.7 -> 2.7 us to store one of 50,000; CPython 3.11). Where most are such ones, ask isinstance() for a
-# tuple: no for an answer takes it 50 ns more than yes.
+# The compact form of a retained QoS 0 message with an ASCII topic and no properties: its MQTT 3 PUBLISH
+# (below 16 KiB), its Topic Name and the publisher's ClientID. A tuple takes half the memory of a Message, and
+# the garbage collector stops tracking it. Hot loops test for `tuple`, because isinstance() is faster when it
+# succeeds.
 Plain = tuple[bytes, str, str]
 Retained = Message | Plain
 
 
 def plain_size(packet: bytes) -> int:
-    """As that of the Message."""
+    """Return the `Message.size` of the packet in a Plain."""
     return len(packet) - (4 if len(packet) < 130 else 5)
 
 
 def retained_size(retained: Retained) -> int:
-    """The size of its Message."""
+    """Return the `Message.size` of either form of retained message."""
     return plain_size(retained[0]) if isinstance(retained, tuple) else retained.size
 
 
 def as_message(retained: Retained) -> Message:
-    """*retained*, ready for whatever is done with messages."""
+    """Return either form of retained message as a Message."""
     if isinstance(retained, Message):
         return retained
     packet, topic_name, client_id = retained
@@ -346,11 +350,7 @@ def as_message(retained: Retained) -> Message:
 
 
 def retained_packets(messages: Sequence[Retained], version: Version) -> bytes:
-    """The PUBLISH of each of *messages* with QoS 0 and RETAIN 1, which is sent once and kept by nobody.
-
-    None may have an expiry. 880 -> 180 ns a message: `bare` and `frame` are the plain version (30,000 topics,
-    64 bytes; CPython 3.11, 2 cores).
-    """
+    """Encode *messages* with QoS 0 and RETAIN 1, without caching. They must not have an expiry."""
     five = version is MQTT_5
     if not five:
         plain = [message[0] for message in messages if isinstance(message, tuple)]
@@ -381,7 +381,7 @@ def retained_packets(messages: Sequence[Retained], version: Version) -> bytes:
 def _properties(
     message: Message, remaining: int | None, topic_alias: int, identifiers: Iterable[int]
 ) -> bytes:
-    """The whole property block; *remaining* takes the place of the Message Expiry Interval received."""
+    """Encode the properties with their length. *remaining* replaces the Message Expiry Interval."""
     if remaining is None:
         remaining = message.properties.get("message_expiry_interval")
     block = message.wire if message.properties else b""

@@ -1,8 +1,8 @@
-"""One slotted dataclass per packet type. They carry, they do not work.
+"""One dataclass for each packet type.
 
-Fields that only MQTT 5.0 has keep their default in 3.1.1. `properties` maps the names of
-`properties.py` to values: repeatable ones (`user_property`, and `subscription_identifier` of a
-PUBLISH) to a list, all others to one value. Never change a mapping that was handed out.
+MQTT 5 fields keep their defaults in MQTT 3. `properties` maps the names in `properties.py` to values, or to
+lists for `user_property` and a PUBLISH's `subscription_identifier`. The mappings are shared, so do not modify
+them.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ Properties = Mapping[str, Any]
 
 
 class _NoProperties(dict[str, Any]):
-    """The empty mapping all packets share: it stays empty, and can be a default for it has a hash."""
+    """The shared, read-only empty mapping. It is hashable so that it can be a dataclass default."""
 
     __slots__ = ()
 
     def __hash__(self) -> int:  # type: ignore[override]
         return 0
 
-    def __eq__(self, other: object) -> bool:  # compiled, it does not come from dict where __hash__ is given
+    def __eq__(self, other: object) -> bool:  # mypyc does not inherit it once __hash__ is defined
         return isinstance(other, dict) and not other
 
     def __setitem__(self, name: str, value: Any) -> NoReturn:
-        raise TypeError("NO_PROPERTIES stays empty")
+        raise TypeError("these properties are read-only; use message.with_(properties={...})")
 
     def update(self, *others: Any, **more: Any) -> NoReturn:
-        raise TypeError("NO_PROPERTIES stays empty")
+        raise TypeError("these properties are read-only; use message.with_(properties={...})")
 
     def setdefault(self, name: str, default: Any = None) -> NoReturn:
-        raise TypeError("NO_PROPERTIES stays empty")
+        raise TypeError("these properties are read-only; use message.with_(properties={...})")
 
     def __ior__(self, other: Any) -> NoReturn:  # type: ignore[misc]
-        raise TypeError("NO_PROPERTIES stays empty")
+        raise TypeError("these properties are read-only; use message.with_(properties={...})")
 
 
 NO_PROPERTIES: Final[Properties] = _NoProperties()
@@ -45,23 +45,17 @@ NO_PROPERTIES: Final[Properties] = _NoProperties()
 
 @dataclass(slots=True, eq=False)
 class PropertyBlock:
-    """The property block of a PUBLISH, read once for all that bring the same bytes: nobody changes one.
-
-    *wire* is what travels of it, without Property Length and Message Expiry Interval, *travels* the mapping
-    of what travels, and *head* all of it that is sent, but for the four bytes of the interval at the end.
-    *is_plain*: there is nothing to look at, no Topic Alias, no Subscription Identifier, no User Property, and
-    the payload is not said to be text. *size* is about the bytes of memory it takes; -1: not counted yet.
-    """
+    """The decoded properties of a PUBLISH. Packets with the same bytes share one, so do not modify it."""
 
     properties: Properties  # as received
-    travels: Properties
-    wire: bytes
-    head: bytes
-    expiry: int | None  # Message Expiry Interval, seconds
-    topic_alias: int  # 0: none
-    user_properties: int  # how many
-    is_plain: bool
-    size: int = -1
+    travels: Properties  # those that are forwarded to subscribers
+    wire: bytes  # `travels` encoded, without Property Length and Message Expiry Interval
+    head: bytes  # the block to send, except for the final four bytes of any Message Expiry Interval
+    expiry: int | None  # Message Expiry Interval, in seconds
+    topic_alias: int  # 0 if absent
+    user_properties: int  # their number
+    is_plain: bool  # has no Topic Alias, Subscription Identifier, User Property or UTF-8 payload to check
+    size: int = -1  # approximate bytes of memory, or -1 until computed
 
 
 @dataclass(slots=True)
@@ -77,7 +71,11 @@ class Will:
 
 @dataclass(slots=True)
 class Connect:
-    """CONNECT [MQTT5 3.1]. *bridge* is bit 0x80 of a 3.x Protocol Level."""
+    """A client's CONNECT packet [MQTT5 3.1].
+
+    *keep_alive* is in seconds. *bridge* is true if an MQTT 3 client identifies itself as a bridge, by bit
+    0x80 of the Protocol Level.
+    """
 
     client_id: str = ""
     version: Version = Version.MQTT_5
@@ -103,7 +101,7 @@ class Connack:
 class Publish:
     """PUBLISH [MQTT5 3.3]. An empty *topic_name* stands for a Topic Alias. *packet_id* is 0 at QoS 0.
 
-    One that was received has its properties as *block* too, if there are any.
+    The decoder sets *block* if the packet has properties.
     """
 
     topic_name: str
@@ -115,7 +113,7 @@ class Publish:
     properties: Properties
     block: PropertyBlock | None = field(repr=False, compare=False)
 
-    # By hand, as in all that is made for each message: benchmarks/codec.py compiled, decoding 370 -> 160 ns.
+    # Written out, because mypyc does not compile the __init__ that a dataclass generates.
     def __init__(
         self,
         topic_name: str,

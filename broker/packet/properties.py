@@ -1,4 +1,4 @@
-"""The table of all MQTT 5 properties: id, name, type, where allowed [MQTT5 2.2.2.2]; blocks of a PUBLISH."""
+"""Validate, encode and decode MQTT 5 properties [MQTT5 2.2.2.2]."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from broker.packet.wire import (
 
 
 class Place(IntEnum):
-    """Where a property block may stand: a packet by its type, or the will inside CONNECT."""
+    """Where properties can appear: in a packet of some type, or in the will inside CONNECT."""
 
     WILL = 0
     CONNECT = 1
@@ -70,7 +70,7 @@ def positive(value: int) -> bool:
 
 
 def plain_topic(value: str) -> bool:
-    """At least one character and no wildcard."""
+    """Return True if *value* is not empty and has no wildcard."""
     return value != "" and "+" not in value and "#" not in value
 
 
@@ -78,7 +78,7 @@ Breach = type[MqttError]
 
 
 class Property(NamedTuple):
-    """One row. Where it *repeats* its value is a list; *breach* is raised unless *valid*."""
+    """A property's definition. Where it *repeats*, its value is a list. A bad value raises *breach*."""
 
     identifier: int
     name: str
@@ -119,13 +119,13 @@ PROPERTIES: Final = (
     Property(0x2A, "shared_subscription_available", UINT8, on(CONNACK), flag),
 )
 
-# Publisher and subscriber each have their own of these; they never travel [MQTT5 3.3.4].
+# These properties are not forwarded to subscribers [MQTT5 3.3.4].
 STAYS_BEHIND: Final = frozenset({"topic_alias", "subscription_identifier", "will_delay_interval"})
 
 _BY_IDENTIFIER: Final = {
     place: {row.identifier: row for row in PROPERTIES if place in row.where} for place in Place
 }
-# What `read_block` needs of a row, ready to be unpacked; None in place of `anything`.
+# The fields that `read_block` needs, as tuples. None replaces `anything` to save a call.
 _READING: Final = {
     place: {
         number: (row.name, row.type.read, None if row.valid is anything else row.valid, place in row.repeats)
@@ -139,12 +139,12 @@ _BY_NAME: Final = {place: {row.name: row for row in PROPERTIES if place in row.w
 def read_properties(
     buffer: bytes, at: int, end: int, where: Place, strict: bool = True
 ) -> tuple[Properties, int]:
-    """The properties of one packet, and the offset after them; *end* is where the packet ends.
+    """Return the properties and the next offset. *end* is the end of the packet.
 
-    MalformedPacket: cut off, unknown, or not allowed in *where*. ProtocolError: twice, or a value
-    out of its range. TopicAliasInvalid: Topic Alias 0.
+    Raise MalformedPacket if a property is truncated, unknown or not allowed in *where*, ProtocolError if it
+    is repeated or out of range, and TopicAliasInvalid for Topic Alias 0.
     """
-    length, width = read_varint(buffer[at : min(at + 4, end)], 0)  # of what is behind *end* nothing is read
+    length, width = read_varint(buffer[at : min(at + 4, end)], 0)  # must not read into the next packet
     at += width
     stop = at + length
     if stop > end:
@@ -155,7 +155,7 @@ def read_properties(
 
 
 def read_block(block: bytes, where: Place, strict: bool) -> Properties:
-    """All of *block*: with the bytes behind it cut away, no value can reach past its end."""
+    """Decode *block*, which holds only the properties, without their length."""
     rows, at, size = _READING[where], 0, len(block)
     found: dict[str, Any] = {}
     while at < size:
@@ -163,7 +163,7 @@ def read_block(block: bytes, where: Place, strict: bool) -> Properties:
         identifier = block[at]
         row = rows.get(identifier)
         if row is None:
-            raise MalformedPacket(f"property 0x{identifier:02X} in {where.name}")
+            raise MalformedPacket(f"property 0x{identifier:02X} is not allowed in {where.name}")
         name, read, valid, repeats = row
         value, at = read(block, at + 1, strict)
         if valid is not None and not valid(value):
@@ -185,7 +185,7 @@ class EncodedProperties(dict[str, Any]):
 
 
 def write_properties(out: bytearray, properties: Properties, where: Place) -> None:
-    """Append Property Length and properties; ValueError for what must not stand there."""
+    """Append the Property Length and the properties. Raise ValueError if one is invalid in *where*."""
     if not properties:
         out.append(0)
         return
@@ -195,12 +195,12 @@ def write_properties(out: bytearray, properties: Properties, where: Place) -> No
 
 
 def property_block(properties: Properties, where: Place) -> bytes:
-    """The properties without their length, in the order of the mapping."""
+    """Encode the properties in the order of the mapping, without their length."""
     rows, block = _BY_NAME[where], bytearray()
     for name, value in properties.items():
         row = rows.get(name)
         if row is None:
-            raise ValueError(f"{name} is no property of {where.name}")
+            raise ValueError(f"{name} is not a property of {where.name}")
         for item in value if where in row.repeats else (value,):
             if not row.valid(item):
                 raise ValueError(f"{name} out of range: {item!r}")
@@ -213,16 +213,16 @@ def property_block(properties: Properties, where: Place) -> bytes:
 
 
 def travelling(properties: Properties) -> Properties:
-    """Those that go with the message: the same mapping if all do, NO_PROPERTIES if none does."""
+    """Return the properties to forward: the same mapping if that is all, and NO_PROPERTIES if none."""
     if STAYS_BEHIND.isdisjoint(properties):
         return properties or NO_PROPERTIES
     return {name: value for name, value in properties.items() if name not in STAYS_BEHIND} or NO_PROPERTIES
 
 
 def publish_block(properties: Properties, raw: bytes | None = None) -> PropertyBlock:
-    """The block of a PUBLISH with *properties*, which stood in *raw*, if they were received.
+    """Build the PropertyBlock of a PUBLISH. *raw* is the received encoding, if there is one.
 
-    ValueError for what must not stand there.
+    Raise ValueError for an invalid property.
     """
     expiry: int | None = properties.get("message_expiry_interval")
     alias: int = properties.get("topic_alias", 0)
@@ -241,9 +241,9 @@ def publish_block(properties: Properties, raw: bytes | None = None) -> PropertyB
 def _travelling_bytes(
     raw: bytes, expiry: int | None, alias: int, all_travel: bool, properties: Properties
 ) -> bytes | None:
-    """*raw* without Message Expiry Interval and Topic Alias; None if that cannot be told from looking at it.
+    """Return *raw* without the Message Expiry Interval and Topic Alias.
 
-    A value may hold the same bytes by chance.
+    Return None if it has to be encoded again, for example because another value contains the same bytes.
     """
     if not all_travel and "subscription_identifier" in properties:
         return None
@@ -256,19 +256,16 @@ def _travelling_bytes(
 
 
 def _without(raw: bytes, part: bytes) -> bytes | None:
-    """*raw* without *part*, which is in it; None if it stands there twice."""
+    """Remove *part*, which must occur in *raw*. Return None if it occurs more than once."""
     at = raw.find(part)
     return raw[:at] + raw[at + len(part) :] if at == raw.rfind(part) else None
 
 
 class PropertyBlocks(dict[bytes, PropertyBlock]):
-    """Raw property block of a PUBLISH, without its length -> what it says, validated once.
+    """A cache of validated PUBLISH properties, keyed by their encoding without the length.
 
-    Most publishers send the same few blocks all the time. Two properties (expiry, content type) cost 5.1 us
-    a message in the whole broker when they were read and written for each, and 1.0 with this and
-    `Message.count_down` (50 topics, 16 to 216 bytes, QoS 0, one subscriber; CPython 3.11, 2 cores). The
-    plain functions are the oracle in tests/packet/test_properties.py. Bounded: emptied at `MAXIMUM` blocks,
-    and one over `LONGEST` bytes is never kept. Raises what `read_properties` does.
+    Most publishers repeat a few blocks. The cache is cleared at `MAXIMUM` entries and skips blocks over
+    `LONGEST` bytes. A lookup raises the same errors as `read_properties`.
     """
 
     MAXIMUM: ClassVar[int] = 1024
@@ -288,7 +285,7 @@ class PropertyBlocks(dict[bytes, PropertyBlock]):
 
 
 def copied(block: PropertyBlock) -> Properties:
-    """The mapping of what travels for one message alone: hooks and programs get hold of it."""
+    """Return a copy of the forwarded properties that is safe to pass to hooks and programs."""
     if not block.travels:
         return NO_PROPERTIES
     found = dict(block.travels)
@@ -298,7 +295,7 @@ def copied(block: PropertyBlock) -> Properties:
 
 
 def block_size(block: PropertyBlock) -> int:
-    """About the bytes that its properties take in a message; counted once."""
+    """Return the approximate bytes of memory that the block adds to a message."""
     if block.size < 0:
         block.size = properties_size(block.travels)
         if len(block.wire) > PropertyBlocks.LONGEST:  # no other message shares it
@@ -307,7 +304,7 @@ def block_size(block: PropertyBlock) -> int:
 
 
 def properties_size(properties: Properties) -> int:
-    """With the objects around them, which take far more than short values; measured with CPython 3.11."""
+    """Estimate the memory of *properties* in bytes, including the object overhead of CPython 3.11."""
     size = 250 if properties else 0
     for name, value in properties.items():
         if name == "user_property":
@@ -320,5 +317,5 @@ def properties_size(properties: Properties) -> int:
 
 
 def text_size(text: str) -> int:
-    """Bytes that the characters of *text* take in memory, at most."""
+    """Return an upper bound for the memory of the characters in *text*, in bytes."""
     return len(text) if text.isascii() else 4 * len(text)

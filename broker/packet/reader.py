@@ -1,4 +1,4 @@
-"""PacketReader: any chunks in, whole packets out [MQTT5 2.1]."""
+"""Split a byte stream into decoded packets [MQTT5 2.1]."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from broker.packet.wire import TopicNames
 __all__ = ["MAXIMUM_PACKET_SIZE", "PacketReader", "Readers", "TopicNames"]
 
 MAXIMUM_PACKET_SIZE: Final = 268_435_460  # bytes, the protocol's own limit: 5 of header and the longest body
-PART: Final = 4096  # bytes that are decoded at a time, and what is left of the last packet of them
-PIECE: Final = 64 * 1024  # bytes of a long read that are looked at together
+PART: Final = 4096  # bytes decoded at a time, rounded up to a whole packet
+PIECE: Final = 64 * 1024  # a longer read is processed in slices of this size
 SPARE: Final = 16  # readers that are kept for the next client
 _PROTOCOL_BYTES: Final = 9  # the longest protocol name with its level
 # The whole first byte -> packet class. Nearly all acknowledgements are an identifier and nothing else.
@@ -31,10 +31,10 @@ _SHORT_ACKS: Final[dict[int, type[Puback] | type[Pubrec] | type[Pubrel] | type[P
 
 
 class PacketReader:
-    """Turns the bytes of one peer into packets; owns what is left of an unfinished one.
+    """Decodes one peer's bytes and buffers an unfinished packet. Not thread-safe.
 
-    `feed` never raises. The first breach is kept in `error`, and after it nothing is read any more.
-    Holds at most *maximum_packet_size* bytes plus one chunk. Not for two threads at once.
+    `feed` never raises: it stores the first protocol violation in `error` and ignores further input. The
+    buffer holds at most *maximum_packet_size* bytes plus one chunk.
     """
 
     __slots__ = ("_dialect", "_held", "_needed", "_version", "apart", "error", "maximum_packet_size")
@@ -46,19 +46,19 @@ class PacketReader:
         names: TopicNames | None = None,
         from_client: bool = True,
     ) -> None:
-        """*names* should be one for a whole broker. A reader of a server's packets starts with 5.0."""
+        """Share *names* across the broker. A reader of a server's packets starts with MQTT 5."""
         names = TopicNames(strict) if names is None else names
         self.maximum_packet_size = maximum_packet_size
         self.error: MqttError | None = None
-        self.apart = -1  # the packet type that `parts` does not offer
+        self.apart = -1  # the packet type that `parts` does not pass to its `take` callback
         self._dialect = dialect_of(MQTT_5, strict, from_client, names)
         self._version: Version | None = None if from_client else MQTT_5
         self._held: bytes | bytearray = b""  # a bytearray only while it holds something
-        self._needed = 0  # bytes until the held packet is whole, 0 while its length is not known
+        self._needed = 0  # total size of the buffered packet, or 0 if unknown
 
     @property
     def version(self) -> Version | None:
-        """What the peer speaks: None until Protocol Name and Level of its CONNECT were read."""
+        """The peer's protocol version, or None until it has been read from CONNECT."""
         return self._version
 
     @version.setter
@@ -70,11 +70,11 @@ class PacketReader:
 
     @property
     def partial(self) -> int:
-        """Bytes of an unfinished packet that are held; 0: none is."""
+        """The number of buffered bytes of an unfinished packet."""
         return len(self._held)
 
     def take_partial(self) -> bytes:
-        """The bytes of the unfinished packet, which are not held any more."""
+        """Remove and return the buffered bytes."""
         held, self._held = bytes(self._held), b""
         return held
 
@@ -90,18 +90,18 @@ class PacketReader:
             self._held = bytearray(beginning)
 
     def discard(self) -> None:
-        """Nothing comes any more: hold nothing."""
+        """Release the buffer when the connection ends."""
         self._held = b""
 
     def feed(self, data: bytes) -> list[Packet]:
-        """The packets that *data* completes, in order; [] after a breach. Cost: linear in all bytes fed."""
+        """Return the packets that *data* completes, or [] after an error. The total cost is linear."""
         return [packet for packets in self.parts(data) for packet in packets]
 
     def parts(self, data: bytes, take: Callable[[bytes], bytes] | None = None) -> Iterator[list[Packet]]:
-        """As `feed`, but decodes little at a time; never an empty list. To be taken to the end.
+        """Like `feed`, but yield short, non-empty lists. The caller must exhaust the iterator.
 
-        After each part the rest is offered to *take*, which gives back what is to be decoded, unless it
-        begins with a packet of the type `apart`: it is copied for that, PIECE bytes at most.
+        After each list, *take* receives a copy of up to PIECE remaining bytes and returns those still to be
+        decoded. It is skipped if the next packet has the type `apart`.
         """
         if len(data) > PIECE:
             for at in range(0, len(data), PIECE):
@@ -127,10 +127,9 @@ class PacketReader:
                 at, size = 0, len(data)
 
     def _read(self, data: bytes, at: int, packets: list[Packet]) -> int:
-        """Append the next whole packets of *data*; where it goes on. What is not whole is held.
+        """Append the next complete packets, buffer an unfinished one, and return the next offset.
 
-        A hot path [benchmarks/codec.py]: PUBLISH is read in place, all others from a copy of their body. A
-        length of two bytes in place, too: 350 -> 60 ns. `_read_length` is the plain version.
+        This hot path decodes PUBLISH in place and inlines `_read_length` for up to two bytes.
         """
         size, limit = len(data), self.maximum_packet_size
         stop = min(size - 1, at + PART)
@@ -140,7 +139,7 @@ class PacketReader:
         while at < stop:
             first, length, start = data[at], data[at + 1], at + 2
             if length > 0x7F:
-                if start < size and 0 < data[start] < 0x80:  # two bytes, as nearly all long ones have
+                if start < size and 0 < data[start] < 0x80:  # the common two-byte length
                     length, start = length & 0x7F | data[start] << 7, start + 1
                 else:
                     length, start = _read_length(data, at + 1)
@@ -150,7 +149,7 @@ class PacketReader:
             if end - at > limit:
                 check_header(first >> 4, first & 0x0F, self._dialect)
                 self._refuse_size(data[start : start + _PROTOCOL_BYTES], length)
-                self._needed = size - at + 1  # one byte more, and we look again
+                self._needed = size - at + 1  # check again after the next byte
                 break
             if end > size:
                 self._needed = end - at
@@ -179,7 +178,7 @@ class PacketReader:
         return decode_body(PacketType.CONNECT, first & 0x0F, body, self._dialect)
 
     def _refuse_size(self, beginning: bytes, length: int) -> None:
-        """Raise for a packet that is too large, but wait for the version of a CONNECT: 5.0 is told why."""
+        """Raise PacketTooLarge. For CONNECT, wait for the version, so that MQTT 5 gets a Reason Code."""
         if self._version is None:
             if len(beginning) < min(length, _protocol_bytes(beginning)):
                 return
@@ -189,17 +188,17 @@ class PacketReader:
 
 
 class Readers:
-    """The PacketReaders of a broker's clients. One is needed only while something is read or not whole."""
+    """A pool of PacketReaders. A client needs one only during a read or an unfinished packet."""
 
     def __init__(self, maximum_packet_size: int, names: TopicNames, apart: int = -1) -> None:
-        """*apart*: see PacketReader."""
+        """*apart* sets `PacketReader.apart` on each reader."""
         self.names = names
         self._apart = apart
         self._maximum_packet_size = maximum_packet_size
         self._spare: list[PacketReader] = []
 
     def take(self, version: Version | None) -> PacketReader:
-        """One for a client that speaks *version*; None: its CONNECT has not come."""
+        """Return a reader for *version*, which is None before CONNECT."""
         if not self._spare:
             self._spare.append(PacketReader(self._maximum_packet_size, self.names.strict, self.names))
             self._spare[-1].apart = self._apart
@@ -208,7 +207,7 @@ class Readers:
         return reader
 
     def give(self, reader: PacketReader) -> bool:
-        """Take *reader* back, if nothing of its client is left in it; whether that is so."""
+        """Return *reader* to the pool, or return False if it still holds bytes or an error."""
         if reader.partial or reader.error is not None:
             return False
         if len(self._spare) < SPARE:
@@ -217,13 +216,13 @@ class Readers:
 
 
 def _protocol_bytes(beginning: bytes) -> int:
-    """How many bytes of a CONNECT's body hold Protocol Name and Level; of a name that is none of ours, 2."""
+    """Return the size of a CONNECT's Protocol Name and Level, or 2 if the name is too long for MQTT."""
     name = int.from_bytes(beginning[:2], "big")
     return name + 3 if name + 3 <= _PROTOCOL_BYTES else 2
 
 
 def _read_length(data: bytes, at: int) -> tuple[int, int]:
-    """Remaining Length and the offset after it [MQTT5 2.1.4]; a length of -1 stands for "not all here"."""
+    """Return the Remaining Length, or -1 if it is incomplete, and the next offset [MQTT5 2.1.4]."""
     length = 0
     for index, byte in enumerate(data[at : at + 4]):
         length |= (byte & 0x7F) << 7 * index
@@ -237,12 +236,11 @@ def _read_length(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _read_short_ack(first: int, data: bytes, at: int) -> Puback | Pubrec | Pubrel | Pubcomp:
-    """The acknowledgement of two bytes whose body is at `data[at]`; *first* must be in _SHORT_ACKS.
+    """Decode a two-byte acknowledgement in place. *first* must be in _SHORT_ACKS.
 
-    A hot path: by the table it takes 680 ns, read in place 280 (CPython 3.11, 2 cores). What the table makes
-    of it is the oracle in tests/packet/test_reader.py.
+    tests/packet/test_reader.py compares this hot path with the general decoder.
     """
     packet_id = data[at] << 8 | data[at + 1]
     if packet_id == 0:
-        raise ProtocolError("packet identifier 0")
+        raise ProtocolError("packet identifier must not be 0")
     return _SHORT_ACKS[first](packet_id)

@@ -1,8 +1,8 @@
-"""The data types of MQTT: read(buffer, at, strict), write(out, value) [MQTT5 1.5].
+"""Read and write MQTT's data types [MQTT5 1.5].
 
-Every `read_*` takes bytes and an offset and gives the value and the offset after it; what is cut
-off or ill-formed raises MalformedPacket. Only strings look at *strict*. Every `write_*` appends to
-a bytearray and raises ValueError for a value that has no such encoding.
+Each `read_*` function takes bytes and an offset, and returns the value and the next offset. It raises
+MalformedPacket for truncated or invalid data. Only strings use *strict*. Each `write_*` function appends to a
+bytearray, and raises ValueError for a value that cannot be encoded.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from broker.errors import MalformedPacket, QuotaExceeded, TopicNameInvalid
 VARINT_MAX: Final = 268_435_455
 STRING_MAX: Final = 65_535  # bytes, for strings and binary data
 
-REPEATS_MAX: Final = 10_000  # filters, or properties of one name, in a packet: more would hold up all others
+REPEATS_MAX: Final = 10_000  # filters or repeated properties in one packet
 
-# What a receiver may refuse [MQTT5 1.5.4]: control characters and the 66 non-characters.
+# Code points that a receiver may reject [MQTT5 1.5.4]: control characters and the 66 non-characters.
 _LAST_OF_PLANES: Final = "".join(chr(plane << 16 | last) for plane in range(17) for last in (0xFFFE, 0xFFFF))
 _DISALLOWED: Final = re.compile("[\x01-\x1f\x7f-\x9f\ufdd0-\ufdef" + _LAST_OF_PLANES + "]")
 
@@ -34,31 +34,31 @@ class DataType(NamedTuple):
 
 
 def check_count(count: int) -> None:
-    """Raises QuotaExceeded above REPEATS_MAX, so that no packet costs more than a moment."""
+    """Raise QuotaExceeded above REPEATS_MAX, so that decoding one packet cannot stall other clients."""
     if count > REPEATS_MAX:
-        raise QuotaExceeded(f"more than {REPEATS_MAX} in one packet")
+        raise QuotaExceeded(f"more than {REPEATS_MAX} filters or repeated properties in one packet")
 
 
 def read_uint8(buffer: bytes, at: int, strict: bool = True) -> tuple[int, int]:
     if at >= len(buffer):
-        raise MalformedPacket("byte cut off")
+        raise MalformedPacket("one byte integer is truncated")
     return buffer[at], at + 1
 
 
 def read_uint16(buffer: bytes, at: int, strict: bool = True) -> tuple[int, int]:
     if at + 2 > len(buffer):
-        raise MalformedPacket("two byte integer cut off")
+        raise MalformedPacket("two byte integer is truncated")
     return buffer[at] << 8 | buffer[at + 1], at + 2
 
 
 def read_uint32(buffer: bytes, at: int, strict: bool = True) -> tuple[int, int]:
     if at + 4 > len(buffer):
-        raise MalformedPacket("four byte integer cut off")
+        raise MalformedPacket("four byte integer is truncated")
     return int.from_bytes(buffer[at : at + 4], "big"), at + 4
 
 
 def read_varint(buffer: bytes, at: int, strict: bool = True) -> tuple[int, int]:
-    """A Variable Byte Integer of one to four bytes, none of them needless [MQTT5 1.5.5]."""
+    """Read a minimally encoded Variable Byte Integer of one to four bytes [MQTT5 1.5.5]."""
     value = 0
     for shift in (0, 7, 14, 21):
         byte, at = read_uint8(buffer, at)
@@ -74,10 +74,10 @@ def read_binary(buffer: bytes, at: int, strict: bool = True) -> tuple[bytes, int
     """Binary Data: a two byte length, then that many bytes [MQTT5 1.5.6]."""
     start = at + 2
     if start > len(buffer):
-        raise MalformedPacket("two byte integer cut off")
+        raise MalformedPacket("two byte integer is truncated")
     end = start + (buffer[at] << 8 | buffer[at + 1])
     if end > len(buffer):
-        raise MalformedPacket("string or binary data cut off")
+        raise MalformedPacket("string or binary data is truncated")
     return buffer[start:end], end
 
 
@@ -94,7 +94,7 @@ def read_string_pair(buffer: bytes, at: int, strict: bool = True) -> tuple[tuple
 
 
 def decode_text(raw: bytes, strict: bool) -> str:
-    """*raw* as text. U+FEFF is a character like any other and stays [MQTT5 1.5.4-3]."""
+    """Decode and validate UTF-8. U+FEFF is kept [MQTT-1.5.4-3]."""
     try:
         text = raw.decode()
     except UnicodeDecodeError:
@@ -102,17 +102,16 @@ def decode_text(raw: bytes, strict: bool) -> str:
     if text.isascii() and text.isprintable():
         return text
     if "\0" in text:
-        raise MalformedPacket("string holds U+0000")
+        raise MalformedPacket("string contains U+0000")
     if strict and _DISALLOWED.search(text):
-        raise MalformedPacket("string holds a control character or a non-character")
+        raise MalformedPacket("string contains a control character or a non-character")
     return text
 
 
 class Seen:
-    """Which names came before, in eight kilobytes. Of some that did not it says so, too.
+    """An 8 KiB Bloom filter of recent names, with occasional false positives.
 
-    What comes once is not worth to be remembered: of thousands of devices that each have topics of their own
-    that would be as much as all else that is known.
+    Caches use it to skip names that occur only once, which would fill them in a large fleet.
     """
 
     __slots__ = ("_bits", "_count")
@@ -124,7 +123,7 @@ class Seen:
         self._count = 0
 
     def add(self, name: bytes | str) -> bool:
-        """Whether *name* came before; from now on it did, until too many have."""
+        """Record *name* and return whether it was seen before. The filter resets when a quarter full."""
         at = hash(name) % self.BITS
         if self._bits[at >> 3] >> (at & 7) & 1:
             return True
@@ -136,12 +135,12 @@ class Seen:
 
 
 class TopicNames(dict[bytes, str]):
-    """Raw Topic Name -> the str it stands for, validated once: UTF-8, code points, no wildcard.
+    """A cache of decoded and validated Topic Names, keyed by their bytes.
 
-    One for all readers of a broker: a topic in use is then one str object, whose hash is known.
-    One is kept from the second time on. Bounded: emptied at `MAXIMUM` names, and a name over `LONGEST` bytes
-    is never kept.
-    Raises MalformedPacket or TopicNameInvalid. b"" gives "": what that means, the caller knows.
+    All readers of a broker share it, so a busy topic is one string with a cached hash. A name is cached on
+    its second use, unless it exceeds `LONGEST` bytes. The cache is cleared at `MAXIMUM` names.
+
+    A lookup raises MalformedPacket or TopicNameInvalid. The caller must check for an empty name.
     """
 
     MAXIMUM: ClassVar[int] = 16_384
@@ -156,7 +155,7 @@ class TopicNames(dict[bytes, str]):
     def __missing__(self, raw: bytes) -> str:
         name = decode_text(raw, self.strict)
         if "+" in name or "#" in name:
-            raise TopicNameInvalid("topic name holds a wildcard")
+            raise TopicNameInvalid("topic name must not contain the wildcards + or #")
         if len(raw) <= self.LONGEST and self.seen.add(raw):
             if len(self) >= self.MAXIMUM:
                 self.clear()
@@ -165,10 +164,10 @@ class TopicNames(dict[bytes, str]):
 
 
 def varint_bytes(value: int) -> bytes:
-    """*value* as a Variable Byte Integer."""
+    """Encode *value* as a Variable Byte Integer."""
     if 0 <= value < 128:
         return _SHORT_VARINTS[value]
-    if 0 <= value < 16_384:  # 290 -> 110 ns
+    if 0 <= value < 16_384:
         return bytes((value & 0x7F | 0x80, value >> 7))
     if not 0 <= value <= VARINT_MAX:
         raise ValueError(f"{value} does not fit a variable byte integer")
@@ -181,10 +180,10 @@ def varint_bytes(value: int) -> bytes:
 
 
 def string_bytes(text: str) -> bytes:
-    """*text* as a UTF-8 Encoded String, length included."""
+    """Encode *text* as UTF-8, preceded by its length."""
     raw = text.encode()
     if len(raw) > STRING_MAX or b"\0" in raw:
-        raise ValueError("string is longer than 65535 bytes or holds U+0000")
+        raise ValueError("string is longer than 65535 bytes or contains U+0000")
     return len(raw).to_bytes(2, "big") + raw
 
 

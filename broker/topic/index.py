@@ -1,4 +1,4 @@
-"""TopicIndex: values by Topic Name, found by Topic Filter without looking at all of them."""
+"""A mapping from Topic Names to values that can be searched by Topic Filter."""
 
 from __future__ import annotations
 
@@ -11,26 +11,23 @@ from broker.topic.name import has_wildcard
 V = TypeVar("V")
 D = TypeVar("D")
 
-# Names that share their first levels. Few of them are just a bunch; more are told apart by their next level,
-# with None for the name that has none. So memory grows with the names and not with their levels, and a name
-# of 65,536 levels costs no more than its bytes.
+# A node holds names with the same leading levels. A leaf is a tuple of names. Above BUNCH names it splits
+# into a dict keyed by the next level, with None for the name that ends there. Memory therefore grows with the
+# number of names, not with their depth.
 _Node = tuple[str, ...] | dict[str | None, "_Node"]
 
 BUNCH: Final = 16
 
 
 class TopicIndex(Generic[V]):
-    """Values by Topic Name. One event loop owns it: no lock.
-
-    It may change while a `find` is under way, see there.
-    """
+    """Values by Topic Name. It has no lock, so use it in one event loop. It may change during `find`."""
 
     __slots__ = ("_branch", "_root", "_values")
 
     def __init__(self) -> None:
         self._values: dict[str, V] = {}
         self._root: _Node = ()
-        # Where the last new name went: a beginning of names that ends with "/", and what branches there.
+        # The prefix (ending in "/") and the branch of the last insertion.
         self._branch: tuple[str, dict[str | None, _Node] | None] = ("", None)
 
     def __len__(self) -> int:
@@ -43,14 +40,14 @@ class TopicIndex(Generic[V]):
         return iter(self._values)
 
     def items(self) -> ItemsView[str, V]:
-        """All, in the order first set. As with a dictionary, not to be walked across a change."""
+        """Return the items in insertion order. Do not change the index while iterating."""
         return self._values.items()
 
     def get(self, topic_name: str, default: D | None = None) -> V | D | None:
         return self._values.get(topic_name, default)
 
     def set(self, topic_name: str, value: V) -> V | None:
-        """Store *value*; gives the one that was there. Cost of a new name: the levels walked, at most."""
+        """Store *value* and return the previous one. A new name costs at most one step per level."""
         old = self._values.get(topic_name)
         if old is None and topic_name not in self._values:
             self._add(topic_name)
@@ -65,12 +62,11 @@ class TopicIndex(Generic[V]):
         return self._values.pop(topic_name)
 
     def find(self, topic_filter: str) -> Iterator[tuple[str, V]]:
-        """The names that *topic_filter* matches, without a share prefix, each with its value at that moment.
+        """Yield each matching name with its current value. *topic_filter* must have no share prefix.
 
-        Lazy, and the index may change between two steps. A name that is there from the first step to the
-        last comes exactly once, a removed one comes no more, one that is added meanwhile may come. The
-        order is the same each time while nothing changes. A step takes as long as the next match is
-        away: `slices` bounds it.
+        The index may change between steps. A name that exists throughout is yielded once, a removed one is
+        skipped, and an added one may appear. The order is stable while nothing changes. One step can scan
+        many names; use `slices` to bound the work.
         """
         values = self._values
         for _, names in self._bunches(topic_filter, BUNCH):
@@ -79,7 +75,7 @@ class TopicIndex(Generic[V]):
                     yield topic_name, values[topic_name]
 
     def slices(self, topic_filter: str, size: int = 256) -> Iterator[list[V]]:
-        """The values of `find`, in lists of what was seen in about *size* steps; a list may be empty."""
+        """Yield the values of `find` in lists, possibly empty, that each cost about *size* steps."""
         values, left = self._values, size
         found: list[V] = []
         for looked_at, names in self._bunches(topic_filter, size):
@@ -91,21 +87,20 @@ class TopicIndex(Generic[V]):
         yield found
 
     def _bunches(self, topic_filter: str, most: int) -> Iterator[tuple[int, Sequence[str]]]:
-        """The names that match, some perhaps gone already: how many were looked at for it, and which.
+        """Yield (steps taken, matching names) for up to *most* names at a time.
 
-        At most *most* at a time, and 1 for a step down. One name a step took 190 ns, a bunch takes 60 of them
-        (`#` over 30,000 names, each in a branch of its own; CPython 3.11, 2 cores).
+        Descending a level counts as one step. Some names may have been removed meanwhile.
         """
         if not has_wildcard(topic_filter):
             yield 1, (topic_filter,)
             return
         levels = topic_filter.split("/")
-        # What is still to be seen, and the levels passed on the way to it: each a snapshot of children.
+        # Each entry holds a snapshot of unvisited children and their depth.
         stack: list[tuple[Iterator[_Node], int]] = [(iter((self._root,)), 0)]
         while stack:
             nodes, depth = stack[-1]
             wanted = _wanted(levels, depth)
-            names, branch = _together(nodes, most)
+            names, branch = _collect_leaves(nodes, most)
             for at in range(0, len(names), most):
                 part = names[at : at + most]
                 if wanted == "#" and depth > 0:
@@ -123,16 +118,16 @@ class TopicIndex(Generic[V]):
         level: str | None = None
         node, at, begin, size = self._root, 0, 0, len(topic_name)
         prefix, branch = self._branch
-        if branch is not None and topic_name.startswith(prefix):  # new names come in flocks: 950 -> 550 ns
+        if branch is not None and topic_name.startswith(prefix):  # new names often share a prefix
             node, at = branch, len(prefix)
-        while isinstance(node, dict):  # `_level` in place: 1230 -> 950 ns for a name of three levels
+        while isinstance(node, dict):  # `_level` is inlined for speed
             begin, end = at, topic_name.find("/", at)
             if end < 0:
                 end = size
             parent, level = node, topic_name[at:end] if at <= size else None
             node, at = node.get(level, ()), end + 1
         node = (*node, topic_name)
-        grown: _Node = node if len(node) <= BUNCH else _tell_apart(node, at)
+        grown: _Node = node if len(node) <= BUNCH else _split_leaf(node, at)
         if parent is None:
             self._root = grown
         else:
@@ -159,8 +154,8 @@ class TopicIndex(Generic[V]):
         self._root = left or ()
 
 
-def _together(nodes: Iterator[_Node], most: int) -> tuple[list[str], dict[str | None, _Node] | None]:
-    """The names of the next *nodes*, about *most*, and the first that branches, which ends them."""
+def _collect_leaves(nodes: Iterator[_Node], most: int) -> tuple[list[str], dict[str | None, _Node] | None]:
+    """Collect about *most* names from leaves. Stop at the first branch, and return it too."""
     names: list[str] = []
     for node in nodes:
         if not isinstance(node, tuple):
@@ -172,7 +167,7 @@ def _together(nodes: Iterator[_Node], most: int) -> tuple[list[str], dict[str | 
 
 
 def _level(topic_name: str, at: int) -> tuple[str | None, int]:
-    """The level that starts at offset *at*, or None after the last, and the offset of the next."""
+    """Return the level at offset *at*, or None past the end, and the offset of the next level."""
     if at > len(topic_name):
         return None, at
     end = topic_name.find("/", at)
@@ -181,8 +176,8 @@ def _level(topic_name: str, at: int) -> tuple[str | None, int]:
     return topic_name[at:end], end + 1
 
 
-def _tell_apart(names: tuple[str, ...], at: int) -> _Node:
-    """*names*, equal up to offset *at*, by their next level. One level only: the next name goes deeper."""
+def _split_leaf(names: tuple[str, ...], at: int) -> _Node:
+    """Group *names*, which are equal up to offset *at*, by one more level."""
     apart: dict[str | None, _Node] = {}
     for topic_name in names:
         level, _ = _level(topic_name, at)
@@ -191,14 +186,14 @@ def _tell_apart(names: tuple[str, ...], at: int) -> _Node:
 
 
 def _wanted(levels: list[str], depth: int) -> str | None:
-    """The level of a filter that applies below *depth* others; None if names must end there."""
+    """Return the filter level that applies at *depth*, or None if matching names end there."""
     if depth < len(levels):
         return levels[depth]
     return "#" if levels[-1] == "#" else None
 
 
 def _below(node: dict[str | None, _Node], depth: int, wanted: str | None) -> list[_Node]:
-    """The children of *node* in which names can match."""
+    """Return the children of *node* that can contain matching names."""
     if wanted not in ("+", "#"):
         return [node[wanted]] if wanted in node else []
     if depth == 0:  # [MQTT-4.7.2-1]

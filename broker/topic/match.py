@@ -1,4 +1,4 @@
-"""Whether one Topic Filter matches one Topic Name, in plain lines: the oracle of the tree's tests."""
+"""Match one Topic Filter against one Topic Name. Tests use this as the reference for the trie."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def match(topic_filter: str, topic_name: str) -> bool:
     names, wanted = topic_name.split("/"), topic_filter.split("/")
     for at, level in enumerate(wanted):
         if level == "#":
-            return True  # nothing at all may follow: a/# matches a
+            return True  # a/# also matches a
         if at == len(names) or level not in ("+", names[at]):
             return False
     return len(names) == len(wanted)

@@ -1,4 +1,4 @@
-"""Subscription, how overlapping ones become one, and what a Subscriber is."""
+"""Subscriptions, the merging of overlapping ones, and the Subscriber interface."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from typing import Any, Final, Protocol, TypeVar
 from broker.topic.name import has_wildcard
 
 _ORDER: Final = attrgetter("order")
-SHARED: Final = 4096  # different Options that are shared
+SHARED: Final = 4096  # maximum number of cached Options
 
 
 @dataclass(slots=True)
 class Options:
-    """What a SUBSCRIBE asked for besides the filter. Nobody changes one: all that ask the same have it."""
+    """Subscription Options. Subscriptions with equal options share one instance, so do not modify it."""
 
     qos: int  # granted
     no_local: bool
     retain_as_published: bool
     retain_handling: int
-    identifiers: tuple[int, ...]  # of a merged one: all, in the order of subscription, repeats included
+    identifiers: tuple[int, ...]  # after a merge, in subscription order and with any repeats
     share_name: str
 
 
@@ -30,10 +30,9 @@ _options: dict[tuple[Any, ...], Options] = {}
 
 
 class Subscription:
-    """What one SUBSCRIBE asked of one Topic Filter, or several such merged for one message [MQTT5 3.8.3.1].
+    """One subscriber's Topic Filter and options, or several merged for a message [MQTT5 3.8.3.1].
 
-    It belongs to one subscriber. Nobody changes one after it was made, except that the tree says whose it is,
-    and numbers it (`order`), when it is subscribed. There may be millions: one takes 64 bytes.
+    It is read-only, except that the trie sets `subscriber` and `order`. Keep it small: there may be millions.
     """
 
     __slots__ = ("options", "order", "subscriber", "topic_filter")
@@ -42,7 +41,7 @@ class Subscription:
         self, topic_filter: str, qos: int = 0, no_local: bool = False, retain_as_published: bool = False,
         retain_handling: int = 0, identifiers: tuple[int, ...] = (), share_name: str = "",
     ) -> None:  # fmt: skip
-        """*topic_filter* is as subscribed, with `$share/...`; of a merged one: that of one of its parts."""
+        """*topic_filter* includes any `$share/` prefix. A merged subscription uses one of its filters."""
         self.topic_filter = topic_filter
         key = qos, no_local, retain_as_published, retain_handling, identifiers, share_name
         options = _options.get(key)
@@ -55,7 +54,7 @@ class Subscription:
         self.subscriber: Any = None
 
     def __eq__(self, other: object) -> bool:
-        """Whether it asks for the same, whoever does."""
+        """Compare the filter and the options, ignoring the subscriber."""
         if not isinstance(other, Subscription):
             return NotImplemented
         return self.topic_filter == other.topic_filter and self.options == other.options
@@ -89,12 +88,12 @@ class Subscription:
 
     @property
     def own(self) -> Subscription | None:
-        """What applies to a message its subscriber published itself; None: No Local keeps it away."""
+        """The subscription for the subscriber's own messages, or None if No Local excludes them."""
         return None if self.options.no_local else self
 
 
 class Merged(Subscription):
-    """Several with No Local among them: `own` is the merger of the others."""
+    """Merged subscriptions of which some have No Local. `own` merges the others."""
 
     __slots__ = ("remaining",)
 
@@ -106,9 +105,9 @@ class Merged(Subscription):
 
 
 def footprint(topic_filter: str, overhead: int) -> int:
-    """Bytes that a subscription takes, about, at *overhead* for each group of objects that belong to it.
+    """Estimate a subscription's memory in bytes, given the *overhead* of each group of objects.
 
-    With wildcards each level may be a branch of the tree that nobody else needs.
+    Each level of a wildcard filter may need its own branch of the trie.
     """
     branches = topic_filter.count("/") + 1 if has_wildcard(topic_filter) else 0
     width = 1 if topic_filter.isascii() else 4  # bytes a character, at most
@@ -121,24 +120,24 @@ M = TypeVar("M", bound=Subscription)
 class Subscriber(Protocol):
     """Anything that receives messages: a Session, a cable client, a Stream's writer, a bridge.
 
-    Hashed and compared by identity. *message* is whatever the router routes; this floor only hands it on.
+    Hashed and compared by identity. This package passes messages on without inspecting them.
     """
 
     @property
     def client_id(self) -> str: ...
 
     def deliver(self, message: Any, subscription: Subscription) -> object:
-        """Take one copy of *message*; *subscription* says with which QoS, RETAIN and identifiers."""
+        """Receive *message* with the QoS, RETAIN option and identifiers of *subscription*."""
 
     def turn(self, message: Any, subscription: Subscription) -> int:
-        """How well a member of a shared group could take *message* now: a `shared.Turn`. No side effects."""
+        """Return this group member's `shared.MemberReadiness` for *message*, without side effects."""
 
 
 def merge(subscriptions: Iterable[Subscription]) -> Subscription:
-    """One for all *subscriptions* of a subscriber that match the same message [MQTT5 3.3.4].
+    """Merge one subscriber's subscriptions that match the same message [MQTT5 3.3.4].
 
-    The highest QoS, Retain As Published if any asks for it, the identifiers of all. No Local if any asks
-    for it, and then `own` is the merger of those that do not.
+    The result has the highest QoS and all identifiers. It has Retain As Published or No Local if any part
+    does. With No Local, its `own` merges the parts that lack it.
     """
     parts = sorted(subscriptions, key=_ORDER)
     if not any(part.no_local for part in parts):

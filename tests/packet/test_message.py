@@ -341,7 +341,7 @@ def test_what_was_made_of_old_fields_is_forgotten() -> None:
 )
 def test_no_properties_stay_none(change: Callable[[Any], object]) -> None:
     """All messages without properties share the mapping: one hook must not give them all its own."""
-    with pytest.raises(TypeError, match="stays empty"):
+    with pytest.raises(TypeError, match="read-only"):
         change(Message("t").properties)
     assert NO_PROPERTIES == {}
 

@@ -319,7 +319,7 @@ def test_a_property_length_that_is_cut_off_does_not_go_on_in_the_next_packet(beh
     reader = connected()
     assert reader.feed(raw) == []
     assert type(reader.error) is MalformedPacket
-    assert str(reader.error) == "byte cut off"
+    assert str(reader.error) == "one byte integer is truncated"
 
 
 @pytest.mark.parametrize("cut", range(1, 11))
