@@ -13,6 +13,7 @@ from broker import (
     Message,
     Version,
 )
+from broker.config import VERSION
 from broker.packet.codec import encode
 from broker.packet.packets import (
     Connack,
@@ -259,7 +260,7 @@ async def test_sys_says_what_happened() -> None:
         await broker.publish("t", b"gone")
         await broker.publish("t", b"waits", qos=1)
         wanted = {
-            "version": "pybroker 0.1.0",
+            "version": f"pybroker {VERSION}",
             "clients/connected": "0",
             "clients/disconnected": "1",
             "subscriptions/count": "2",

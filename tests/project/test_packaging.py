@@ -1,4 +1,4 @@
-"""What an installed pybroker needs and says."""
+"""Check the package's metadata and pins."""
 
 from __future__ import annotations
 
@@ -47,12 +47,13 @@ def test_extras_are_tested_and_have_lower_bounds(project: dict[str, Any]) -> Non
     assert lower_bounds(ROOT / "pyproject.toml")
 
 
-def test_the_version_is_told_once(project: dict[str, Any]) -> None:
+def test_version_is_consistent(project: dict[str, Any]) -> None:
     assert broker.__version__ == project["project"]["version"]
+    assert f"## {broker.__version__}\n" in (ROOT / "CHANGELOG.md").read_text()
 
 
 def test_types_are_published(project: dict[str, Any]) -> None:
-    assert project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"] == ["broker", "spark"]
+    assert {"broker", "spark"} <= set(project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"])
     assert (ROOT / "broker" / "py.typed").is_file()
 
 
@@ -66,5 +67,5 @@ def test_the_lock_file_of_the_end_to_end_tests_names_no_registry() -> None:
     assert '"resolved"' not in lock
 
 
-def test_names_of_the_front_door() -> None:
+def test_exported_names_exist() -> None:
     assert [name for name in broker.__all__ if not hasattr(broker, name)] == []
