@@ -10,7 +10,21 @@ SYS_PREFIX: Final = "$SYS/broker/"
 
 
 class Stats:
-    """Counters since the broker started. Only the event loop's thread writes them, so they need no lock."""
+    """Counters since the broker started. Only the event loop's thread writes them, so they need no lock.
+
+    Attributes:
+        connections (int): Connections that a listener accepted.
+        connections_refused (int): Connections that were refused.
+        bytes_received (int): Bytes from clients.
+        bytes_sent (int): Bytes to clients.
+        messages_received (int): Incoming packets of every type.
+        messages_sent (int): Outgoing packets of every type.
+        publish_received (int): Incoming PUBLISH packets.
+        publish_sent (int): Outgoing PUBLISH packets.
+        dropped (Counter[str]): Dropped messages by reason.
+        drops (int): The sum of `dropped`.
+        started_at (float): The start time on the broker's clock.
+    """
 
     __slots__ = (
         "busy",
@@ -30,16 +44,16 @@ class Stats:
 
     def __init__(self, started_at: float) -> None:
         self.started_at = started_at
-        self.connections = 0  # accepted by a listener
-        self.connections_refused = 0  # refused with a reason
+        self.connections = 0
+        self.connections_refused = 0
         self.bytes_received = 0
         self.bytes_sent = 0
-        self.messages_received = 0  # packets of every type
+        self.messages_received = 0
         self.messages_sent = 0
         self.publish_received = 0
         self.publish_sent = 0
-        self.dropped: Counter[str] = Counter()  # by reason
-        self.drops = 0  # the sum of `dropped`
+        self.dropped: Counter[str] = Counter()
+        self.drops = 0
         self.busy = 0  # clients whose packets wait for the next iteration of the event loop
         self.feeding = 0  # clients that are currently receiving a retained feed
 

@@ -1,4 +1,4 @@
-"""Users, passwords and who may use which topics, by a hook.
+"""Check passwords and topic permissions in a hook.
 
 Each user owns the topics below `users/<name>/`, and everybody may read `public/#`.
 docs/acl.md shows how to write such rules in a file instead.
@@ -31,7 +31,7 @@ class Users(HookBase):
             raise BadUserNameOrPassword(f"user {packet.user_name!r}")
 
     def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
-        """Asked once for each connection and topic: after a change of rules, `broker.ask_again()`."""
+        """Permissions are cached. Call `broker.ask_again()` after changing the rules."""
         return topic_name.startswith(f"users/{client.user_name}/")
 
     def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:

@@ -1,10 +1,10 @@
-"""What was acknowledged outlives the program: kill it while it waits, and start it again.
+"""Keep sessions and retained messages across restarts, even after `kill -9`.
 
-    python examples/durable.py            # counts its own starts, in a retained message
-    mosquitto_sub -c -i me -q 1 -t 'jobs/#'        # a session; stop it with Ctrl-C, and
-    mosquitto_pub -q 1 -t jobs/1 -m first          # this waits for it over every kill -9
+    python examples/durable.py [FILE [ADDRESS]]    # counts its starts in a retained message
+    mosquitto_sub -c -i me -q 1 -t 'jobs/#'        # creates a session; stop it with Ctrl-C
+    mosquitto_pub -q 1 -t jobs/1 -m first          # is stored for that session
 
-The state is in `durable.db`, or in the file that the first argument names.
+Kill and restart the broker, then run mosquitto_sub again. FILE defaults to `durable.db`.
 """
 
 import asyncio
@@ -14,26 +14,26 @@ import sys
 from broker import Broker, HookBase
 
 
-class Watch(HookBase):
-    """Is told when the disk is full or fails, and when it works again."""
+class StoreMonitor(HookBase):
+    """Report when the disk fails and when it recovers."""
 
     def on_store_failed(self, failure):
-        print(f"refusing what must be stored: {failure}", file=sys.stderr)
+        print(f"the store failed: {failure}", file=sys.stderr)
 
     def on_store_recovered(self):
-        print("storing again", file=sys.stderr)
+        print("the store recovered", file=sys.stderr)
 
 
 async def main(path: str, address: str) -> None:
-    async with Broker(store=path, listen=address, hooks=[Watch()]) as broker:
-        starts = await kept_number(broker, "starts") + 1
+    async with Broker(store=path, listen=address, hooks=[StoreMonitor()]) as broker:
+        starts = await retained_number(broker, "starts") + 1
         await broker.publish("starts", str(starts), qos=1, retain=True)  # returns when it is stored
         print(f"start number {starts}, listening on {broker.addresses[0]}", flush=True)
         await broker.serve()
 
 
-async def kept_number(broker: Broker, topic_name: str) -> int:
-    """The retained number of *topic_name*; 0 if there is none."""
+async def retained_number(broker: Broker, topic_name: str) -> int:
+    """Return the number retained on *topic_name*, or 0 if there is none."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0.1):
             async for message in broker.subscribe(topic_name):

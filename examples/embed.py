@@ -15,7 +15,7 @@ async def thermometer(broker: Broker) -> None:
 
 
 async def main() -> None:
-    async with Broker(listen="tcp://127.0.0.1:0") as broker:  # other clients may come in here
+    async with Broker(listen="tcp://127.0.0.1:0") as broker:  # MQTT clients can connect too
         print("listening on", *broker.addresses)
         async with broker.subscribe("house/+/temperature") as messages:
             await thermometer(broker)

@@ -1,4 +1,4 @@
-"""A broker that logs every message, and a look at what it has written.
+"""Write a message log, then read its files.
 
     python examples/message_log.py
 """
@@ -19,7 +19,7 @@ from broker import Broker, MessageLog
 
 
 def lines(log: Path, kind: str) -> Iterator[dict[str, Any]]:
-    """Every record of *kind* in closed segments."""
+    """Yield the records of *kind* from the closed segments."""
     for path in sorted((log / "v1" / "closed" / f"kind={kind}").glob("date=*/hour=*/*.jsonl.gz")):
         with gzip.open(path, "rb") as file:
             yield from map(json.loads, file)
@@ -30,9 +30,9 @@ async def main() -> None:
         hook = MessageLog(folder, fsync="ack", also=("program",))
         async with Broker(listen="tcp://127.0.0.1:0", hooks=[hook]) as broker:
             for degrees in (21.5, 21.6):
-                # With fsync="ack" it is on the disk when this returns.
+                # With fsync="ack" the message is on disk when this returns.
                 await broker.publish("home/kitchen/temperature", str(degrees), qos=1)
-            print("on the disk: up to (epoch, offset)", hook.synced)
+            print("synced up to (epoch, offset)", hook.synced)
         for line in lines(Path(folder), "messages"):
             print(line["o"], line["t"], base64.b64decode(line["p"]).decode())
         for line in lines(Path(folder), "events"):

@@ -1,10 +1,11 @@
-"""A Spark query that tails the message log and publishes alarms back, each of them once whatever is killed.
+"""Follow the message log with Spark, and publish an alarm for each high temperature.
 
     pybroker --set message_log.path=log --set message_log.compress=false --set dedup.enabled=true
     python examples/spark_alarms.py log 1883 checkpoint
     mosquitto_sub -t 'alarms/#' -v & mosquitto_pub -t plant/oven -m '{"temperature": 121.5}'
 
-The checkpoint and `dedup` of the broker make it exactly once: keep both. SIGTERM ends the query.
+The checkpoint and the broker's `dedup` together publish each alarm once, even after a crash.
+SIGTERM ends the query.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ alarms = (
     .withColumn("temperature", temperature)
     .where(F.col("temperature") > HOT)
     .select(
-        *("node", "epoch", "offset"),  # the order in which they are sent, the same each time
+        *("node", "epoch", "offset"),  # the sink sorts by these, so a retry has the same order
         F.concat(F.lit("alarms/"), "topic").alias("topic"),
         F.to_json(F.struct("temperature", "received_at")).alias("payload"),
     )

@@ -1,4 +1,4 @@
-"""Change messages on their way: Fahrenheit comes in, Celsius is stored and sent.
+"""Convert Fahrenheit to Celsius in a hook, before messages are retained or delivered.
 
 python examples/transform_payload.py
 mosquitto_sub -t 'sensors/#' -v &

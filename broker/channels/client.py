@@ -60,7 +60,10 @@ class _Inbox(Generic[T]):
 
 
 class Channel:
-    """One end of a channel. Iterating over it yields the peer's payloads until it is closed."""
+    """One end of a channel. Iterating over it yields the peer's payloads until it is closed.
+
+    `id` identifies the channel, and `peer_id` the connection at the other end.
+    """
 
     def __init__(self, client: ChannelClient, channel_id: str, peer_id: str) -> None:
         self.id = channel_id
@@ -71,6 +74,7 @@ class Channel:
 
     @property
     def closed(self) -> bool:
+        """True once either end has closed the channel or the connection has ended."""
         return self._inbox.closed
 
     async def send(self, payload: Any) -> None:

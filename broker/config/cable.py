@@ -37,7 +37,7 @@ class Cable(Section):
     """Which clients may subscribe to unsigned stream names. `loopback` acts as `never` once `secret`,
     `streams_secret`, `jwt_secret` or `rpc_url` is set."""
     secret: str = field(default="", repr=False)
-    """Source of the next four settings, where they are empty."""
+    """Used to derive `streams_secret`, `broadcast_key`, `api_key` and `rpc_key` where they are empty."""
     streams_secret: str = field(default="", repr=False)
     """Verifies signed stream names."""
     broadcast_key: Key = field(default="", repr=False)
@@ -75,7 +75,7 @@ class Cable(Section):
     rpc_timeout: Timeout = 3
     """Time allowed for one call, including its wait for a free connection."""
     rpc_concurrency: Positive = 28
-    """Calls in progress at once."""
+    """Maximum number of concurrent calls to `rpc_url`."""
     redis_url: RedisUrl = field(default="", repr=False)
     """Read broadcasts from this Redis server. Needs the `redis` extra."""
     redis_stream: Name = "__anycable__"

@@ -11,7 +11,7 @@ from broker.config.schema import Between, Section
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dedup(Section):
     """Acknowledges a message that a producer sends again without routing it twice. See
-    [hooks.md](hooks.md)."""
+    [hooks.md](hooks.md#dedup)."""
 
     enabled: bool = False
     """Detect duplicates by the `producer` user property. Messages then bypass the fast lane."""

@@ -36,7 +36,7 @@ class Limits(Section):
     maximum_payload_size: Annotated[int, Between(0), BYTES] = 0
     """Largest payload that a client may publish. A larger one is refused with 0x87. 0 means no limit."""
     topic_alias_maximum: UInt16 = 64
-    """Topic Aliases a client may set."""
+    """Number of Topic Aliases that a client may set."""
     maximum_qos: Annotated[int, Between(0, 2)] = 2
     """Highest QoS that is accepted and granted."""
     retain_available: bool = True
@@ -59,19 +59,19 @@ class Limits(Section):
     """Longest lifetime of a message. 0 means no limit."""
 
     maximum_client_id_bytes: Annotated[int, Between(23, 65535), BYTES] = 65535
-    """Length of a ClientID."""
+    """Maximum length of a ClientID."""
     zero_length_client_id: bool = True
     """Assign a client ID to clients that send an empty one."""
     maximum_topic_bytes: Annotated[PositiveUInt16, BYTES] = 65535
-    """Length of a Topic Name or Topic Filter."""
+    """Maximum length of a Topic Name or Topic Filter."""
     maximum_topic_levels: PositiveUInt16 = 128
-    """Levels of a Topic Name or Topic Filter."""
+    """Maximum number of levels in a Topic Name or Topic Filter."""
     maximum_subscriptions: Positive = 10_000
-    """Subscriptions of one session; the next is refused with 0x97."""
+    """Maximum number of subscriptions in one session. Further ones are refused with 0x97."""
     maximum_user_properties: Annotated[int, Between(0, 10_000)] = 1000
-    """User Properties in one packet."""
+    """Maximum number of User Properties in one packet."""
     maximum_filters: Annotated[int, Between(1, 10_000)] = 1000
-    """Filters in one SUBSCRIBE or UNSUBSCRIBE."""
+    """Maximum number of filters in one SUBSCRIBE or UNSUBSCRIBE."""
     maximum_message_rate: Annotated[float, Between(0)] = 0.0
     """Messages a second that one connection may send. A faster client is read more slowly. 0 means no limit.
     See [security.md](security.md#rate-limits)."""
@@ -84,9 +84,9 @@ class Limits(Section):
     """The period over which `maximum_takeovers` is counted."""
 
     outbound_receive_maximum: PositiveUInt16 = 10_000
-    """Unacknowledged QoS 1 and 2 PUBLISH to a client, if it does not ask for fewer."""
+    """Unacknowledged QoS 1 and 2 messages that the broker sends to a client, unless it asks for fewer."""
     outbound_topic_alias_maximum: UInt16 = 64
-    """Topic Aliases the broker sets toward a client that allows them."""
+    """Number of Topic Aliases that the broker uses for a client that allows them."""
     maximum_outbound_packets: Count = 0
     """Like `maximum_outbound_bytes`, but counted in packets. 0 means no limit."""
     maximum_outbound_bytes: Size = 4 * MIB
@@ -103,7 +103,7 @@ class Limits(Section):
     stall_timeout: Timeout = 30.0
     """How long publishers wait for a subscriber that has a full queue and acknowledges nothing."""
     queue_qos_0: bool = False
-    """Queue QoS 0 for sessions without a connection."""
+    """Queue QoS 0 messages for offline sessions instead of dropping them."""
 
     connect_timeout: Timeout = 10.0
     """Time that a new connection has to send CONNECT."""
@@ -120,15 +120,15 @@ class Capacity(Section):
     """Limits and timers for the whole broker."""
 
     maximum_connections: Positive = 100_000
-    """Connected clients; the next is refused with 0x97."""
+    """Maximum number of connected clients. Further ones are refused with 0x97."""
     maximum_connections_per_address: Count = 0
-    """Connections from one host; 0: no limit."""
+    """Maximum number of connections from one host. 0 means no limit."""
     maximum_connections_per_user: Count = 0
-    """Clients with one User Name; 0: no limit."""
+    """Maximum number of clients with the same User Name. 0 means no limit."""
     maximum_connect_rate: Annotated[float, Between(0)] = 0.0
-    """CONNECT packets a second; the next is refused with 0x9F. 0: no limit."""
+    """CONNECT packets accepted per second. Further ones are refused with 0x9F. 0 means no limit."""
     maximum_sessions: Positive = 1_000_000
-    """Sessions, connected or not; the next is refused with 0x97."""
+    """Maximum number of sessions, including offline ones. Further ones are refused with 0x97."""
     maximum_retained_messages: Positive = 500_000
     """Number of retained messages. Further ones are refused with 0x97."""
     maximum_retained_bytes: Size = 256 * MIB

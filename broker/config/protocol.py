@@ -16,8 +16,7 @@ Template = Annotated[str, Like(r"([^{}\0]|\{client_id\})*", "a string whose only
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Protocol(Section):
-    """MQTT versions, and behavior that the standards leave open. [choices.md](choices.md) gives the
-    reasons."""
+    """MQTT versions, and behavior that the standards leave open. See [choices.md](choices.md)."""
 
     mqtt_3_1: bool = True
     """Accept MQTT 3.1 clients."""
@@ -28,11 +27,11 @@ class Protocol(Section):
     bridge_bit: bool = True
     """Accept bit 0x80 in a 3.x Protocol Level, which bridges set to identify themselves."""
     anonymous: Literal["loopback", "everywhere", "never"] = "loopback"
-    """Where clients may connect from when no hook authenticates them. `never` also refuses clients without
-    credentials when there is such a hook."""
+    """Where clients may connect from if neither `[auth]` nor a hook authenticates them. `never` also refuses
+    clients without credentials when there is such a hook."""
     takeover: Literal["same_user", "any"] = "same_user"
-    """Which clients may take over a client ID or its session. `same_user` applies only when a hook or a
-    client certificate verifies user names."""
+    """Which clients may take over a client ID or its session. `same_user` applies only when `[auth]`, a hook
+    or a client certificate verifies user names."""
     re_authentication: Literal["same_user", "any"] = "same_user"
     """Whether re-authentication may change the user name."""
     re_check_subscriptions: bool = False

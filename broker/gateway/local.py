@@ -18,15 +18,14 @@ MESSAGE_OVERHEAD_BYTES = 300  # the Python objects of a waiting message
 
 
 class LocalSubscription:
-    """An async iterator over the messages that match one filter.
+    """An async iterator over the messages that match one filter. `Broker.subscribe` returns it.
 
-    Leaving an `async for` loop or an `async with` block ends the subscription. At most *maximum*
-    messages wait, and their bytes count in *budget*. Further messages are dropped and counted, unless flow
-    control is enabled and the program keeps reading: then QoS 1 and 2 messages slow their publishers instead.
-
-    Readers may run in any thread. They only pop messages and register futures; every other change
-    happens in the event loop that *broker_loop* returns.
+    Leaving an `async for` loop or an `async with` block ends the subscription. It can be read in any thread.
+    The guide explains what happens [when the reader falls behind](embedding.md#subscriptions).
     """
+
+    # Readers only pop messages and register futures. Every other change happens in the event loop that
+    # `broker_loop` returns. Waiting messages count in `budget`.
 
     def __init__(
         self,

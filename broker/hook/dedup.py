@@ -1,17 +1,10 @@
-"""Dedup: what a producer sends again is acknowledged and not routed again.
+"""Acknowledge repeated messages without routing them again. docs/hooks.md describes the protocol.
 
-A PUBLISH with the user property `producer` = `<name>/<partition>:<batch>:<n>` is number n, counted from 0, of
-a batch; batches grow. A producer is the part before the first colon, of one User Name: nobody can speak for
-the producer of another user. Its mark is the (batch, n) that was routed last, written in the same commit as
-the message, so that PUBACK stands for both.
+A producer numbers its messages in the User Property `producer`. Its mark is the last routed (batch, n). The
+mark is committed with the message, so one PUBACK confirms both.
 
-At or below the mark: acknowledged, not routed. The next n of the batch, or n 0 of a later one: routed, and
-the new mark. Anything else has a gap before it and is refused with 0x83: else a message that is refused while
-those behind it are on their way already, would be below the mark when it is repeated, and lost.
-
-A batch that is repeated must be the same: copies that come from n 0 on are compared with what was routed, by
-a CRC over Topic Names and payloads at n 0, 1, 3, 7, 15 and so on, and at the mark. If it is another one, what
-is below the mark would be lost in silence: it is refused with 0x83 until it begins again.
+A message after a gap is refused. Otherwise the missing message would be below the mark when it is retried,
+and would be lost. For the same reason, a repeated batch is refused if its checksum differs.
 """
 
 from __future__ import annotations
@@ -34,7 +27,7 @@ SHAPE = re.compile(r"([^:]{1,256}/[0-9]{1,9}):([0-9]{1,18}):([0-9]{1,18})", re.D
 
 
 class Claim(NamedTuple):
-    """What a message says of itself."""
+    """The parsed `producer` property of a message."""
 
     producer: str
     batch: int
@@ -42,7 +35,7 @@ class Claim(NamedTuple):
 
 
 class Mark:
-    """What of a producer was routed last; n -1: nothing of *batch* yet."""
+    """The last routed position of a producer. *n* is -1 if no message of *batch* has been routed."""
 
     __slots__ = ("again", "again_crc", "batch", "crc", "key", "n", "said", "trail", "turn")
 
@@ -53,14 +46,14 @@ class Mark:
         self.n = n
         self.turn = turn  # grows with every change of any mark: the order in which they are forgotten
         self.crc = crc  # over the batch up to n; -1: not known
-        self.trail = trail or {}  # n -> what it was there
+        self.trail = trail or {}  # the CRC at n = 0, 1, 3, 7, ...
         self.key = ""  # of its note
-        self.said = ""  # the trail, as the note says it; empty: to be made anew
-        # Of the copies that come now: the n that is next (-1: they are none), and their CRC.
+        self.said = ""  # the serialized trail, or empty if it is out of date
+        # While a batch is repeated: the next n (-1 after a mismatch) and the CRC so far.
         self.again, self.again_crc = 0, 0
 
     def route(self, batch: int, n: int, message: Message) -> None:
-        """(batch, n), which is next, is routed."""
+        """Advance to the next position and update the checksums."""
         if n == 0:
             self.trail, before = {}, 0
         else:
@@ -73,16 +66,16 @@ class Mark:
                 self.trail[n] = self.crc
 
     def back_to(self, n: int) -> None:
-        """Nothing after *n* was routed."""
+        """Move the mark back to *n*."""
         self.n, self.crc, self.again = n, self.trail.get(n, -1), 0
         self.trail, self.said = {at: crc for at, crc in self.trail.items() if at <= n}, ""
 
     def is_copy(self, batch: int, n: int, message: Message) -> bool:
-        """Whether *message*, at or below the mark, may be what was routed as (batch, n)."""
+        """Return False if *message*, at or below the mark, is known to differ from the routed one."""
         if n and self.again < 0:
             return False
         if batch != self.batch or (n and n != self.again):
-            self.again = 0  # not from the beginning: nothing can be said
+            self.again = 0  # only a repeat from n = 0 can be verified
             return True
         found = self.again_crc = crc_of(message, self.again_crc if n else 0)
         known = self.crc if n == self.n else self.trail.get(n, -1)
@@ -91,14 +84,14 @@ class Mark:
         return same
 
     def note(self) -> bytes:
-        """All of it, as text."""
+        """Serialize the mark for the store."""
         if not self.said:
             self.said = "".join([f" {at}:{crc}" for at, crc in self.trail.items()])
         return f"{self.batch} {self.n} {self.turn} {self.crc}{self.said}".encode()
 
 
 def mark_of(note: bytes) -> Mark:
-    """What `Mark.note` made. Raises ValueError."""
+    """Parse the result of `Mark.note`. Raise ValueError if it is invalid."""
     batch, n, turn, *rest = note.decode().split()
     crc, *trail = rest or ["-1"]
     pairs = (each.partition(":") for each in trail)
@@ -110,7 +103,7 @@ def crc_of(message: Message, before: int) -> int:
 
 
 def claim_of(message: Message) -> Claim | None:
-    """None for a message that makes no claim. Raises ImplementationSpecificError for one that makes two."""
+    """Return the message's Claim, or None. Raise ImplementationSpecificError if it is ambiguous."""
     values = [value for name, value in message.properties.get("user_property", ()) if name == PROPERTY]
     found = [match for value in values if (match := SHAPE.fullmatch(value))]
     if not found:
@@ -126,11 +119,17 @@ def refusal(text: str) -> ImplementationSpecificError:
 
 
 class Dedup(HookBase):
-    """See above. At most *maximum_producers* are remembered, beyond that the one heard of the longest ago is
-    forgotten, of the user who has more than a fair share.
+    """A hook that [acknowledges repeated messages](hooks.md#dedup) without routing them again.
 
-    Counts: *routed*, *duplicates*, *gaps*, *changed* (batches that were not the same when they came again),
-    *ignored* (a `producer` that makes no claim), *forgotten*.
+    It tracks up to *maximum_producers* producers.
+
+    Attributes:
+        routed (int): Numbered messages that were routed.
+        duplicates (int): Repeats that were discarded.
+        gaps (int): Messages refused because an earlier one is missing.
+        changed (int): Messages refused because a repeated batch differed.
+        ignored (int): Messages whose `producer` property has another format.
+        forgotten (int): Producers evicted at the limit.
     """
 
     id = "dedup"
@@ -147,7 +146,7 @@ class Dedup(HookBase):
         return self._count
 
     def init(self, broker: BrokerApi) -> None:  # type: ignore[override]  # (does not wait)
-        """Take up what the store has."""
+        """Load the marks from the store."""
         self._users.clear()
         self._count = self._turn = 0
         notes = broker.notes(self.id)
@@ -158,7 +157,7 @@ class Dedup(HookBase):
                 user, producer = json.loads(key)
                 mark = mark_of(value)
             except (ValueError, TypeError):
-                log.error("dedup: a note that makes no sense is left out: %.200r", key)
+                log.error("dedup: deleting an invalid stored position: %.200r", key)
                 notes.delete(key)
                 continue
             found.append((mark.turn, user, producer, mark))
@@ -169,7 +168,7 @@ class Dedup(HookBase):
     # ---- messages
 
     def on_accepted(self, client: ClientInfo, message: Message) -> None:
-        """Route it, or not. Raises AcknowledgeOnly for a copy and ImplementationSpecificError for a gap."""
+        """Raise AcknowledgeOnly for a duplicate and ImplementationSpecificError for a gap."""
         if "user_property" not in message.properties:
             return
         claim = claim_of(message)
@@ -199,7 +198,7 @@ class Dedup(HookBase):
         self.routed += 1
 
     def on_taken_back(self, client: ClientInfo, message: Message) -> None:
-        """It was not kept after all: the producer goes on from before it."""
+        """Move the mark back, so that a retry of the refused message is routed."""
         if "user_property" not in message.properties or (claim := claim_of(message)) is None:
             return
         mark = self._mark(client.user_name, claim.producer)
@@ -217,7 +216,7 @@ class Dedup(HookBase):
         for name, value in message.properties["user_property"]:
             if name == PROPERTY:
                 if not self.ignored:
-                    text = "dedup: %.100r of %.100r is no producer/partition:batch:n, and is not looked at"
+                    text = "dedup: ignoring producer %.100r of %.100r: expected name/partition:batch:n"
                     log.warning(text, value, client.client_id)
                 self.ignored += 1
                 return
@@ -243,12 +242,12 @@ class Dedup(HookBase):
         self._count += 1
 
     def _forget(self, user: str | None) -> None:
-        """Make room for a producer of *user*: who has a fair share already pays for it."""
+        """Evict a producer of *user* if that user has a fair share, otherwise of the user with the most."""
         users = self._users
         mine = users.get(user, ())
         if len(mine) < self.maximum_producers // (len(users) + (user not in users)):
-            user = max(users, key=lambda each: len(users[each]))  # a user comes here a fair share of times
-        elif not mine:  # there are more users than producers may be: whoever was heard of the longest ago
+            user = max(users, key=lambda each: len(users[each]))  # linear, but bounded by the fair share
+        elif not mine:  # more users than places: evict the least recently seen producer
             user = min(users, key=lambda each: next(iter(users[each].values())).turn)
         producer, _ = users[user].popitem(last=False)
         if not users[user]:

@@ -69,7 +69,7 @@ def read_protocol(body: bytes) -> tuple[Version, bool, int]:
     bridge = level in (3 | _BRIDGE, 4 | _BRIDGE)
     version = _LEVELS.get((name, level & ~_BRIDGE if bridge else level))
     if version is None:
-        raise UnsupportedProtocolVersion(f"unsupported protocol version: {name.decode()} level {level}", level)
+        raise UnsupportedProtocolVersion(f"unsupported version: {name.decode()} level {level}", level)
     return version, bridge, at
 
 
@@ -114,7 +114,7 @@ def _check_connect_flags(bits: int, dialect: Dialect) -> None:
 
 def _read_will(bits: int, body: bytes, at: int, dialect: Dialect) -> tuple[Will, int]:
     properties, at = read_block(body, at, Place.WILL, dialect)
-    topic_name, at = read_string(body, at, dialect.strict)  # also in 3.1, since it is forwarded
+    topic_name, at = read_string(body, at, dialect.strict)  # forwarded, so strict in 3.1 too
     payload, at = read_binary(body, at)
     return Will(topic_name, payload, bits >> 3 & 3, bits & 0x20 != 0, properties), at
 
