@@ -15,6 +15,6 @@ packages=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("pu
 .venv/bin/python -m pip --python "$venv/bin/python" install --quiet --disable-pip-version-check --no-deps "$root"/dist/*.whl
 .venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' >"$packages/tests.pth"
 
-cp -a tests deploy docs examples benchmarks ./*.md ./*.py pyproject.toml constraints.txt Makefile "$root/tree"
+cp -a tests deploy docs examples benchmarks ./*.md ./*.py mkdocs.yml pyproject.toml constraints.txt Makefile "$root/tree"
 ln -s "$packages/broker" "$packages/spark" "$packages"/*__mypyc* "$root/tree"
 ln -s "$PWD/build" "$root/tree/build" # the servers that tests/install.sh unpacked

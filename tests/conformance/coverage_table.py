@@ -1,8 +1,7 @@
-"""Which test proves which statement.
+"""Map the statements of the MQTT standards to their tests.
 
-`python -m tests.conformance.coverage_table` rewrites docs/conformance.md; with `--print` it prints the
-generated part. Ids come from `tables/`, tests from the names of the functions in `test_*.py` beside this
-file (read by `ast`, nothing is imported).
+`python -m tests.conformance.coverage_table` updates docs/conformance.md, and `--print` prints the tables
+instead. Statements come from `tables/`. Tests are found by name, without importing them.
 """
 
 from __future__ import annotations
@@ -23,20 +22,20 @@ END = "<!-- generated: end -->"
 STANDARDS = {
     "mqtt5": "MQTT 5.0, numbered statements",
     "mqtt311": "MQTT 3.1.1, numbered statements",
-    "x5": "MQTT 5.0, obligations without a number",
-    "x3": "MQTT 3.1.1, obligations without a number",
-    "b": "Behaviours beyond the statements",
+    "x5": "MQTT 5.0, unnumbered requirements",
+    "x3": "MQTT 3.1.1, unnumbered requirements",
+    "b": "Other behavior",
 }
 
-# Methods of the harness that assert what came over the wire, all by themselves ...
+# Harness methods that make their own assertions about the broker's reply.
 WIRE_CHECKS = frozenset({
     "expect", "expect_close", "expect_nothing", "expect_messages", "recv", "drain", "retained",
     "expect_breach", "expect_refused", "recv_frame", "read_response", "ping", "release",
 })  # fmt: skip
-# ... and exchanges whose answer is checked: enough together with an assert or an expectation given.
+# These count as a check if the test also has an assert or passes one of the EXPECTATIONS.
 EXCHANGES = frozenset({"connect", "connect5", "connect311", "subscribe", "unsubscribe", "publish", "upgrade"})
 EXPECTATIONS = frozenset({"reason", "reasons", "granted", "session_present"})
-# Functions of modules beside the tests that do so for a test which imports them.
+# Helpers in other modules that check the reply.
 SHARED_CHECKS = frozenset({
     "expect_answer", "expect_answers", "expect_no_reuse", "expect_pubrels", "expect_raw",
     "expect_text_refused", "expect_web_close", "expect_will", "refuse_all", "without_effect",
@@ -59,7 +58,7 @@ class Statement:
 
 @dataclass
 class Test:
-    """One test function: its file, name, statement key (None: no id in the name) and whether it looks."""
+    """A test function. *key* identifies its statement, or is None if its name has no statement ID."""
 
     file: str
     name: str
@@ -119,7 +118,7 @@ def _tests_of(path: Path) -> Iterator[Test]:
 
 
 def looks(function: ast.FunctionDef, local: dict[str, ast.FunctionDef], seen: set[str]) -> bool:
-    """Does *function*, itself, through functions of its module or by a shared check, look at the wire?"""
+    """Return True if *function*, or a helper that it calls, checks the broker's reply."""
     seen.add(function.name)
     calls = [node for node in ast.walk(function) if isinstance(node, ast.Call)]
     asserts = any(isinstance(node, ast.Assert) for node in ast.walk(function))
@@ -146,7 +145,7 @@ def covered() -> dict[tuple[str, str], Statement]:
 def generate() -> str:
     """The generated part of docs/conformance.md."""
     found = list(covered().values())
-    head = "| | statements | bind a server | with a test | tests | bind only a client |"
+    head = "| | Total | For servers | Of those, tested | Tests | Only for clients |"
     lines = [head, "|---|--:|--:|--:|--:|--:|"]
     for standard, title in STANDARDS.items():
         mine = [one for one in found if one.standard == standard]
@@ -157,41 +156,22 @@ def generate() -> str:
             f"| {title} | {len(mine)} | {len(bound)} | {proven} | {count} | {len(mine) - len(bound)} |"
         )
     for standard, title in STANDARDS.items():
-        lines += ["", f"## {title}", "", "| id | section | requirement | tests |", "|---|---|---|---|"]
+        lines += ["", f"## {title}", "", "| ID | Section | Requirement | Tests |", "|---|---|---|---|"]
         lines += [_line(one) for one in found if one.standard == standard]
     return "\n".join(lines)
 
 
 def _line(one: Statement) -> str:
-    prefix = f"test_{one.standard}_"
-    shown = ", ".join(f"`{name.removeprefix(prefix)}`" for name in one.tests)
+    shown = str(len(one.tests) or "")
     if one.binds == "client":
-        shown = "binds only a client"
+        shown = "client only"
     requirement = one.requirement.replace("|", "&#124;")
     return f"| {one.id} | {one.section} | {requirement} | {shown or '**none**'} |"
 
 
-INTRODUCTION = f"""# Conformance
-
-What `tests/conformance/` proves, statement by statement. Each test speaks to a broker through a socket
-and looks at the bytes that come back; it runs over TCP, over TCP with one byte at a time, and over
-WebSocket with frames cut at random (tests of WebSocket, TLS and the like run once). The name of a test is
-`test_<standard>_<id>__<what>`; the tables leave out the part that is the same for all of a table.
-
-The requirements are our own short wording of OASIS MQTT Version 5.0 (7 March 2019) and OASIS MQTT
-Version 3.1.1 (29 October 2014). Obligations without a number follow from "is a Protocol Error" and "is a
-Malformed Packet"; behaviours are what the standards leave open, with the choice that pybroker takes.
-
-Made by `python -m tests.conformance.coverage_table`.
-
-{BEGIN}
-{END}
-"""
-
-
 def document(old: str) -> str:
-    """*old* with its generated part made anew."""
-    before, _, rest = (old if BEGIN in old else INTRODUCTION).partition(BEGIN)
+    """Return *old* with its tables regenerated."""
+    before, _, rest = old.partition(BEGIN)
     _, _, after = rest.partition(END)
     return f"{before}{BEGIN}\n\n{generate()}\n\n{END}{after}"
 
@@ -200,7 +180,7 @@ def main() -> None:
     if "--print" in sys.argv:
         print(generate())
         return
-    DOC.write_text(document(DOC.read_text(encoding="utf-8") if DOC.exists() else ""), encoding="utf-8")
+    DOC.write_text(document(DOC.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""python -m tests.fuzz TARGET [--seconds N]: look for inputs that a target does not stand; see README.md."""
+"""Search for inputs that make a target fail. See tests/fuzz/README.md."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from tests.fuzz import hunt
 
 parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
 parser.add_argument("target", choices=hunt.NAMES)
-parser.add_argument("--seconds", type=int, default=60, help="how long to look (default: 60)")
+parser.add_argument("--seconds", type=int, default=60, help="how long to fuzz (default: 60)")
 parser.add_argument("--found", type=Path, help="where new inputs and crashes go (default: .fuzz/TARGET)")
-parser.add_argument("--lines", action="store_true", help="say which lines the corpus reaches, and end")
-parser.add_argument("--grow", action="store_true", help="put what was found into the corpus, and end")
+parser.add_argument("--lines", action="store_true", help="print the line coverage of the corpus and exit")
+parser.add_argument("--grow", action="store_true", help="merge new inputs into the corpus and exit")
 asked, for_the_fuzzer = parser.parse_known_args()
 
 found = asked.found or Path(".fuzz") / asked.target

@@ -18,7 +18,8 @@ from broker.config.reference import describe, regenerate
 from broker.transport.listen import DEFAULT_PORTS, UNIX_PATH_MAXIMUM, parse_address
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *ROOT.glob("*/README.md")]
+DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "benchmarks/README.md"]
+DOCUMENTS += [ROOT / "benchmarks/mqttload/README.md", ROOT / "tests/fuzz/README.md"]
 CONFIGURATION = ROOT / "docs" / "configuration.md"
 TRANSPORTS = ROOT / "docs" / "transports.md"
 ids = [str(path.relative_to(ROOT)) for path in DOCUMENTS]
@@ -60,20 +61,26 @@ def test_flag_variable_and_error_examples(tmp_path: Path) -> None:
     assert f"pybroker: {str(caught.value).replace(str(file), 'broker.toml')}\n" in text
 
 
-TOML = [(path.name, block) for path in (CONFIGURATION, TRANSPORTS) for block in blocks(path, "toml")]
+TOML = [
+    pytest.param(block, id=f"{path.stem}-{number}")
+    for path in sorted(DOCUMENTS)
+    for number, block in enumerate(blocks(path, "toml"))
+    if not block.startswith(("[[rule]]", "[tool."))  # decoding rules and pyproject.toml
+]
 
 
-@pytest.mark.parametrize(("name", "block"), TOML, ids=lambda each: each[:20])
-def test_toml_examples_load(name: str, block: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("block", TOML)
+def test_toml_examples_load(block: str, tmp_path: Path) -> None:
     file = tmp_path / "broker.toml"
-    file.write_text(block)
-    config = load(file, {})
-    assert changed_settings(config).keys() == set(flat(tomllib.loads(block)))
+    file.write_text(block.replace("PUT YOUR TOKEN HERE", "0123456789abcdef"))
+    changed = changed_settings(load(file, {}))
+    written = dict(flat(tomllib.loads(block)))
+    assert changed.keys() == {key for key, value in written.items() if value != every_setting()[key].default}
 
 
-def flat(document: dict[str, object]) -> Iterator[str]:
-    for name, value in document.items():
-        yield from (f"{name}.{key}" for key in value) if isinstance(value, dict) else [name]
+def flat(table: dict[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
+    for name, value in table.items():
+        yield from flat(value, f"{prefix}{name}.") if isinstance(value, dict) else [(prefix + name, value)]
 
 
 # ---- docs/transports.md
@@ -92,7 +99,8 @@ def test_the_addresses_and_their_ports() -> None:
 
 
 def anchors(path: Path) -> set[str]:
-    headings = re.findall(r"^#+ (.*)$", path.read_text(), re.MULTILINE)
+    prose = re.sub(r"^```.*?^```", "", path.read_text(), flags=re.MULTILINE | re.DOTALL)
+    headings = re.findall(r"^#+ (.*)$", prose, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 

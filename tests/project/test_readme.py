@@ -1,4 +1,4 @@
-"""Run the README's programs and client commands, on a free port instead of 1883."""
+"""Run the README's program and client commands, on a free port instead of 1883."""
 
 import signal
 import socket
@@ -9,13 +9,8 @@ import time
 from tests.project.test_docs import ROOT, blocks
 from tests.support.tools import require_tool
 
-SERVER, PROGRAM = blocks(ROOT / "README.md", "python")
+[SERVER] = blocks(ROOT / "README.md", "python")
 _, CLIENTS = blocks(ROOT / "README.md", "sh")
-
-
-def test_program_receives_its_own_message():
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
-    assert (done.stdout, done.stderr) == ("house/door b'open'\n", "")
 
 
 def test_server_checks_logins_and_stops_quietly():
@@ -25,7 +20,6 @@ def test_server_checks_logins_and_stops_quietly():
 
     def run_clients(password):
         script = CLIENTS.replace(" -t ", f" -h 127.0.0.1 -p {port} -u sensor -P {password} -t ")
-        script = script.replace("greetings", "sensors")
         return subprocess.run(["sh", "-ec", script], capture_output=True, text=True, timeout=60)
 
     source = SERVER.replace("Broker(", f"Broker(listen='tcp://127.0.0.1:{port}', ")
@@ -35,7 +29,7 @@ def test_server_checks_logins_and_stops_quietly():
                 if not (done := run_clients("secret")).returncode:
                     break
                 time.sleep(0.1)
-            assert done.stdout == "sensors/first hello\n"
+            assert done.stdout == "greetings/first hello\n"
             assert "not authorised" in run_clients("wrong").stderr
         finally:
             server.send_signal(signal.SIGINT)

@@ -1,4 +1,4 @@
-"""What docs/spark.md tells people to type is typed here."""
+"""Run the commands and code of the Spark guides."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ import socket
 import subprocess
 import sys
 import time
+import tomllib
 from pathlib import Path
 
 import pytest
 
 from spark.session import ROOT
 from tests.faults.daemon import free_port
+from tests.project.test_docs import blocks
 from tests.spark import jvm
+from tests.spark.lake import Lake
 
 DOCUMENT = (ROOT / "docs" / "spark.md").read_text()
 WAIT = 500.0  # seconds for one command, on a machine that is busy with others
@@ -84,9 +87,30 @@ def test_the_five_commands(tmp_path: Path) -> None:
     assert page.lstrip().lower().startswith("<!doctype html>")
 
 
-def test_code_in_it_can_be_read() -> None:
-    for code in re.findall(r"^```python\n(.*?)^```", DOCUMENT, re.MULTILINE | re.DOTALL):
-        compile(code, "docs/spark.md", "exec")
+def test_tables_can_be_read_without_spark(tmp_path, monkeypatch, capfd):
+    guide = ROOT / "docs" / "spark-decoding.md"
+    lake = Lake(None, tmp_path / "tables")
+    lake.publish(("plant/oven", '{"temperature": 121.5}'))
+    lake.decode(*tomllib.loads(blocks(guide, "toml")[0])["rule"])
+    monkeypatch.chdir(tmp_path)
+    exec(block("Ingest", "python"), {})
+    assert "plant/oven" in capfd.readouterr().out
+    names = {}
+    exec(blocks(guide, "python")[0], names)
+    assert "121.5" in capfd.readouterr().out
+    assert list(names["points"]["number"]) == [121.5]
+
+
+@pytest.mark.full
+def test_log_source_example(spark, tmp_path, capfd):
+    log = str(tmp_path / "log")
+    subprocess.run(
+        [sys.executable, "-m", "spark.tools.samples", "--log", log, "--messages", "20"], check=True
+    )
+    names = {}
+    exec(block("Reading the log", "python").replace('"log"', repr(log)), names)
+    assert re.search(r"/.*\| +\d+\|", capfd.readouterr().out)
+    assert names["messages"].isStreaming
 
 
 def test_the_options_of_the_sink_are_all_there() -> None:

@@ -1,0 +1,65 @@
+"""MkDocs hooks that make links to files outside docs/ work in the built site.
+
+Pages use relative links, which work in the repository. Each file or folder that they reach outside docs/
+becomes a page under repository/, and the links are redirected to it.
+"""
+
+import os
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.exceptions import PluginError
+from mkdocs.structure.files import File, Files
+
+DOCS = Path(__file__).absolute().parent
+ROOT = DOCS.parent
+# The first alternative consumes code, so that nothing in it is taken for a link.
+CODE_OR_LINK = re.compile(r"(`+).+?\1|\]\((?![a-z]+:)(?P<path>[^)#\s]+)", re.DOTALL)
+
+
+def site_path(source: Path) -> Path:
+    """Return the path of a repository file among the site's sources."""
+    if source.is_relative_to(DOCS):
+        return source.relative_to(DOCS)
+    return Path("repository", str(source.relative_to(ROOT)).removesuffix(".md") + ".md")
+
+
+def read_as_markdown(source: Path) -> str:
+    """Return a Markdown file unchanged, another file as a listing, and a folder as links to its files."""
+    title = f"# `{source.relative_to(ROOT).as_posix()}`\n\n"
+    if source.is_dir():
+        names = sorted(path.name for path in source.glob("[!.]*") if path.suffix in (".py", ".md", ".html"))
+        return title + "".join(f"- [`{name}`]({source.name}/{name})\n" for name in names)
+    text = source.read_text(encoding="utf-8")
+    return text if source.suffix == ".md" else f"{title}`````{source.suffix[1:]}\n{text}\n`````\n"
+
+
+def convert(source: Path) -> tuple[str, list[Path]]:
+    """Return the page for *source* with redirected links, and its targets outside docs/."""
+    outside = []
+
+    def redirect(match: re.Match[str]) -> str:
+        if not match["path"]:
+            return match[0]
+        target = Path(os.path.normpath(source.parent / match["path"]))
+        if not (target.is_relative_to(ROOT) and target.exists()):
+            raise PluginError(f"{source} links to {match['path']}, which is not in the repository")
+        if not target.is_relative_to(DOCS):
+            outside.append(target)
+        return "](" + Path(os.path.relpath(site_path(target), site_path(source).parent)).as_posix()
+
+    return CODE_OR_LINK.sub(redirect, read_as_markdown(source)), outside
+
+
+def on_files(files: Files, config: MkDocsConfig) -> None:
+    """Convert the pages in docs/, and add those that they link to, directly or indirectly."""
+    sources = [DOCS / page.src_uri for page in files.documentation_pages()]
+    for source in sources:  # grows during the loop
+        text, targets = convert(source)
+        sources += sorted(set(targets) - set(sources))
+        uri = site_path(source).as_posix()
+        if page := files.get_file_from_path(uri):
+            page.content_string = text
+        else:
+            files.append(File.generated(config, uri, content=text))

@@ -1,0 +1,97 @@
+site_name: pybroker
+site_description: An MQTT broker in Python
+site_dir: build/site
+strict: true
+use_directory_urls: false  # lets a browser open the site without a server
+hooks: [docs/repository_pages.py]
+exclude_docs: |
+  /repository_pages.py
+  __pycache__/
+not_in_nav: /repository/
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs]
+extra_css: [site.css]
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false
+            filters: ["!^_"]
+            line_length: 80
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
+
+# docs/repository_pages.py generates the pages under repository/.
+nav:
+  - Home: index.md
+  - Getting started:
+      - getting-started.md
+      - Overview and comparison: repository/README.md
+      - Migration: migration.md
+  - Guides:
+      - Python:
+          - embedding.md
+          - hooks.md
+          - Examples: repository/examples.md
+      - Running a broker:
+          - transports.md
+          - security.md
+          - acl.md
+          - durability.md
+          - overload.md
+          - operations.md
+          - deployment.md
+          - bridge.md
+      - Beyond MQTT:
+          - queues.md
+          - broadcast-queue.md
+          - Action Cable: cable.md
+          - channels.md
+      - Analytics:
+          - message-log.md
+          - spark.md
+          - spark-decoding.md
+  - Reference:
+      - configuration.md
+      - performance.md
+      - platforms.md
+      - choices.md
+      - conformance.md
+      - store-format.md
+      - repository/CHANGELOG.md
+      - Python API:
+          - Broker: api.md
+          - Settings: api-settings.md
+          - Hooks: api-hooks.md
+          - Queues: api-queues.md
+          - Cable and channels: api-web.md
+          - Errors: api-errors.md
+      - Development:
+          - repository/CONTRIBUTING.md
+          - repository/ARCHITECTURE.md
+          - testing.md
+          - repository/tests/fuzz/README.md
+          - repository/benchmarks/README.md

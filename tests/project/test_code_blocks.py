@@ -1,0 +1,98 @@
+"""Run the getting-started commands, and the Python blocks that no feature's own tests run."""
+
+import asyncio
+import os
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from broker import Broker
+from tests.end_to_end.process import daemon
+from tests.project.test_docs import ROOT, blocks
+from tests.support.tools import require_tool
+
+DOCS = ROOT / "docs"
+# These pages need a server, a client or data, which the named tests provide.
+TESTED_ELSEWHERE = {
+    "broadcast-queue": "tests/broadcast/test_embedded.py",
+    "cable": "tests/cable/test_controllers.py",
+    "channels": "test_channels_client, below",
+    "embedding": "tests/examples/test_embedding_guide.py",
+    "pytest": "tests/kit/test_plugin.py",
+    "spark": "tests/spark/test_document.py",
+    "spark-decoding": "tests/spark/test_document.py",
+}
+OUTPUT = {"queues": "orders 1 b'first'\n"}
+
+
+@pytest.mark.parametrize(
+    ("page", "code"),
+    [
+        pytest.param(path.stem, code, id=f"{path.stem}-{number}")
+        for path in sorted(DOCS.glob("*.md"))
+        for number, code in enumerate(blocks(path, "python"))
+        if path.stem not in TESTED_ELSEWHERE
+    ],
+)
+def test_python_block(page, code, tmp_path, monkeypatch, capsys):
+    class BriefBroker(Broker):
+        """Uses a free port, and stops as soon as it has started."""
+
+        def __init__(self, *arguments, **options):
+            super().__init__(*arguments, **options | {"listen": "127.0.0.1:0"})
+
+        async def serve(self):
+            async with self:
+                assert self.addresses
+
+    monkeypatch.setattr("broker.Broker", BriefBroker)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "passwords").touch()
+    (tmp_path / "rules.acl").write_text(blocks(DOCS / "acl.md", "")[0])
+    names = {"__name__": "__main__"}
+    exec(code.replace(":9883", ":0"), names)
+    if "broker" in names:
+        asyncio.run(names["broker"].serve())
+    assert OUTPUT.get(page, "") in capsys.readouterr().out
+
+
+def test_channels_client(capsys):
+    [code] = blocks(DOCS / "channels.md", "python")
+    with daemon("--listen", "ws://127.0.0.1:0", "--channels", PYBROKER_STORE_PATH=":memory:") as server:
+        exec(code.replace(":8080", f":{server.port()}"), {})
+    assert capsys.readouterr().out == "{'text': 'hello'}\n"
+
+
+def test_getting_started(tmp_path):
+    require_tool("mosquitto_pub", install="mosquitto-clients")
+    page = DOCS / "getting-started.md"
+    _install, start, greet, leave, come_back, add_user, start_secured, log_in = blocks(page, "sh")
+    [settings] = blocks(page, "toml")
+    (tmp_path / "broker.toml").write_text(settings)
+
+    def serve(command):
+        command = command.replace("9883", "0").replace("broker.toml", str(tmp_path / "broker.toml"))
+        return daemon(*shlex.split(command)[1:], "-p", "0", PYBROKER_STORE_PATH=str(tmp_path / "broker.db"))
+
+    def run(script, port=None):
+        script = re.sub(r"mosquitto_\w+", rf"\g<0> -h 127.0.0.1 -p {port}", script)
+        script = script.replace("pybroker", f"{shlex.quote(sys.executable)} -m broker")
+        environment = os.environ | {"PYTHONPATH": str(ROOT)}
+        return subprocess.check_output(
+            ["sh", "-ec", script], input="secret\n", cwd=tmp_path, env=environment, text=True, timeout=60
+        )
+
+    with serve(start) as server:
+        assert run(greet + leave, server.port()) == "greetings/first hello\n"
+        server.process.kill()
+    with serve(start) as server:
+        assert run(come_back, server.port()) == "resize\n"
+    run(add_user)
+    with serve(start_secured) as server:
+        port = server.port()
+        assert run(log_in, port) == "greetings/first hello\n"
+        with pytest.raises(subprocess.CalledProcessError):
+            run(greet, port)

@@ -1,0 +1,70 @@
+"""Build the manual with MkDocs, and check the result."""
+
+import os
+import re
+import subprocess
+import sys
+from html.parser import HTMLParser
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+import pytest
+
+import broker
+from tests.project.test_docs import ROOT
+
+pytestmark = pytest.mark.xdist_group("site")  # build only once
+
+
+class Page(HTMLParser):
+    def __init__(self, path):
+        super().__init__()
+        self.anchors = set()
+        self.references = []
+        self.feed(path.read_text())
+
+    def handle_starttag(self, tag, attributes):
+        for name, value in attributes:
+            if name == "id":
+                self.anchors.add(value)
+            elif name in ("href", "src"):
+                self.references.append((tag, urlsplit(value)))
+
+
+@pytest.fixture(scope="module")
+def pages(tmp_path_factory):
+    site = tmp_path_factory.mktemp("site")
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", site]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return {path: Page(path) for path in site.rglob("*.html") if path.name != "404.html"}
+
+
+def test_links_resolve_and_nothing_loads_from_other_hosts(pages):
+    assert "minimal.py.html" in {path.name for path in pages}
+    for path, page in pages.items():
+        for tag, url in set(page.references):
+            where = f"{path.name}: {url.geturl()}"
+            if url.netloc:
+                assert tag == "a", where
+                continue
+            target = Path(os.path.normpath(path.parent / unquote(url.path))) if url.path else path
+            assert target.is_file(), where
+            assert not url.fragment or url.fragment in pages[target].anchors, where
+
+
+def test_api_reference_has_every_export(pages):
+    anchors = {
+        anchor.replace("broker.errors.", "broker.") for page in pages.values() for anchor in page.anchors
+    }
+    names = set(broker.__all__) - {"__version__"}
+    for kind in (broker.Broker, broker.HookBase, broker.BroadcastQueue):
+        members = (name for name, value in vars(kind).items() if hasattr(value, "__get__"))
+        names |= {f"{kind.__name__}.{name}" for name in members if not name.startswith("_")}
+    assert {f"broker.{name}" for name in names} - anchors == set()
+
+
+def test_readme_lists_every_guide():
+    linked = set(re.findall(r"\]\(docs/([\w-]+)\.md\)", (ROOT / "README.md").read_text()))
+    guides = {path.stem for path in (ROOT / "docs").glob("*.md") if not path.name.startswith("api-")}
+    assert guides - linked == {"index"}
