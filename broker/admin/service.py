@@ -78,7 +78,6 @@ class AdminService(Service):
     def __init__(self, core: Core, broker: Controls) -> None:
         self._core = core
         self._broker = broker
-        self._address = parse_http_address(core.config.http.listen)
         self._pager = Pager(core.clock)
         self._sampler = TrafficSampler(core)
         self._drops = DropHistory(core.clock)
@@ -116,9 +115,12 @@ class AdminService(Service):
         )
 
     async def start(self) -> None:
+        if not self._core.config.http.listen:
+            return
+        address = parse_http_address(self._core.config.http.listen)
         self._ssl_context = load_certificate(self._core.config)
         # The listener treats a connection's whole life as its handshake, so it never hands one over.
-        listener = SocketListener(self._address, self._options, lambda each: each.close(), self._serve)
+        listener = SocketListener(address, self._options, lambda each: each.close(), self._serve)
         try:
             await listener.start()
         except OSError as error:
