@@ -53,7 +53,7 @@ class PendingPublication:
         topic_name = self._message.topic_name
         if self._logs is not None and not self._is_duplicate and not topic_name.startswith("$"):
             try:
-                await self._logs.define(topic_name)
+                await self._streams.define(topic_name)
             except MqttError as refusal:
                 self._refuse(refusal)
 

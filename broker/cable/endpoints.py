@@ -87,7 +87,7 @@ class Endpoints:
             else:
                 await publish(self._hub.streams, parsed, client.info)
         except MqttError as refusal:
-            raise _http_error(refusal) from None
+            raise _http_error(refusal, self._core.config.cluster.enabled) from None
         finally:
             self._core.access.invalidate(client.info)
 
@@ -121,13 +121,13 @@ class Endpoints:
             if not self._keys["api_key"]:  # an ordinary user may see only streams it could subscribe to
                 request = await self._core.subscriptions.authorize(client, request)
         except MqttError as refusal:
-            raise _http_error(refusal) from None
+            raise _http_error(refusal, self._core.config.cluster.enabled) from None
         body = self._hub.presence.describe(request.topic_filter).encode()
         return Response(200, body, [("Content-Type", "application/json")])
 
 
-def _http_error(refusal: MqttError) -> HttpError:
-    if refusal.reason in OUTAGE_REASONS:
+def _http_error(refusal: MqttError, in_cluster: bool) -> HttpError:
+    if refusal.reason in OUTAGE_REASONS or (in_cluster and isinstance(refusal, StoreUnavailable)):
         return HttpError(503, "This node cannot reach its cluster.", detail=str(refusal))
     if isinstance(refusal, StoreUnavailable):
         return HttpError(501, "The store cannot be written.", detail=str(refusal))

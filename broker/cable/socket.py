@@ -139,7 +139,12 @@ class CableSocket(WebSocket):
             self.disconnect("token_expired" if isinstance(refusal, TokenExpired) else "unauthorized", False)
 
     def _time_out(self) -> None:
-        self.disconnect("idle_timeout", False)
+        try:
+            self.hub.check_available()
+        except MqttError as refusal:  # `idle_timeout` would stop the client from trying another node
+            self._refuse(refusal, False)
+        else:
+            self.disconnect("idle_timeout", False)
 
     async def _restore(self, old_sid: str, session: Session) -> None:
         hub = self.hub

@@ -63,6 +63,11 @@ class Streams(TopicSink):
         if core.router.read_permissions is not None:
             core.router.read_permissions.on_change.append(self._disconnect_revoked)
 
+    async def define(self, topic_name: str) -> None:
+        """Start recording a topic. Raise MqttError."""
+        if self.logs is not None:
+            await self.logs.define(topic_name)
+
     async def prepare(self, topic_name: str) -> None:
         """Do the waiting that `open` needs in a cluster. Raise MqttError."""
 
