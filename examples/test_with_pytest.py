@@ -1,49 +1,40 @@
-"""A real broker in your test suite: on a free port, in this process, gone when the test ends.
+"""Test an MQTT application against a real broker. Installing pybroker provides the `mqtt_broker` fixture.
 
 pytest examples/test_with_pytest.py
 """
 
-import asyncio
-import threading
-from collections.abc import Iterator
-from urllib.parse import urlsplit
-
 import paho.mqtt.client as paho
 import pytest
 
-from broker import Broker
 
-
-@pytest.fixture
-def broker_port() -> Iterator[int]:
-    """The port of a broker that runs in a thread of its own."""
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever, daemon=True)
-    thread.start()
-    broker = Broker(listen="tcp://127.0.0.1:0")
-    asyncio.run_coroutine_threadsafe(broker.start(), loop).result(5)
-    yield urlsplit(broker.addresses[0]).port or 0
-    asyncio.run_coroutine_threadsafe(broker.stop(), loop).result(5)
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join(5)
-    loop.close()
-
-
-def test_my_device_says_hello(broker_port: int) -> None:
-    heard: list[bytes] = []
-    done = threading.Event()
-
-    def on_message(client: paho.Client, userdata: object, message: paho.MQTTMessage) -> None:
-        heard.append(message.payload)
-        done.set()
-
-    client = paho.Client(paho.CallbackAPIVersion.VERSION2)
-    client.on_connect = lambda *args: client.subscribe("device/+/hello", qos=1)
-    client.on_subscribe = lambda *args: client.publish("device/7/hello", b"hello", qos=1)
-    client.on_message = on_message
-    client.connect("127.0.0.1", broker_port)
+@pytest.fixture(autouse=True)
+def lamp(mqtt_broker):
+    """The application under test: a lamp that confirms each command."""
+    client = paho.Client(paho.CallbackAPIVersion.VERSION2, "lamp")
+    client.will_set("lamp/state", "offline")
+    client.reconnect_delay_set(0.05, 0.05)
+    client.on_connect = lambda *_: client.subscribe("lamp/set")
+    client.on_message = lambda _, __, message: client.publish("lamp/state", message.payload)
+    client.connect(mqtt_broker.host, mqtt_broker.port, keepalive=60)
     client.loop_start()
-    assert done.wait(5)
+    mqtt_broker.wait_for_subscription("lamp/set")
+    yield
     client.disconnect()
     client.loop_stop()
-    assert heard == [b"hello"]
+
+
+def test_lamp_confirms_a_command(mqtt_broker):
+    mqtt_broker.publish("lamp/set", "on")
+    mqtt_broker.expect("lamp/state", payload="on")
+
+
+def test_lamp_subscribes_again_after_a_restart(mqtt_broker):
+    mqtt_broker.restart()
+    mqtt_broker.wait_for_subscription("lamp/set")
+    mqtt_broker.publish("lamp/set", "off")
+    mqtt_broker.expect("lamp/state", payload="off")
+
+
+def test_silent_lamp_is_reported_offline(mqtt_broker):
+    mqtt_broker.clock.advance(90)  # 1.5 times the keep-alive interval
+    mqtt_broker.expect("lamp/state", payload="offline")

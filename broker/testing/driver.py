@@ -1,0 +1,234 @@
+"""Operates a Broker for a test. This runs in the broker's thread, and uses its internals."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+from broker.broker import Broker
+from broker.config import Config
+from broker.core.source import PROGRAM
+from broker.errors import BrokerError, MqttError, ServerShuttingDown, StreamEnded
+from broker.hook.base import ClientInfo, HookBase
+from broker.mqtt.client import Client
+from broker.mqtt.handlers.deadlines import keep_alive_deadline
+from broker.packet.message import Message
+from broker.testing.calls import Unmet
+from broker.testing.faults import Fault, FaultInjector
+from broker.testing.history import MAX_SHOWN_LINES, History, shorten
+from broker.testing.settings import choose_ports
+from broker.topic.match import match
+from broker.topic.name import has_wildcard, split_share
+
+CLOCK_START = 1_000_000.0  # a whole number, because the broker rounds the time of a client's last packet up
+SETTLE_TIMEOUT_SECONDS = 1.0  # reached only if a hook keeps waiting or a client keeps sending
+SETTLE_POLL_SECONDS = 0.001
+ITERATIONS_TO_READ = 3  # for the loop to poll its sockets, read them and start the handlers
+
+
+class Driver:
+    """Owns the Broker, its clock and the faults, from one `MqttBroker.start` to the next `stop`."""
+
+    broker: Broker
+
+    def __init__(self, config: Config, hooks: Sequence[HookBase], real_time: bool) -> None:
+        self.config = config
+        self.history = History()
+        self.injector = FaultInjector()
+        self._hooks = [*hooks, self.history, self.injector]
+        self._real_time = real_time
+        self._advanced = 0.0
+        self._started_at = time.monotonic()
+        self._started_at_wall = time.time()
+        self._reservations = ExitStack()
+        self._outages: set[Fault] = set()
+
+    # ---- starting and stopping
+
+    async def open(self) -> None:
+        with ExitStack() as reservations:
+            self.config = await choose_ports(self.config, reservations)
+            self._create_broker()
+            await self.broker.start()
+            self._reservations = reservations.pop_all()
+
+    async def close(self) -> None:
+        with self._reservations:
+            await self._stop_broker()
+
+    def _create_broker(self) -> None:
+        self.broker = Broker(self.config, hooks=self._hooks, clock=self._monotonic, wall=self.wall)
+        self.injector.install(self.broker._mqtt_server._context)
+
+    async def _stop_broker(self) -> None:
+        """Cut the connections first: a graceful stop would wait for clients that do not read."""
+        server = self.broker._mqtt_server
+        await self._read_sockets()
+        server.accepting = False
+        for client in server:
+            _abort(client, ServerShuttingDown("the broker was stopped by the test"))
+        self.injector.release_all()
+        await self.broker.stop()
+
+    async def _start_again(self, keep_state: bool) -> None:
+        if self.broker._core.journal.has_store or not keep_state:
+            self._create_broker()
+        await self.broker.start()
+        self.history.note("the broker restarted")
+        await self.broker.sweep()
+
+    def _check_online(self) -> None:
+        if self._outages:
+            raise BrokerError("the test broker is offline; end the offline() fault first")
+
+    # ---- faults
+
+    async def restart(self, keep_state: bool) -> None:
+        self._check_online()
+        if self.broker._core.journal.has_store and not keep_state:
+            raise ValueError("keep_state=False cannot be used with store.path, which keeps the state")
+        await self._stop_broker()
+        await self._start_again(keep_state)
+
+    async def go_offline(self, fault: Fault) -> None:
+        self._outages.add(fault)
+        self.history.note("the broker went offline")
+        await self._stop_broker()
+
+    async def refuse(self, fault: Fault, client_id: str | None, reason: int) -> None:
+        self.injector.refusals[fault] = (client_id, reason)
+
+    async def withhold(self, fault: Fault, client_id: str | None) -> None:
+        self.injector.withholding[fault] = client_id
+        self.history.note("the test began to withhold acknowledgements")
+
+    async def end_fault(self, fault: Fault) -> None:
+        self.injector.remove(fault)
+        if fault in self._outages:
+            self._outages.remove(fault)
+            if not self._outages:
+                await self._start_again(keep_state=True)
+
+    async def begin_test(self) -> None:
+        for fault in [*self.injector.refusals, *self.injector.withholding, *self._outages]:
+            await self.end_fault(fault)
+        await self.clear()
+
+    async def drop(self, client_id: str | None, reason: int | None) -> None:
+        await self.settle()
+        clients = self._connected(client_id)
+        if not clients:
+            raise self.failure(f"Cannot drop the connection: no {describe_client(client_id)} is connected.")
+        for client in clients:
+            if reason is None:
+                _abort(client, StreamEnded("dropped by the test"))
+            else:
+                client.end(MqttError("disconnected by the test", reason))
+        await self.settle()
+
+    # ---- the clock
+
+    def elapsed(self) -> float:
+        return self._advanced + (time.monotonic() - self._started_at if self._real_time else 0.0)
+
+    def wall(self) -> float:
+        return self._started_at_wall + self.elapsed()
+
+    def _monotonic(self) -> float:
+        return CLOCK_START + self.elapsed()
+
+    async def advance(self, seconds: float, keep_connected: bool) -> None:
+        """Stop at each deadline on the way, because one can start another, such as a will's delay."""
+        await self.settle()
+        self.history.note(f"the clock advanced by {seconds:g} s")
+        target = self._advanced + seconds
+        while not self._outages:
+            now = self._monotonic()
+            steps = [deadline - now for deadline in self._deadlines(keep_connected) if deadline > now]
+            self._advanced = min(target, self._advanced + min(steps, default=seconds))
+            if keep_connected:
+                for client in self._connected(None):
+                    if not client.handler_running:
+                        client.record_activity()
+            await self.broker.sweep()
+            await self.settle()
+            if self._advanced >= target:
+                return
+        self._advanced = target
+
+    def _deadlines(self, keep_connected: bool) -> list[float]:
+        deadlines = [] if keep_connected else [keep_alive_deadline(each) for each in self._connected(None)]
+        for session in self.broker._core.sessions:
+            deadlines += [session.will_due, session.expires_at]
+        return deadlines
+
+    # ---- messages and clients
+
+    async def settle(self) -> None:
+        """Handle the packets that have arrived, and finish with closed connections and their wills."""
+        server = self.broker._mqtt_server
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + SETTLE_TIMEOUT_SECONDS
+        await self._read_sockets()
+        while loop.time() < deadline and (server.tasks() or any(client.is_closing for client in server)):
+            await asyncio.sleep(SETTLE_POLL_SECONDS)
+
+    async def _read_sockets(self) -> None:
+        for _ in range(ITERATIONS_TO_READ):
+            await asyncio.sleep(0)
+
+    async def clear(self) -> None:
+        await self.settle()
+        self.history.clear()
+
+    async def publish(self, message: Message) -> None:
+        self._check_online()
+        self.history.from_test.add(id(message))
+        try:
+            receipt = await self.broker._core.publishing.publish(PROGRAM, message)
+        finally:
+            self.history.from_test.remove(id(message))
+        outcome = "" if receipt.matched else ", which had no subscriber"
+        self.history.note(
+            f"the test published {shorten(message.payload)} to {shorten(message.topic_name)}{outcome}"
+        )
+
+    def _connected(self, client_id: str | None) -> list[Client]:
+        clients = self.broker.clients.values()
+        return [each for each in clients if client_id in (None, each.client_id) and not each.is_closing]
+
+    def find_client(self, client_id: str | None, topic: str | None = None) -> ClientInfo | None:
+        """Return a connected client. With *topic*, it must have a subscription for that name or filter."""
+        for client in self._connected(client_id):
+            if topic is None or any(_covers(each, topic) for each in _filters(client)):
+                return client.info
+        return None
+
+    def failure(self, *lines: str) -> Unmet:
+        """Return an error with *lines*, followed by the history and the connected clients."""
+        clients = [
+            f"  {shorten(client.client_id)}, subscribed to {shorten(_filters(client))}"
+            for client in self._connected(None)
+        ]
+        heading = f"Connected clients ({len(clients)}):" if clients else "No client is connected."
+        return Unmet("\n".join([*lines, self.history.report(), heading, *clients[:MAX_SHOWN_LINES]]))
+
+
+def describe_client(client_id: str | None) -> str:
+    return "client" if client_id is None else f"client with the ID {shorten(client_id)}"
+
+
+def _abort(client: Client, cause: MqttError) -> None:
+    client.abort(cause)
+    client.cancel()
+
+
+def _filters(client: Client) -> list[str]:
+    return [] if client.session is None else list(client.session.subscriptions)
+
+
+def _covers(topic_filter: str, topic: str) -> bool:
+    plain_filter = split_share(topic_filter)[1]
+    return topic in (topic_filter, plain_filter) or (not has_wildcard(topic) and match(plain_filter, topic))

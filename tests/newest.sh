@@ -1,0 +1,24 @@
+#!/usr/bin/env bash
+# Runs the short tests of the core and of broker.testing on the newest CPython that conda-forge has.
+# Arguments are passed to pytest.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+prefix=$PWD/build/newest
+
+if ! command -v micromamba >/dev/null; then
+    echo "Cannot test on the newest Python: install micromamba from conda-forge." >&2
+    case ${CI:-} in
+    [Tt]rue | TRUE | 1) exit 1 ;;
+    *) exit 0 ;;
+    esac
+fi
+
+# A new environment picks up new releases; the downloads are cached. python-gil excludes free-threaded builds.
+rm -rf "$prefix"
+micromamba create -qy -p "$prefix" --override-channels -c conda-forge python python-gil pip
+"$prefix/bin/python" -m pip install --quiet --disable-pip-version-check --root-user-action ignore --no-compile \
+    -c constraints.txt --editable '.[auth]' \
+    aiomqtt hypothesis paho-mqtt pytest pytest-asyncio pytest-timeout pytest-xdist trustme
+"$prefix/bin/python" --version
+exec "$prefix/bin/python" -m pytest \
+    tests/{kit,config,conformance,core,embedding,gateway,hook,mqtt,packet,session,store,topic,transport} "$@"
