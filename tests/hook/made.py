@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ def hook(**methods: Any) -> HookBase:
 
 
 def _without_self(method: Any) -> Any:
-    if asyncio.iscoroutinefunction(method):
+    if inspect.iscoroutinefunction(method):
 
         async def waits(self: HookBase, *args: Any) -> Any:
             return await method(*args)

@@ -124,7 +124,8 @@ async def test_small_packets_leave_at_once_and_unsent_bytes_are_bounded() -> Non
                 descriptor = made._transport.get_extra_info("socket").fileno()
             with socket.socket(fileno=os.dup(descriptor)) as its:
                 assert its.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
-                assert its.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) == UNSENT
+                option = getattr(socket, "TCP_NOTSENT_LOWAT", 25)  # conda's Python lacks the constant
+                assert its.getsockopt(socket.IPPROTO_TCP, option) == UNSENT
 
 
 @run

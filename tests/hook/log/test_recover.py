@@ -216,7 +216,7 @@ def test_power_loss_takes_nothing_that_was_synced(tmp_path: Path, seed: int) -> 
             until(lambda wanted=offset: made.synced > wanted)
     synced = made.synced
     safe = dict(disk.synced)
-    shutil.copytree(root, copy)
+    until(lambda: copy_between_renames(root, copy))
     made.stop(AT)
     assert made.join(10)
     for path in open_folder(copy, "messages").iterdir():
@@ -227,6 +227,17 @@ def test_power_loss_takes_nothing_that_was_synced(tmp_path: Path, seed: int) -> 
     assert len(found) >= synced
     topics = [line["t"] for line in read_log(copy, "messages")]
     assert sorted(topics, key=lambda topic: int(topic[2:])) == [f"t/{n}" for n in range(len(found))]
+
+
+def copy_between_renames(root: Path, copy: Path) -> bool:
+    """Copy a live log. Return False if a segment moved meanwhile, because the copy may then lack it."""
+    shutil.rmtree(copy, ignore_errors=True)
+    before = set(root.rglob("*"))
+    try:
+        shutil.copytree(root, copy)
+    except shutil.Error:
+        return False
+    return set(root.rglob("*")) == before
 
 
 def lose(path: Path, safe: int, rng: random.Random) -> None:
