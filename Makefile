@@ -26,7 +26,7 @@ RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group bui
 	--no-annotate --no-emit-package pybroker
 # Empty if ARGS names another command, which may not take --http.
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
-FULL := check test-matrix test-long test-compiled test-readable test-lowest
+FULL := check test-matrix test-long test-compiled test-readable test-lowest test-newest
 
 .PHONY: run test test-full $(FULL) test-env compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
@@ -67,6 +67,9 @@ test-lowest: test-env $(BIN)/uv
 	$(RESOLVE) --python $(LOWEST)/bin/python -c $(LOWEST)/bounds.txt -o $(LOWEST)/constraints.txt
 	$(call pinned,$(LOWEST)/constraints.txt) $(LOWEST)/bin/python $(PIP) install --editable '.[test]'
 	$(LOWEST)/bin/python $(PYTEST)
+
+test-newest: test-env
+	$(PINNED) tests/newest.sh $(PYTEST_ARGS)
 
 # System packages come first: they include the venv module.
 test-env:

@@ -13,9 +13,9 @@ if ! command -v micromamba >/dev/null; then
     esac
 fi
 
-# A new environment picks up new releases; the downloads are cached. python-gil excludes free-threaded builds.
+# A new environment picks up new releases; the downloads are cached.
 rm -rf "$prefix"
-micromamba create -qy -p "$prefix" --override-channels -c conda-forge python python-gil pip
+micromamba create -qy -p "$prefix" --override-channels -c conda-forge python pip
 "$prefix/bin/python" -m pip install --quiet --disable-pip-version-check --root-user-action ignore --no-compile \
     -c constraints.txt --editable '.[auth]' \
     aiomqtt hypothesis paho-mqtt pytest pytest-asyncio pytest-timeout pytest-xdist trustme

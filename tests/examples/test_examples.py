@@ -259,6 +259,8 @@ def test_in_your_pytest() -> None:
         "-q",
         "-p",
         "no:cacheprovider",
+        "-p",
+        "pytest_pybroker",
         EXAMPLES / "test_with_pytest.py",
     ]
     output = subprocess.run(command, capture_output=True, text=True, timeout=60)
