@@ -141,7 +141,7 @@ def test_what_is_of_another_shape_is_left_alone_and_logged_once(caplog: pytest.L
         assert answer(dedup, "acme") == "routed"
     dedup.on_accepted(ADA, Message("t", properties={"user_property": [("other", "q/0:1:2")]}))
     assert (dedup.ignored, dedup.routed, len(dedup)) == (2, 0, 0)
-    assert caplog.text.count("'acme' of 'a' is no producer") == 1
+    assert caplog.text.count("ignoring producer 'acme' of 'a'") == 1
 
 
 def test_the_oldest_is_forgotten_and_counted(caplog: pytest.LogCaptureFixture) -> None:
