@@ -26,6 +26,8 @@ from broker.topic.tree import SubscriptionTree
 REPORT_INTERVAL_SECONDS = 0.1
 REPORT_LIFETIME_SECONDS = 3.0
 LAG_DELAY_SECONDS = 0.2
+SLOWED_ENTRIES_PER_SECOND = 500
+SLOWED_BYTES_PER_SECOND = 1 << 20
 MAX_REPORTED_FILTER_CHARACTERS = 4096  # a subscriber with more slows all publishers
 
 
@@ -158,8 +160,10 @@ class Congestion:
     def _on_lag(self, node_id: str, data: bytes) -> None:
         self._delay_until = monotonic() + LAG_DELAY_SECONDS
 
-    async def wait_for_lagging_nodes(self) -> None:
+    async def wait_for_lagging_nodes(self, entries: int, size: int) -> None:
         """Delay one append. Appends never stop, because the lagging node may be waiting for one."""
         delay = self._delay_until - monotonic()
         if delay > 0:
-            await asyncio.sleep(delay)
+            await asyncio.sleep(
+                min(delay, entries / SLOWED_ENTRIES_PER_SECOND + size / SLOWED_BYTES_PER_SECOND)
+            )

@@ -113,7 +113,7 @@ class ClusterLog:
         return [batch.sequence << INDEX_BITS | index for batch, index in places]
 
     async def _append(self, batch: Batch) -> None:
-        await self._congestion.wait_for_lagging_nodes()
+        await self._congestion.wait_for_lagging_nodes(len(batch.entries), batch.size)
         started_at = monotonic()
         routed = self.follower.sequence
         stream = self._stream

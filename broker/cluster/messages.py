@@ -63,7 +63,8 @@ class Forwarder:
             size += len(encode_properties(message))
         if size + MAX_NAMES_BYTES > self._nats.max_bytes:
             names = message.topic_name + message.client_id
-            self._nats.check_size(size + len(names.encode()) + FRAMING_BYTES)
+            size += len(names.encode()) + self._groups.addressee_bytes(message.topic_name)
+            self._nats.check_size(size + FRAMING_BYTES)
         outbox = self._log.outbox if message.qos else self.live
         if outbox.room is not None and not self._core.budget.has_room(size):
             raise self._core.budget.limit_error()
@@ -84,7 +85,7 @@ class Forwarder:
         members = self._groups.choose(message) if self._groups.members else ()
         entry = self._codec.encode(message, DIRECT, members)
         if len(entry) + FRAMING_BYTES // 2 > self._nats.max_bytes:
-            if not message.qos:
+            if append_id or not message.qos:  # no negative acknowledgement reports it
                 self._core.dropped(message.client_id, message, "store_failed")
             return _failed(self._nats.size_error(len(entry)))
         if not message.qos and not append_id:

@@ -196,8 +196,8 @@ async def test_on_session_counts_every_message_of_a_run():
         assert events[-1] == ("s", "resumed", 100)
 
 
-def test_only_the_core_routes_messages_and_changes_the_tree():
+def test_no_front_end_routes_messages_or_changes_the_tree():
     package = Path(__file__).parents[2] / "broker"
     call = re.compile(r"router\.route\b|hooks\.(on|notify)_taken\b|tree\.(un)?subscribe")
     callers = {path.parent.name for path in package.rglob("*.py") if call.search(path.read_text("utf-8"))}
-    assert callers == {"core"}
+    assert callers == {"core", "cluster"}  # a node routes what the pipelines of all nodes have taken
