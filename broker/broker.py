@@ -72,8 +72,20 @@ class Broker:
     The broker runs in the event loop that started it, and calls from other threads are forwarded there.
     Several brokers can share a loop.
 
-    *config* is a Config or the path of a TOML file. *listen* and *store* override its addresses and its
-    store file. Tests can replace *clock* (monotonic seconds) and *wall* (seconds since 1970).
+    Args:
+        config: A Config or the path of a TOML file. Environment variables are not read.
+        hooks: One hook or several. They run before the hooks named in *config*.
+        listen: One address or several. Overrides *config*.
+        store: The SQLite file for sessions and messages. Overrides *config*.
+        clock: Returns monotonic seconds. Tests can replace it.
+        wall: Returns Unix time. Tests can replace it.
+
+    Attributes:
+        config (Config): The effective settings.
+        queues (Queues): Durable queues.
+        streams (Streams): Replayable streams.
+        broadcast (broker.broadcast.BroadcastQueue): The broadcast queue.
+        cable (CableApi): Action Cable.
     """
 
     def __init__(
@@ -92,7 +104,7 @@ class Broker:
         self.config = config
         self._core = build_core(config, make_hooks(hooks, config), clock, wall)
         self._admin = None
-        if config.http.listen:
+        if config.http.listen or config.cluster.enabled:
             from broker.admin.service import AdminService  # only brokers that use it pay for the import
 
             self._admin = AdminService(self._core, self)
@@ -352,7 +364,8 @@ class Broker:
         """Publish as the program itself: no hook is asked for permission, and `$` topics are allowed.
 
         Return 0x00, or 0x10 if no subscription matched. The message is then in every matching session, and
-        at QoS 1 and 2 it is as durable as the store promises.
+        at QoS 1 and 2 it is as durable as the store promises. A string *payload* is encoded as UTF-8.
+        *properties* are MQTT 5 properties by name, such as `{"content_type": "text/plain"}`.
 
         Raise TopicNameInvalid, ProtocolError for an invalid QoS or property, QuotaExceeded if there is no
         room for the message, StoreUnavailable if it cannot be stored, and BrokerError if the broker has a
@@ -463,4 +476,5 @@ class Broker:
         async with self._core.turns.lock(client_id):
             if not session.connected:
                 await maybe_await(end_session(self._core, session))
+        await self._core.journal.drain(self.config.capacity.grace_time)
         return True

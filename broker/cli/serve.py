@@ -19,6 +19,7 @@ import logging
 import os
 import signal
 from collections.abc import Callable
+from functools import partial
 
 from broker import Broker, Config, system
 from broker.cli import systemd
@@ -32,6 +33,7 @@ from broker.cli.banner import (
 )
 from broker.cli.options import add_config_options, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
+from broker.transport.loop import new_event_loop
 
 log = logging.getLogger("broker")
 
@@ -59,10 +61,10 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def loop_factory(config: Config) -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return uvloop's factory if it is configured, or None for the default loop. Raises ConfigError."""
+def loop_factory(config: Config) -> Callable[[], asyncio.AbstractEventLoop]:
+    """Return uvloop's factory if it is configured, or else that of the daemon's loop. Raises ConfigError."""
     if not config.uvloop:
-        return None
+        return partial(new_event_loop, config.capacity.wakeup_interval)
     try:
         import uvloop
     except ImportError:

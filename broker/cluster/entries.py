@@ -57,7 +57,6 @@ class Codec:
         self._blocks = PropertyBlocks(strict=False)
 
     def encode(self, message: Message, flags: int = 0, members: tuple[Addressee, ...] = ()) -> bytes:
-        """Return an entry. Without DIRECT in *flags* and without *members*, no node routes it."""
         topic = message.topic_name.encode()
         client_id = message.client_id.encode()
         properties = encode_properties(message) if message.properties else b""
@@ -77,10 +76,7 @@ class Codec:
     def decode_batch(
         self, data: bytes, sequence: int = 0, is_wanted: Callable[[str], bool] | None = None
     ) -> Iterator[tuple[int, Message, bool, tuple[Addressee, ...]]]:
-        """Yield the fields of each Entry, except those with no members and an unwanted topic.
-
-        With a *sequence*, the `record` of each message is its position.
-        """
+        """Yield the fields of each Entry, except those with no members and an unwanted topic."""
         if not data.startswith(BATCH_VERSION):
             raise ClusterError("a batch of messages in NATS has an unknown format; upgrade this node")
         position = (sequence << INDEX_BITS) - 1
@@ -107,8 +103,6 @@ class Codec:
                 NO_PROPERTIES,
                 data[id_start:id_end].decode(),
             )
-            if sequence:
-                message.record = position
             if properties_size:
                 message.block = self._blocks[data[id_end : id_end + properties_size]]
                 message.properties = copied(message.block)

@@ -97,7 +97,6 @@ class Groups:
         self._tree: SubscriptionTree[Any] = SubscriptionTree()
         self._local = {key: each for key, each in self._local.items() if _kind(each.subscriber) == "program"}
         self._changed: set[Key] = set()
-        self._released: set[str] = set()  # ClientIDs, until the next loop iteration
         # Former members, whose messages this node passes on until the future is done.
         self._leaving: dict[Key, asyncio.Future[None]] = {}
         self._next_sync: asyncio.Future[None] | None = None  # for the changes in `_changed`
@@ -121,7 +120,6 @@ class Groups:
     def join(self, subscriber: Subscriber, subscription: Subscription) -> None:
         key = self._key(subscriber, subscription.topic_filter)
         self._local[key] = subscription
-        self._released.discard(subscriber.client_id)
         if self._is_started:
             if key not in self.members:  # `Broker.subscribe` takes effect on this node at once
                 self._add_member(key, self._state_of(subscription), 0)
@@ -133,11 +131,8 @@ class Groups:
             self._leaving[key] = self._write_and_sync(key)
 
     def release(self, session: Session) -> None:
-        """Let a session move to another node with its memberships and messages. Remove it right after."""
         for topic_filter in session.subscriptions:
             self._local.pop((topic_filter, session.client_id), None)
-        self._released.add(session.client_id)
-        asyncio.get_running_loop().call_soon(self._released.discard, session.client_id)
 
     def leave_all(self) -> None:
         """End the memberships that cannot outlast this process."""
@@ -322,7 +317,7 @@ class Groups:
                 self._core.dropped(member_id, message, "no_shared_member")
 
     def pass_on(self, client_id: str, shared_filter: str, message: Message) -> bool:
-        if client_id in self._released or not self._is_started:
+        if not self._is_started:
             return True  # the session's next owner has the message
         return self._append_for_other((shared_filter, client_id), message, MemberReadiness.CONGESTED)
 

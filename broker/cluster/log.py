@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from time import monotonic
 
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Stored
-from broker.cluster.entries import BATCH_VERSION, INDEX_BITS, Addressee, Codec, Entry, end_of
+from broker.cluster.entries import INDEX_BITS, Addressee, Codec, Entry, end_of
 from broker.cluster.errors import ClusterError
 from broker.cluster.follower import Follower
 from broker.cluster.outbox import Batch, Outbox
@@ -24,7 +24,6 @@ TIME_SLICE_SECONDS = 0.01
 POLL_SECONDS = 1.0
 MAX_LAG_SECONDS = 0.5  # a node that takes longer to catch up asks the others to wait
 MAX_UNPAUSED_REPLAY_ROUNDS = 3
-PARALLEL_READS = 8
 
 
 class ClusterLog:
@@ -75,14 +74,6 @@ class ClusterLog:
         if position > self.applied:
             await self.catch_up()  # NATS may have lost the position in a power failure, so do not wait for it
 
-    @property
-    def old_before(self) -> int:
-        """The position below which entries are in the older half of a nearly full log, or 0."""
-        first, last, size = self.follower.bounds
-        if 4 * size < 3 * self._core.config.cluster.log_bytes:
-            return 0
-        return (first + last + 1) // 2 << INDEX_BITS
-
     # ---- writing
 
     def add(self, entry: bytes, append_id: str = "") -> Batch:
@@ -96,34 +87,18 @@ class ClusterLog:
         """Wait until the entries that were added before this call are stored."""
         await self.outbox.flush()
 
-    async def store(self, messages: Sequence[Message]) -> list[int]:
-        """Append messages that no node routes, and return their positions."""
-        self._lease.check(self._lease.node_id)
-        places = []
-        for message in messages:
-            entry = self._codec.encode(message)
-            self._stream.nats.check_size(len(BATCH_VERSION) + len(entry))
-            batch = self.outbox.add(entry)
-            places.append((batch, len(batch.entries) - 1))
-            if self.outbox.room is not None:
-                await asyncio.shield(self.outbox.room)
-                self._lease.check(self._lease.node_id)
-        if places:
-            await asyncio.shield(places[-1][0].sent)
-        return [batch.sequence << INDEX_BITS | index for batch, index in places]
-
     async def _append(self, batch: Batch) -> None:
         await self._congestion.wait_for_lagging_nodes(len(batch.entries), batch.size)
         started_at = monotonic()
         routed = self.follower.sequence
         stream = self._stream
-        batch.sequence = await stream.append(stream.subjects, batch.encode(), append_id=batch.append_id)
-        if batch.sequence <= routed and not batch.append_id:
+        sequence = await stream.append(stream.subjects, batch.encode(), append_id=batch.append_id)
+        if sequence <= routed and not batch.append_id:
             raise ClusterError(f"NATS has lost the end of stream {stream.name}")
         self.appends += 1
         self.append_seconds += (monotonic() - started_at - self.append_seconds) / min(self.appends, 16)
         if batch.hold is not None and batch.hold.acknowledgement is not None:
-            self.follower.notify_at(batch.sequence, batch.hold.acknowledgement)
+            self.follower.notify_at(sequence, batch.hold.acknowledgement)
 
     # ---- routing
 
@@ -162,25 +137,6 @@ class ClusterLog:
 
     # ---- reading again
 
-    async def fetch(self, positions: Iterable[int]) -> dict[int, Message]:
-        """Return the messages at these positions, except those that have left the log."""
-        wanted = set(positions)
-        sequences = sorted({position >> INDEX_BITS for position in wanted})
-        subject = self._stream.subjects
-        found = {}
-
-        def collect(stored: Stored | None) -> None:
-            if stored is not None:
-                for position, message, _, _ in self._codec.decode_batch(stored.data, stored.sequence):
-                    if position in wanted:
-                        found[position] = message
-
-        for start in range(0, len(sequences), PARALLEL_READS):
-            reads = (self._stream.next(subject, each) for each in sequences[start : start + PARALLEL_READS])
-            for stored in await asyncio.gather(*reads):
-                collect(stored)
-        return found
-
     async def replay(self, after: int, visit: Callable[[Entry], None]) -> bool:
         """Visit the routed entries after a position. Return False if some have left the log.
 
@@ -206,7 +162,7 @@ class ClusterLog:
         async for stored in self._stream.read(self._stream.subjects, first, last):
             missing -= 1
             for entry in map(Entry._make, self._codec.decode_batch(stored.data, stored.sequence)):
-                if after < entry.position <= end and (entry.is_direct or entry.members):
+                if after < entry.position <= end:
                     visit(entry)
                 if monotonic() > yield_at:
                     await asyncio.sleep(0)

@@ -286,6 +286,9 @@ class Node(ClusterNode):
         await asyncio.gather(*(ask(node_id) for node_id in self.members.live() if node_id != self.id))
         return answers
 
+    async def catch_up(self) -> None:
+        await self.shared.catch_up()
+
     async def sync(self) -> None:
         """Wait until each live node has seen the shared records so far and stored its earlier batches."""
         own_id = self.id

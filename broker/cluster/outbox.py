@@ -23,7 +23,6 @@ class Batch:
         self.entries: list[bytes] = []
         self.size = 0
         self.append_id = append_id
-        self.sequence = 0  # in the log, once it is stored
         self.retained: asyncio.Future[None] | None = None  # the batch waits for its retained messages
         self.sent: asyncio.Future[None] = lease.future()
         self.hold: Hold | None = None  # what its publishers wait for

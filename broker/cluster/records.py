@@ -78,7 +78,7 @@ class Records:
             end = (await self._stream.bounds()).last
             await asyncio.sleep(TOMBSTONE_SECONDS)
             if is_responsible():
-                async for stored in self._stream.read(self._stream.subjects, start, end):
+                async for stored in self._stream.read(self._stream.subject("*.*"), start, end):
                     if not _decode(stored).value:
                         await self._stream.purge(stored.subject, stored.sequence + 1)
                 start = end + 1

@@ -63,8 +63,8 @@ class Cluster(Section):
     replicas: Annotated[int, Between(1, 5)] = 1
     """Number of NATS servers that keep a copy of each stream. Must be the same on all nodes."""
     log_bytes: Annotated[int, Between(MIB), BYTES] = 1024 * MIB
-    """Size of the log of QoS 1 and 2 messages. Allow twice what all sessions queue, plus a minute of
-    traffic. Must be the same on all nodes."""
+    """Size of the log of QoS 1 and 2 messages. It must hold several minutes of traffic, from which the
+    sessions of a dead node are rebuilt. Must be the same on all nodes."""
     lease: Annotated[float, Between(1, 120), SECONDS] = 15.0
     """Time after which a silent node counts as dead. With replicas, at least 15 s to outlast an election."""
     checkpoint_interval: Timeout = 1.0

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import zlib
 from dataclasses import dataclass, field
 from functools import cache
 from operator import attrgetter
@@ -125,13 +126,18 @@ class Config(Section):
         """`cluster.name`, or else the host name and the first port."""
         if self.cluster.name:
             return self.cluster.name
-        host = re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())[:58]
+        host = re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())
+        if len(host) > 58:  # generated names often differ only at the end
+            host = f"{host[:49]}-{zlib.crc32(host.encode()):08x}"
         ports = (parse_address(address).port for address in self.addresses)
         return next((f"{host}-{port}" for port in ports if port), host)
 
     def validate(self) -> None:
         if self.cluster.enabled and self.store.path not in ("", IN_MEMORY):
             raise BadSetting("store.path", self.store.path, 'empty when cluster.engine is "nats"')
+        if self.cluster.enabled and self.bridges:
+            allowed = "empty on a cluster node; run bridges in a separate broker that also bridges to a node"
+            raise BadSetting("bridges", [bridge.name for bridge in self.bridges], allowed)
         for each in self.listener_settings:
             if each.encrypted and not each.tls.certificate:
                 key, value = (

@@ -39,6 +39,9 @@ class GroupDirectory(Protocol):
 
     def leave(self, subscriber: Subscriber, shared_filter: str) -> None: ...
 
+    def release(self, session: Session) -> None:
+        """Let a session move to another node with its memberships."""
+
     def pass_on(self, client_id: str, shared_filter: str, message: Message) -> bool:
         """Give the message to a member other than *client_id*. Return False if none can take it."""
 
@@ -70,6 +73,14 @@ class ClusterNode(Service, ABC):
     @abstractmethod
     def on_command(self, name: str, handler: CommandHandler) -> None:
         """Answer the requests called *name*. Each runs in a task of its own."""
+
+    @abstractmethod
+    async def catch_up(self) -> None:
+        """Wait until this node's copy of the shared state has every change stored so far."""
+
+    @abstractmethod
+    async def ask(self, node_id: str, name: str, data: bytes = b"", timeout: float = 1.0) -> bytes:
+        """Send a request to one node and return the answer. Raise BrokerError if there is none."""
 
     @abstractmethod
     async def ask_all(self, name: str, data: bytes = b"", timeout: float = 1.0) -> dict[str, bytes]:

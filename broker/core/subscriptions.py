@@ -244,6 +244,17 @@ class Subscriptions:
         unfinished = [*session.pop_unacknowledged_shared(), *session.pop_queued_shared()]
         self._router.redistribute_shared(session, unfinished)
 
+    def forget_session(self, session: Session) -> None:
+        """Stop routing to a session that continues on another node. It stays in its groups and queues."""
+        if self._router.directory is not None:
+            self._router.directory.release(session)
+        for topic_filter in session.subscriptions:
+            self._tree.unsubscribe(session, topic_filter)
+
+    def is_routed(self, subscriber: Subscriber, subscription: Subscription) -> bool:
+        """Return False if a provider serves the subscription instead of the router."""
+        return not _is_exclusive(self._providers_for(subscription.topic_filter, subscriber))
+
     def _unlink(self, subscriber: Subscriber, topic_filter: str) -> bool:
         providers = self._providers_for(topic_filter, subscriber)
         if not self._tree.unsubscribe(subscriber, topic_filter) and not _is_exclusive(providers):
