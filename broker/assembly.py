@@ -76,6 +76,7 @@ def build_services(core: MqttState) -> list[Service]:
         queues,
         BroadcastService(core, Queues(queues)),
         *_bridge_services(core, queues),
+        *_session_services(core, node),
         mqtt_server,
         *([CableService(core, queues.logs)] if core.config.cable.enabled else []),
         *([ChannelService(core)] if core.config.channels.enabled else []),
@@ -91,6 +92,14 @@ def _cluster_node(core: MqttState) -> Node | None:
     from broker.cluster.node import Node  # needs an optional package
 
     return Node(core)
+
+
+def _session_services(core: MqttState, node: Node | None) -> list[Service]:
+    if node is None:
+        return []
+    from broker.cluster.sessions import ClusterSessions
+
+    return [ClusterSessions(core, node)]
 
 
 def _bridge_services(core: Core, queues: QueueService) -> list[Service]:

@@ -42,6 +42,7 @@ def drop_explanations(config: Config) -> dict[str, str]:
         "hook_failed": "an on_publish_deliver hook failed",
         "store_failed": "the message could not be written to disk (store.path, message_log.path)",
         "no_shared_member": f"no member of the shared subscription could take the message ({queue})",
+        "log_trimmed": "messages left the cluster's log before this node read them (cluster.log_bytes)",
         "bridge_offline": "QoS 0 messages are not queued while the bridge is down",
         "bridge_full": "the bridge's backlog is full (bridges.maximum_bytes)",
         "bridge_refused": "the remote broker does not accept it",

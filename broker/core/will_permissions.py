@@ -19,6 +19,8 @@ REFUSED = b"0"
 def save_will_permission(core: Core, session: Session) -> None:
     """Store the hooks' current answer about the session's will, or delete it if there is no will."""
     permissions = core.access.permissions
+    if permissions is not None and core.sessions.directory is not None:
+        session.save()  # in a cluster the answer is part of the session's record
     if permissions is None or not core.journal.has_store:
         return
     key = NOTE_PREFIX + session.client_id
@@ -34,14 +36,19 @@ def save_will_permission(core: Core, session: Session) -> None:
             core.notes.put(key, answer)
 
 
+def restored_client_info(session: Session) -> ClientInfo:
+    """Return an identity without privileges for a will whose connection is no longer known."""
+    return ClientInfo(
+        session.client_id, session.version, session.user_name,
+        address="", transport="", local=False, restored=True,
+    )  # fmt: skip
+
+
 def restore_will_permissions(core: Core) -> None:
     """Give each restored will an identity without privileges, and load the stored answers."""
     for session in core.sessions:
         if session.will is not None and session.will_client_info is None:
-            session.will_client_info = ClientInfo(
-                session.client_id, session.version, session.user_name,
-                address="", transport="", local=False, restored=True,
-            )  # fmt: skip
+            session.will_client_info = restored_client_info(session)
     permissions = core.access.permissions
     for key, answer in core.notes.items_with_prefix(NOTE_PREFIX):
         owner = core.sessions.get(key.removeprefix(NOTE_PREFIX))

@@ -287,7 +287,7 @@ def build_client_context(
     handle_disconnect: Callable[[Client], None],
 ) -> ClientContext:
     connect_path = ConnectPath(core, handle_disconnect)
-    use_fast_lane = core.config.capacity.fast_lane
+    use_fast_lane = core.config.capacity.fast_lane and not core.config.cluster.enabled
     dispatch = make_dispatcher(core)
     if limits_input(core.config.limits):
         dispatch = paced(dispatch, core.config.limits)

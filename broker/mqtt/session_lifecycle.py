@@ -184,6 +184,8 @@ def _keep_session(core: MqttState, session: Session, closed_at: float) -> Awaita
 
 def _is_only_member(core: MqttState, session: Session) -> bool:
     """Return True if the session is alone in every group for which it has queued messages."""
+    if core.sessions.directory is not None:
+        return False  # other nodes may have members
     return all(len(core.tree.group(shared) or ()) == 1 for shared in session.queued_shared_filters)
 
 
@@ -221,7 +223,9 @@ async def publish_will(core: MqttState, session: Session) -> None:
     if will is None:
         return
     source = Sender("will", session.client_id, info if isinstance(info, ClientInfo) else None)
-    await core.publishing.publish_will(source, will.message.with_())
+    directory = core.sessions.directory
+    append_id = "" if directory is None else directory.will_id(session)
+    await core.publishing.publish_will(source, will.message.with_(), append_id)
     save_will_permission(core, session)
     session.save()
 
@@ -238,6 +242,14 @@ async def detach_restored_sessions(core: MqttState, connected: Iterable[Session]
                 await maybe_await(end_session(core, session))
             else:
                 await maybe_await(_keep_session(core, session, now))
+
+
+async def detach_lost_connection(core: MqttState, session: Session) -> None:
+    """End or keep a session whose connection was lost together with another node."""
+    if session.expiry_interval:
+        await maybe_await(_keep_session(core, session, core.clock()))
+    else:
+        await maybe_await(end_session(core, session))
 
 
 def due_session_tasks(core: MqttState, now: float) -> list[Coroutine[Any, Any, None]]:
@@ -270,7 +282,7 @@ async def take_over_session(core: MqttState, client: Client, packet: Connect) ->
     previous = core.clients.get(packet.client_id)
     if previous is None:
         return None
-    check_session_owner(core, previous.user_name, client)
+    check_session_owner(core, previous.user_name, client.user_name)
     _check_takeover_rate(core, client, previous)
     address = client.peer.address
     log.info("session %s: %s takes over from %s", quote(packet.client_id), address, previous.peer.address)
@@ -302,7 +314,7 @@ def _check_takeover_rate(core: MqttState, client: Client, previous: Client) -> N
     )
 
 
-def check_session_owner(core: MqttState, owner: str | None, client: Client) -> None:
+def check_session_owner(core: MqttState, owner: str | None, user_name: str | None) -> None:
     """Refuse a ClientID that belongs to another user. Unverified names protect nothing and are ignored."""
-    if owner != client.user_name and core.access.protects_client_ids:
+    if owner != user_name and core.access.protects_client_ids:
         raise NotAuthorized('the ClientID belongs to another user (protocol.takeover = "same_user")')

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol
+from typing import Protocol
 
+from broker.packet.message import Message
 from broker.session.session import Session
 
 
@@ -17,11 +18,20 @@ class SessionDirectory(Protocol):
     """
 
     # Rebuilds the DeliverySource of a session that has arrived, from the value given to `save_source`.
-    restore_source: Callable[[Session, bytes], Awaitable[None]] | None
+    restore_source: Callable[[Session, bytes], Awaitable[None]]
+    # Prepares the DeliverySource of a session that is about to be attached.
+    resume_source: Callable[[Session], Awaitable[None]]
+    # Stores what the source of this ClientID needs to have stored before the session is.
+    flush_source: Callable[[str], Awaitable[None]]
 
-    def claim(
-        self, client_id: str, user_name: str | None, clean_start: bool
-    ) -> AbstractAsyncContextManager[None]:
+    @property
+    def maximum_packet_size(self) -> int:
+        """The size of the largest PUBLISH that the cluster can store."""
+
+    def check_available(self) -> None:
+        """Raise MqttError if the node cannot accept clients at the moment."""
+
+    def claim(self, client_id: str, user_name: str | None) -> AbstractAsyncContextManager[None]:
         """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError."""
 
     def attach_recorder(self, session: Session) -> None:
@@ -42,14 +52,11 @@ class SessionDirectory(Protocol):
     def held_id(self, session: Session, packet_id: int) -> str:
         """Return the ID that keeps two nodes from both releasing a QoS 2 message, or "" if none can."""
 
+    def release_id(self, session: Session, message: Message) -> str:
+        """Return the `held_id` of a message that is still held."""
+
     def save_after(self, session: Session, stored: asyncio.Future[None]) -> None:
         """Store the session's latest changes only once *stored* has succeeded."""
 
     def save_source(self, client_id: str, encode: Callable[[], bytes] | None, urgent: bool = False) -> None:
         """Store `encode()` with the session: now if *urgent*, otherwise by the next checkpoint."""
-
-    def delay_output(self, future: asyncio.Future[Any]) -> int:
-        """Return a journal batch that commits when *future* is done. Later batches wait for it too.
-
-        If the future fails, its own callback must close the clients that relied on it.
-        """

@@ -95,6 +95,10 @@ class SessionManager:
         self._sessions[client_id] = session
         return session
 
+    def add(self, session: Session) -> None:
+        """Add a session that has come from another node."""
+        self._sessions[session.client_id] = session
+
     @staticmethod
     def empty_session_bytes(client_id: str, user_name: str | None) -> int:
         """Return the size of an empty session in the memory budget."""

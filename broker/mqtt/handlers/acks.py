@@ -11,8 +11,10 @@ from broker.mqtt.client import Client
 from broker.mqtt.handlers.publish import PUBCOMP, acknowledge, pause_reading
 from broker.mqtt.state import MqttState
 from broker.packet.enums import PacketType, Version
+from broker.packet.message import Message
 from broker.packet.packets import Puback, Pubcomp, Pubrec, Pubrel
 from broker.session.delivery import DeliveryState
+from broker.session.directory import SessionDirectory
 
 PUBREL: Final = 0x62  # the packet's first byte
 
@@ -60,10 +62,34 @@ def handle_pubrel(core: MqttState, client: Client, packet: Pubrel) -> Awaitable[
     if message is None:
         _answer_unknown_id(core, client, Pubcomp, packet.packet_id, PUBCOMP)
         return None
+    directory = core.sessions.directory
+    if directory is not None and directory.held_id(session, packet.packet_id):
+        return _release_once(core, directory, client, message, packet.packet_id)
     result = core.publishing.release(client, message, session, packet.packet_id)
     if isinstance(result, Receipt):
         return _send_pubcomp(client, packet.packet_id, result)
     return _finish_release(client, packet.packet_id, result)
+
+
+async def _release_once(
+    core: MqttState, directory: SessionDirectory, client: Client, message: Message, packet_id: int
+) -> None:
+    """Release a message in a cluster: store it, then save the session without it, then send PUBCOMP."""
+    session = client.session
+    assert session is not None
+    result = core.publishing.release(
+        client, message, session, packet_id, directory.held_id(session, packet_id)
+    )
+    receipt = result if isinstance(result, Receipt) else await result
+    if receipt.hold is not None and receipt.hold.acknowledgement is not None:
+        directory.save_after(session, receipt.hold.acknowledgement)
+    batch = core.journal.pending_batch
+    saved = Receipt(
+        receipt.matched, batch, receipt.hold, receipt.properties, receipt.message, receipt.throttle
+    )
+    pending = _send_pubcomp(client, packet_id, saved)
+    if pending is not None:
+        await pending
 
 
 async def _finish_release(client: Client, packet_id: int, result: Awaitable[Receipt]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
+from contextlib import nullcontext
 from typing import Any
 
 from broker.config import Limits
@@ -192,7 +193,7 @@ def _admit(
 
 def _has_predecessor(core: MqttState, packet: Connect) -> bool:
     """Return True if a connection, a session or a will with this ClientID must be dealt with first."""
-    if packet.client_id in core.clients:
+    if packet.client_id in core.clients or core.sessions.directory is not None:  # or on another node
         return True
     session = core.sessions.get(packet.client_id)
     if session is None:
@@ -207,11 +208,20 @@ async def _admit_with_lock(
     will: PendingWill | None,
     connack_properties: dict[str, Any],
 ) -> None:
-    async with core.turns.lock(packet.client_id):
+    directory = core.sessions.directory
+    if directory is not None:
+        directory.check_available()
+    async with (
+        core.turns.lock(packet.client_id),
+        nullcontext() if directory is None else directory.claim(packet.client_id, client.user_name),
+    ):
         changes = core.journal.change_count
         _check_store(core, packet)
         previous_hooks = await take_over_session(core, client, packet)
         resumable = await _resumable_session(core, client, packet)
+        if directory is not None and resumable is not None and resumable.optional.source is not None:
+            check_session_owner(core, resumable.user_name, client.user_name)
+            await directory.resume_source(resumable)
         core.access.check_quota(packet.client_id, client.user_name)  # others may have connected meanwhile
         session, present = _resume_or_create(core, client, packet, resumable)
         _attach_session(core, client, packet, session, present, will, connack_properties, changes)
@@ -283,7 +293,7 @@ async def _resumable_session(core: MqttState, client: Client, packet: Connect) -
     is_expired = session.expires_at <= core.clock()
     if is_expired or packet.clean_start:
         if not is_expired:
-            check_session_owner(core, session.user_name, client)
+            check_session_owner(core, session.user_name, client.user_name)
         await maybe_await(end_session(core, session, "expired" if is_expired else "ended"))
         return None
     return session
@@ -296,7 +306,7 @@ def _resume_or_create(
     core.access.check_login(client)
     sessions = core.sessions
     if session is not None:
-        check_session_owner(core, session.user_name, client)
+        check_session_owner(core, session.user_name, client.user_name)
         return session, True
     if len(sessions) >= core.config.capacity.maximum_sessions:
         raise QuotaExceeded(
@@ -333,7 +343,10 @@ def _attach_session(
     previous_user_name = session.user_name
     session.user_name = client.user_name
     session.version = client.version
-    attach_recorder(session, core.journal)
+    if core.sessions.directory is None:
+        attach_recorder(session, core.journal)
+    else:
+        core.sessions.directory.attach_recorder(session)
     client.session = session
     keep_alive = _granted_keep_alive(core, packet)
     if keep_alive != packet.keep_alive:
@@ -434,6 +447,9 @@ def connack_limit_properties(limits: Limits) -> dict[str, Any]:
 def _server_properties(core: MqttState, client: Client, packet: Connect, session: Session) -> dict[str, Any]:
     """Return the CONNACK properties for this client."""
     properties = connack_limit_properties(core.config.limits)
+    if core.sessions.directory is not None:
+        storable = core.sessions.directory.maximum_packet_size
+        properties["maximum_packet_size"] = min(storable, core.config.limits.maximum_packet_size)
     unchecked: dict[str, Any] = {}  # from hooks and settings, so possibly not encodable
     if session.expiry_interval != client.options.session_expiry_interval:
         properties["session_expiry_interval"] = session.expiry_interval

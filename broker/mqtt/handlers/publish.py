@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from functools import partial
 from typing import Final
 
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
@@ -160,6 +161,8 @@ def _hold(
     core: MqttState, client: Client, session: Session, packet: Publish, message: Message
 ) -> Awaitable[None] | None:
     receipt = core.publishing.hold(client, message, packet.dup, session, packet.packet_id)
+    if session.state_recorder is not None and core.sessions.directory is not None:
+        receipt = Receipt(True, core.journal.pending_batch, receipt.hold)  # waits for the session's record
     _send_pubrec(client, packet.packet_id, receipt)
     return None if receipt.hold is None else pause_reading(receipt)
 
@@ -229,7 +232,11 @@ def acknowledge(client: Client, first_byte: int, packet_id: int, receipt: Receip
         return
     reason = ReasonCode.SUCCESS if is_success else ReasonCode.NO_MATCHING_SUBSCRIBERS
     properties = receipt.properties if client.options.request_problem_information else NO_PROPERTIES
-    client.send_ack(ACK_TYPES[first_byte](packet_id, reason, properties), batch, subject)
+    packet = ACK_TYPES[first_byte](packet_id, reason, properties)
+    if properties and isinstance(subject, HeldAck):  # a sink may complete them while the hold lasts
+        encode = partial(fit, packet, client.version, client.options.maximum_packet_size)
+        subject = HeldAck(subject.future, subject.message, encode)
+    client.send_ack(packet, batch, subject)
 
 
 def pause_reading(receipt: Receipt) -> Awaitable[None] | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from dataclasses import dataclass
 
@@ -54,12 +55,17 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     """Subscribe, send SUBACK, and start sending the retained messages.
 
     Deciding may wait for hooks, so all filters are decided before the first is added. No live message can
-    then overtake the SUBACK.
+    then overtake the SUBACK, except while the nodes of a cluster learn of a shared subscription.
     """
     session = client.session
     assert session is not None
     _check_subscribe(core, client, packet)
     outcomes = await _decide(core, client, session, packet)
+    directory = core.sessions.directory
+    is_shared = False
+    if directory is not None:
+        is_shared = any(isinstance(each, Grant) and each.subscription.share_name for each in outcomes)
+        await directory.before_subscribe(session, is_shared)
     changes = core.journal.change_count
     codes: list[int] = []
     grants: list[Grant] = []
@@ -76,12 +82,19 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     if core.hooks.has_on_subscribed:
         _notify_subscribed(core, client, packet, outcomes, codes)
     properties = client.error_properties(first_refusal) if first_refusal else NO_PROPERTIES
+    refresh = None
+    if directory is not None:
+        if is_shared:
+            await directory.sync_groups()
+        refresh = directory.refresh_retained()
     client.output.cork(core.journal.require_commit(changes))
     client.send(Suback(packet.packet_id, codes, properties))
 
     for grant in grants:
         if grant.prepared:
             core.subscriptions.activate(session, grant.subscription)
+    if refresh is not None:
+        await asyncio.wait([refresh])
     searches = []
     for grant in grants:
         if grant.wants_retained():

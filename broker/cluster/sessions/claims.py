@@ -1,0 +1,240 @@
+"""Takes sessions from other nodes, and lets other nodes take this node's.
+
+1. The claimant asks the owner to close the client and save the session, so that no message is repeated.
+2. It writes itself into the record by compare-and-set. The sequence of that write is its *token*.
+3. It tells the former owner, which forgets the session unless its own token is newer.
+
+Only step 2 decides. If the owner does not answer, the claimant continues from the owner's last checkpoint.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
+from typing import Any
+
+from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
+from broker.cluster.node import Node
+from broker.cluster.sessions.format import RECORD_KIND, Head
+from broker.cluster.sessions.loading import Loader, RestoreSource
+from broker.cluster.sessions.recorder import Recorder
+from broker.cluster.sessions.writer import RecordWriter
+from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
+from broker.log_limiter import quote
+from broker.mqtt.session_lifecycle import check_session_owner, detach_lost_connection, detach_session
+from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
+
+log = logging.getLogger("broker.cluster")
+
+CLOSE = "close_session"
+LOSE = "lose_session"
+POLL_SECONDS = 0.5
+CONCURRENT_ADOPTIONS = 32
+
+
+class Claims:
+    """Runs each claim in a task of its own, because it must finish even if the client gives up."""
+
+    def __init__(self, node: Node, writer: RecordWriter, restore_source: RestoreSource) -> None:
+        self._core = writer.core
+        self._node = node
+        self._writer = writer
+        self._loader = Loader(node, writer, restore_source)
+        self._tasks: dict[str, asyncio.Task[Any]] = {}  # by ClientID
+        node.on_command(CLOSE, self._on_close)
+        node.on_command(LOSE, self._on_lose)
+
+    async def claim(self, client_id: str, user_name: str | None) -> None:
+        """Make this node the owner for a client that is connecting. Raise MqttError to refuse it."""
+        await self._wait_for_claim(client_id)
+        self._node.check_available()
+        task = self._start(client_id, self._claim(client_id, user_name))
+        await self._wait_for_claim(client_id)
+        if task.cancelled():
+            raise Fenced()
+        task.result()
+
+    async def adopt(self, client_ids: Sequence[str]) -> None:
+        """Take those of the sessions whose owners are still dead."""
+        tasks = []
+        slots = asyncio.Semaphore(CONCURRENT_ADOPTIONS)
+        for client_id in client_ids:
+            await slots.acquire()
+            if client_id in self._tasks or not self._core.turns.is_free(client_id):
+                slots.release()
+            else:
+                tasks.append(self._start(client_id, self._adopt(client_id, slots)))
+        await asyncio.gather(*tasks)
+
+    def cancel(self) -> set[asyncio.Task[Any]]:
+        """Cancel all claims and return their tasks."""
+        tasks = set(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        return tasks
+
+    def _start(self, client_id: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        def finish(task: asyncio.Task[None]) -> None:
+            if not task.cancelled():
+                task.exception()  # the client may be gone, so mark it as retrieved
+            del self._tasks[client_id]
+
+        task = asyncio.create_task(work)
+        task.add_done_callback(finish)
+        self._tasks[client_id] = task
+        return task
+
+    async def _wait_for_claim(self, client_id: str) -> None:
+        while task := self._tasks.get(client_id):
+            self._node.check_available()
+            await asyncio.wait([task], timeout=POLL_SECONDS)
+
+    # ---- the claimant
+
+    async def _claim(self, client_id: str, user_name: str | None) -> None:
+        node = self._node
+        if client_id in self._writer.owned:
+            await self._writer.wait_saved(self._writer.owned[client_id])  # the save may be a deletion
+        answered: dict[str, bool] = {}  # by the owners that were asked to close
+        recorder = None
+        while recorder is None:
+            head, sequence = await self._read(client_id)
+            if head.owner == node.id and client_id in self._writer.owned:
+                return
+            if head.owner and (head.expires_at is None or head.expires_at > self._core.wall()):
+                check_session_owner(self._core, head.user_name, user_name)
+            if not head.version:
+                head.user_name = user_name
+            else:
+                self._check_room()
+            is_in_use = head.connected and answered.get(head.owner, False)  # by an even newer client
+            if self._may_be_live(head.owner) and (head.owner not in answered or is_in_use):
+                answered[head.owner] = await self._ask(head.owner, CLOSE, client_id, sequence)
+            else:
+                recorder = await self._take(head, sequence)
+        node.counters["claims"] += 1
+        await self._loader.load(recorder)
+        await self._settle(recorder)
+
+    def _check_room(self) -> None:
+        core = self._core
+        maximum = core.config.capacity.maximum_sessions
+        if len(core.sessions) >= maximum:
+            raise QuotaExceeded(f"too many sessions (capacity.maximum_sessions = {maximum})")
+        if core.budget.is_critical:
+            raise QuotaExceeded("not enough memory for the session (capacity.maximum_bytes)")
+
+    async def _adopt(self, client_id: str, slots: asyncio.Semaphore) -> None:
+        try:
+            head, sequence = await self._read(client_id)
+            if not head.owner or self._node.members.is_live(head.owner):
+                return
+            recorder = await self._take(head, sequence)
+        finally:
+            slots.release()
+        if recorder is not None:
+            await self._loader.load(recorder)
+            self._node.counters["adopted_sessions"] += 1
+            await self._settle(recorder)
+
+    async def _read(self, client_id: str) -> tuple[Head, int]:
+        record = await self._node.records.get(RECORD_KIND, client_id)
+        try:
+            return Head.decode(record.value) if record.value else Head(client_id), record.sequence
+        except ValueError as error:
+            raise ImplementationSpecificError(f"cannot read session {quote(client_id)}: {error}") from None
+
+    def _may_be_live(self, owner: str) -> bool:
+        return owner not in ("", self._node.id) and owner not in self._node.members.dead()
+
+    async def _take(self, head: Head, sequence: int) -> Recorder | None:
+        """Write this node into the record. Return None if the record has changed since it was read."""
+        node = self._node
+        former = head.owner
+        outdated = self._writer.owned.get(head.client_id)
+        if outdated is not None:
+            self._writer.forget(outdated, SessionTakenOver("the session has moved to another node"))
+        if not head.loading:  # after the write, the owner's checkpoints no longer cover this session
+            head.seen = max(head.seen, await node.members.read_checkpoint(former))
+        head.owner = node.id
+        head.loading = True
+        try:
+            token = await node.records.put(RECORD_KIND, head.client_id, head.encode(), sequence)
+        except WriteConflict:
+            return None
+        if self._may_be_live(former):
+            node.spawn(self._tell_former_owner(former, head.client_id, token))
+        return Recorder(self._writer, head, token)
+
+    async def _settle(self, recorder: Recorder) -> None:
+        """Finish what the former owner left undone, and save so that checkpoints cover the session."""
+        session = recorder.session
+        head = recorder.head
+        if head.client_id not in self._writer.connecting:
+            self._writer.save_now(recorder)
+        if session is None:
+            return
+        lacks_expiry = head.expires_at is None and head.expiry_interval != NEVER_EXPIRES_INTERVAL
+        lacks_will_deadline = session.will is not None and head.will_due is None
+        if head.connected or lacks_expiry or lacks_will_deadline or not head.expiry_interval:
+            await detach_lost_connection(self._core, session)
+        elif head.client_id not in self._writer.connecting:
+            self._core.router.redistribute_shared(session, session.pop_queued_shared())
+
+    async def _ask(self, owner: str, command: str, client_id: str, sequence: int) -> bool:
+        with suppress(NoAnswer):
+            return bool(await self._node.ask(owner, command, f"{sequence} {client_id}".encode()))
+        return False
+
+    async def _tell_former_owner(self, owner: str, client_id: str, token: int) -> None:
+        while not await self._ask(owner, LOSE, client_id, token):
+            await asyncio.sleep(1)
+            if not self._node.members.is_live(owner):
+                return
+
+    # ---- the former owner
+
+    async def _owned_since(self, client_id: str, sequence: int) -> Recorder | None:
+        """Return the recorder, unless this node has claimed the ClientID again after *sequence*."""
+        while task := self._tasks.get(client_id):
+            await asyncio.wait([task])
+        recorder = self._writer.owned.get(client_id)
+        return recorder if recorder is not None and recorder.token <= sequence else None
+
+    async def _on_close(self, data: bytes) -> bytes:
+        sequence, client_id = data.decode().split(" ", 1)
+        core = self._core
+        async with core.turns.lock(client_id):
+            recorder = await self._owned_since(client_id, int(sequence))
+            if recorder is None:
+                return b""
+            client = core.clients.get(client_id)
+            if client is not None and client.session is not None:
+                await core.journal.drain(POLL_SECONDS)  # a CONNACK may be waiting
+                log.info("session %s: a client of another node takes over", quote(client_id))
+                core.hooks.on_session(client_id, "taken_over", client.session.queued_count)
+                client.end(SessionTakenOver("taken over by a client of another node"))
+                await detach_session(core, client)
+                await self._drain_groups(client.session)
+            self._writer.save_now(recorder)
+            await self._writer.wait_saved(recorder)
+        return b"closed"
+
+    async def _drain_groups(self, session: Session) -> None:
+        """Pass on the shared messages still on their way to the session, or both owners would take them."""
+        shared = [each for each in session.subscriptions.values() if each.share_name]
+        for subscription in shared:
+            self._node.groups.join(session, subscription)  # announces that the member is offline
+        if shared:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._node.groups.settle(), POLL_SECONDS)
+            await self._node.log.catch_up()
+
+    async def _on_lose(self, data: bytes) -> bytes:
+        token, client_id = data.decode().split(" ", 1)
+        recorder = await self._owned_since(client_id, int(token))
+        if recorder is not None:
+            self._writer.forget(recorder, SessionTakenOver("taken over by a client of another node"))
+        return b"forgotten"

@@ -1,0 +1,155 @@
+"""The stored form of a session: a head, and a sequence of changes.
+
+A *change* sets or deletes one item, such as a subscription or a pending message. The newest changes are the
+*tail* of the head. Older ones are in *pages*, so the size of a save does not depend on the session's backlog.
+All times are Unix times.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from broker.packet.message import Message
+from broker.session.context import NEVER
+from broker.session.delivery import Delivery, DeliveryState
+from broker.store.base import Row
+from broker.store.rows import message_of, message_row
+from broker.topic.subscription import Subscription
+
+RECORD_KIND = "session"
+FORMAT_VERSION = 1
+HEAD = struct.Struct(">BI")  # format version, size of the JSON
+CHANGE = struct.Struct(">BHI")  # kind, size of the key, size of the value (0 deletes the item)
+MESSAGE = struct.Struct(">B?dHHI")  # QoS, RETAIN, expiry, sizes of the topic, ClientID and properties
+DELIVERY = struct.Struct(">B??HI")  # QoS, RETAIN, from SUBSCRIBE, size of the shared filter, identifiers
+PROGRESS = struct.Struct(">HB")  # packet ID, state
+
+
+class Kind(IntEnum):
+    """The kinds of item. The values are part of the format."""
+
+    SUBSCRIPTION = 1  # by topic filter
+    DELIVERY = 2  # by its number in the session
+    PROGRESS = 3  # of the delivery with that number, once it has been sent
+    HELD = 4  # by "<packet ID> <unique ID>"
+    WILL = 5
+    SOURCE = 6
+
+
+Items = dict[int, dict[str, bytes]]  # by kind and key
+
+
+@dataclass(slots=True)
+class Head:
+    """The part of a session's record that is written by compare-and-set."""
+
+    client_id: str
+    user_name: str | None = None
+    owner: str = ""  # the node's ID
+    seen: int = 0  # the pending messages are complete up to this position in the message log
+    loading: bool = True  # the owner's checkpoints do not cover this session yet
+    version: int = 0  # of MQTT, or 0 if the ClientID is claimed but has no session
+    connected: bool = False
+    expiry_interval: int = 0
+    expires_at: float | None = None
+    will_id: str = ""
+    will_delay: int = 0
+    will_due: float | None = None
+    will_allowed: bool | None = None  # the answer of `may_publish`
+    last_delivery: int = 0  # the highest number given to a delivery
+    pages: dict[str, int] = field(default_factory=dict)  # the number of pages in each series, oldest first
+    paged_bytes: int = 0
+    tail: bytes = b""
+
+    def encode(self) -> bytes:
+        fields = {name: getattr(self, name) for name in self.__dataclass_fields__ if name != "tail"}
+        text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
+        return HEAD.pack(FORMAT_VERSION, len(text)) + text + self.tail
+
+    @classmethod
+    def decode(cls, data: bytes) -> Head:
+        """Raise ValueError if *data* is damaged or has another format."""
+        try:
+            version, size = HEAD.unpack_from(data)
+            if version != FORMAT_VERSION:
+                raise ValueError(f"the record has format {version}, but this node reads {FORMAT_VERSION}")
+            end = HEAD.size + size
+            return cls(**json.loads(data[HEAD.size : end]), tail=data[end:])
+        except (struct.error, TypeError) as error:
+            raise ValueError(f"the record is damaged: {error}") from None
+
+
+def encode_change(kind: Kind, key: str, value: bytes) -> bytes:
+    raw_key = key.encode()
+    return b"".join((CHANGE.pack(kind, len(raw_key), len(value)), raw_key, value))
+
+
+def apply_changes(data: bytes) -> Items:
+    """Return the items that remain after all changes, in the order in which they were last set."""
+    items: Items = {kind: {} for kind in Kind}
+    offset = 0
+    while offset < len(data):
+        kind, key_size, value_size = CHANGE.unpack_from(data, offset)
+        value_at = offset + CHANGE.size + key_size
+        key = data[offset + CHANGE.size : value_at].decode()
+        offset = value_at + value_size
+        items[kind].pop(key, None)
+        if value_size:
+            items[kind][key] = data[value_at:offset]
+    return items
+
+
+def encode_message(message: Message, clock_offset: float) -> bytes:
+    """*clock_offset* is Unix time minus broker time."""
+    (topic_name, qos, retain, client_id, expires_at), (payload, block) = message_row(message, clock_offset)
+    topic = topic_name.encode()
+    publisher = client_id.encode()
+    expiry = NEVER if expires_at is None else expires_at
+    header = MESSAGE.pack(qos, retain, expiry, len(topic), len(publisher), len(block))
+    return b"".join((header, topic, publisher, block, payload))
+
+
+def decode_message(data: bytes, clock_offset: float) -> Message:
+    qos, retain, expiry, topic_size, publisher_size, block_size = MESSAGE.unpack_from(data)
+    publisher_at = MESSAGE.size + topic_size
+    block_at = publisher_at + publisher_size
+    payload_at = block_at + block_size
+    topic_name = data[MESSAGE.size : publisher_at].decode()
+    client_id = data[publisher_at:block_at].decode()
+    values = (topic_name, qos, retain, client_id, None if expiry == NEVER else expiry)
+    return message_of(Row(values, (data[payload_at:], data[block_at:payload_at])), clock_offset)
+
+
+def encode_delivery(delivery: Delivery, clock_offset: float) -> bytes:
+    shared = delivery.shared_filter.encode()
+    count = len(delivery.subscription_ids)
+    header = DELIVERY.pack(delivery.qos, delivery.retain, delivery.from_subscribe, len(shared), count)
+    identifiers = struct.pack(f">{count}I", *delivery.subscription_ids)
+    return b"".join((header, shared, identifiers, encode_message(delivery.message, clock_offset)))
+
+
+def decode_delivery(data: bytes, progress: bytes | None, clock_offset: float) -> Delivery:
+    qos, retain, from_subscribe, shared_size, count = DELIVERY.unpack_from(data)
+    identifiers_at = DELIVERY.size + shared_size
+    shared_filter = data[DELIVERY.size : identifiers_at].decode()
+    identifiers = struct.unpack_from(f">{count}I", data, identifiers_at)
+    message = decode_message(data[identifiers_at + 4 * count :], clock_offset)
+    delivery = Delivery(message, qos, retain, identifiers, shared_filter, from_subscribe=from_subscribe)
+    if progress is not None:
+        delivery.packet_id, state = PROGRESS.unpack(progress)
+        delivery.state = DeliveryState(state)
+    return delivery
+
+
+def encode_subscription(subscription: Subscription) -> bytes:
+    options = subscription.options
+    flags = [options.qos, options.no_local, options.retain_as_published, options.retain_handling]
+    return json.dumps([*flags, options.identifiers, options.share_name], separators=(",", ":")).encode()
+
+
+def decode_subscription(topic_filter: str, data: bytes) -> Subscription:
+    qos, no_local, as_published, handling, identifiers, share_name = json.loads(data)
+    return Subscription(topic_filter, qos, no_local, as_published, handling, tuple(identifiers), share_name)

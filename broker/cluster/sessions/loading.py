@@ -1,0 +1,156 @@
+"""Rebuilds claimed sessions from their records and the message log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import struct
+from collections.abc import Awaitable, Callable
+
+from broker.cluster.errors import Fenced
+from broker.cluster.node import Node
+from broker.cluster.sessions.format import (
+    RECORD_KIND,
+    Items,
+    Kind,
+    apply_changes,
+    decode_delivery,
+    decode_message,
+    decode_subscription,
+)
+from broker.cluster.sessions.pages import read_changes
+from broker.cluster.sessions.recorder import Recorder
+from broker.cluster.sessions.replay import Replay
+from broker.cluster.sessions.writer import RecordWriter
+from broker.core.revocation import mark_restored_session
+from broker.core.will_permissions import restored_client_info
+from broker.errors import MqttError
+from broker.log_limiter import quote
+from broker.packet.enums import Version
+from broker.session.context import NEVER
+from broker.session.session import Session
+from broker.session.will import PendingWill
+
+log = logging.getLogger("broker.cluster")
+
+RestoreSource = Callable[[Session, bytes], Awaitable[None]]
+
+
+class Loader:
+    """Nothing else sees a session until it is complete.
+
+    The sessions that arrive during one replay share the next, as all clients of a dead node return at once.
+    """
+
+    def __init__(self, node: Node, writer: RecordWriter, restore_source: RestoreSource) -> None:
+        self._core = writer.core
+        self._node = node
+        self._writer = writer
+        self._restore_source = restore_source
+        self._next_replay: Replay | None = None
+        self._latest_task: asyncio.Task[None] | None = None
+
+    async def load(self, recorder: Recorder) -> None:
+        """Make a ClientID that has just been claimed this node's own. Cancel either all loads or none."""
+        client_id = recorder.head.client_id
+        self._writer.loading[client_id] = recorder
+        try:
+            if recorder.head.version:
+                await self._read(recorder)
+            if recorder.session is not None and recorder.session.subscriptions:
+                await self._join_replay(recorder)
+            else:
+                self._activate(recorder)
+        finally:
+            del self._writer.loading[client_id]
+            if not self._writer.owns(recorder):
+                self._discard(recorder)
+
+    async def _read(self, recorder: Recorder) -> None:
+        head = recorder.head
+        try:
+            items = apply_changes(await read_changes(self._node, head))
+            session = self._build_session(recorder, items)
+        except Fenced:
+            raise
+        except (LookupError, ValueError, struct.error, MqttError) as error:
+            self._discard(recorder)
+            if (await self._node.records.get(RECORD_KIND, head.client_id)).sequence == recorder.token:
+                log.error("discarded session %s: %s", quote(head.client_id), error)
+            return  # otherwise a later owner has replaced the pages, and the next save will notice
+        await self._restore_source(session, items[Kind.SOURCE].get("", b""))
+
+    def _join_replay(self, recorder: Recorder) -> asyncio.Task[None]:
+        if self._next_replay is None or self._latest_task is None or self._latest_task.done():
+            self._next_replay = Replay(self._node)
+            self._latest_task = self._node.spawn(self._run_replay(self._next_replay, self._latest_task))
+        self._next_replay.add(recorder)
+        return self._latest_task
+
+    async def _run_replay(self, replay: Replay, previous: asyncio.Task[None] | None) -> None:
+        if previous is not None and not previous.done():
+            await asyncio.wait([previous])
+        self._next_replay = None
+        await replay.run()
+        for recorder in replay.recorders.values():
+            self._activate(recorder)
+
+    def _activate(self, recorder: Recorder) -> None:
+        core = self._core
+        self._writer.owned[recorder.head.client_id] = recorder
+        session = recorder.session
+        if session is not None:
+            core.sessions.add(session)
+            core.sessions.schedule_deadlines(session)
+            for subscription in session.subscriptions.values():
+                core.subscriptions.restore(session, subscription)
+            core.subscriptions.announce_restored()
+            mark_restored_session(core, session)
+
+    def _discard(self, recorder: Recorder) -> None:
+        if recorder.session is not None:
+            self._writer.discard_session(recorder.session, Fenced())
+        recorder.session = None
+        recorder.will = None
+        recorder.held_ids.clear()
+
+    def _build_session(self, recorder: Recorder, items: Items) -> Session:
+        """Limits are not applied, because everything in the record may have been acknowledged."""
+        core = self._core
+        head = recorder.head
+        clock_offset = core.wall() - core.clock()
+        session = recorder.session = Session(head.client_id, core.sessions.context)
+        session.reserve_fixed_bytes(core.sessions.empty_session_bytes(head.client_id, head.user_name))
+        session.user_name = head.user_name
+        session.version = Version(head.version)
+        session.expiry_interval = head.expiry_interval
+        session.expires_at = NEVER if head.expires_at is None else head.expires_at - clock_offset
+        if will := items[Kind.WILL].get(""):
+            recorder.will = PendingWill(decode_message(will, clock_offset), head.will_delay)
+            session.set_will(recorder.will)
+            session.will_due = NEVER if head.will_due is None else head.will_due - clock_offset
+            session.will_client_info = restored_client_info(session)
+            if core.access.permissions is not None and head.will_allowed is not None:
+                core.access.permissions.restored_wills[head.client_id] = head.will_allowed
+        for topic_filter, value in items[Kind.SUBSCRIPTION].items():
+            session.subscribe(decode_subscription(topic_filter, value))
+        for key, value in items[Kind.DELIVERY].items():
+            delivery = decode_delivery(value, items[Kind.PROGRESS].get(key), clock_offset)
+            delivery.record = recorder
+            delivery.row_id = int(key)
+            session.reserve_bytes(delivery.message.size + session.context.overhead)
+            if delivery.packet_id:
+                session.ensure_inflight().restore(delivery)
+            else:
+                session.enqueue(delivery)
+        for key, value in items[Kind.HELD].items():
+            packet_id, unique_id = key.split()
+            message = decode_message(value, clock_offset)
+            recorder.held_ids[int(packet_id)] = unique_id
+            session.ensure_inflight().hold(int(packet_id), message)
+            session.reserve_bytes(message.size + session.context.overhead)
+        if source := items[Kind.SOURCE].get(""):
+            recorder.encode_source = lambda: source
+        recorder.attach(session)
+        session.state_recorder = recorder
+        return session

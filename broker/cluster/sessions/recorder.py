@@ -1,0 +1,272 @@
+"""Collects the changes of one session between two saves."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import Any, Protocol
+
+from broker.cluster.sessions.format import (
+    PROGRESS,
+    Head,
+    Kind,
+    encode_change,
+    encode_delivery,
+    encode_message,
+    encode_subscription,
+)
+from broker.core.source import Sender
+from broker.core.state import Core
+from broker.hook.base import ClientInfo
+from broker.packet.message import Message
+from broker.session.context import NEVER
+from broker.session.delivery import Delivery
+from broker.session.runs import QueuedRun, RunRecorder
+from broker.session.session import Session
+from broker.session.will import PendingWill
+from broker.topic.subscription import Subscription
+
+MAX_PAGE_SERIES = 32  # each owner adds at most one
+
+
+class Saver(Protocol):
+    """Writes records. See `RecordWriter`."""
+
+    dirty: set[Recorder]  # to be compared with their records at the next checkpoint
+
+    @property
+    def core(self) -> Core: ...
+
+    def save_now(self, recorder: Recorder) -> int: ...
+
+
+class Recorder:
+    """This node's ownership of one ClientID. Implements SessionRecorder and DeliveryRecorder.
+
+    Changes that a replay of the message log can make up for wait for the next checkpoint. All others are
+    saved at once. Of a session that is not kept, only the will and the shared messages are stored.
+    """
+
+    __slots__ = (
+        "_changes", "_deliveries", "_last_delivery", "_saver", "_source_bytes", "encode_source", "head",
+        "held_ids", "id", "is_persistent", "needs_flush", "needs_rewrite", "prerequisites", "sequence",
+        "session", "token", "will",
+    )  # fmt: skip
+
+    is_committed = True
+    supports_runs = False
+
+    def __init__(self, saver: Saver, head: Head, token: int) -> None:
+        self._saver = saver
+        self.head = head
+        self.token = token  # the stream sequence of the claim
+        self.sequence = token  # of the latest write
+        self.id = token
+        self.session: Session | None = None
+        self.is_persistent = False
+        self.will: PendingWill | None = None  # outlasts `session.will` until it has been published
+        self.held_ids: dict[int, str] = {}  # by packet ID
+        self.encode_source: Callable[[], bytes] | None = None
+        self.needs_rewrite = False  # the next save replaces all items
+        self.needs_flush = False  # a message has left for the log, and must be there before the next save
+        self.prerequisites: list[asyncio.Future[None]] = []  # of the next save
+        self._last_delivery = head.last_delivery
+        self._source_bytes = 0
+        # The unsaved changes. None deletes an item.
+        self._deliveries: dict[int, Delivery | None] = {}
+        self._changes: dict[tuple[Kind, str], Subscription | Message | None] = {}
+
+    def attach(self, session: Session) -> None:
+        """Record *session* from now on."""
+        if session is not self.session:
+            self.session = session
+            self.encode_source = None
+            self.needs_rewrite = True
+        self.is_persistent = session.expiry_interval > 0
+        session.recorder = self
+        if self.is_persistent:
+            session.state_recorder = self
+
+    @property
+    def has_ended(self) -> bool:
+        """True if nothing is left to store."""
+        return self.will is None and self._saver.core.sessions.get(self.head.client_id) is None
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._deliveries or self._changes)
+
+    def _change(self, kind: Kind, key: str, value: Subscription | Message | None) -> None:
+        self._changes.pop((kind, key), None)
+        self._changes[kind, key] = value
+        self._saver.save_now(self)
+
+    # ---- the session and its subscriptions
+
+    def save_session(self) -> None:
+        session = self.session
+        assert session is not None
+        core = self._saver.core
+        permissions = core.access.permissions
+        will = session.will
+        if will is not self.will:
+            self.needs_flush |= self.will is not None
+            self.will = will
+            self.head.will_id = "" if will is None else secrets.token_hex(12)
+            self._change(Kind.WILL, "", None if will is None else will.message)
+            if permissions is not None:
+                permissions.restored_wills.pop(session.client_id, None)
+        info = session.will_client_info
+        if will is None or permissions is None:
+            self.head.will_allowed = None
+        elif isinstance(info, ClientInfo) and not info.restored:
+            source = Sender("will", session.client_id, info)
+            self.head.will_allowed = core.publishing.may_publish(source, will.message.topic_name)
+        self._saver.save_now(self)
+
+    def save_subscription(self, subscription: Subscription) -> None:
+        if self.is_persistent or subscription.share_name:
+            self._change(Kind.SUBSCRIPTION, subscription.topic_filter, subscription)
+
+    def delete_subscription(self, topic_filter: str) -> None:
+        self._change(Kind.SUBSCRIPTION, topic_filter, None)
+
+    def save_source(self, encode: Callable[[], bytes] | None) -> None:
+        if encode is not None or self.encode_source is not None:
+            self.encode_source = encode
+            self._changes[Kind.SOURCE, ""] = None
+            self._saver.dirty.add(self)
+
+    # ---- outgoing messages
+
+    def add_delivery(self, delivery: Delivery) -> None:
+        if self.is_persistent or delivery.shared_filter:
+            self._last_delivery += 1
+            delivery.record = self
+            delivery.row_id = self._last_delivery
+            self._deliveries[delivery.row_id] = delivery
+            self._saver.dirty.add(self)
+            if delivery.from_subscribe:  # a replay would not find it
+                self._saver.save_now(self)
+
+    def update_delivery(self, delivery: Delivery) -> int:
+        self._deliveries[delivery.row_id] = delivery
+        self._saver.dirty.add(self)
+        if delivery.qos == 2:
+            delivery.batch = self._saver.save_now(self)
+        return delivery.batch
+
+    def uncommitted_batch(self, delivery: Delivery) -> int:
+        return delivery.batch if delivery.batch > self._saver.core.journal.committed_batch else 0
+
+    def delete_delivery(self, delivery: Delivery) -> int:
+        delivery.record = None
+        if delivery.shared_filter:  # it may be on its way to another member
+            self.needs_flush = True
+        if delivery.row_id > self.head.last_delivery:
+            self._deliveries.pop(delivery.row_id, None)
+            return 0
+        self._deliveries[delivery.row_id] = None
+        self._saver.dirty.add(self)
+        return 0 if delivery.qos else self._saver.save_now(self)
+
+    def revoke_delivery(self, delivery: Delivery) -> None:
+        raise AssertionError("a cluster routes only messages that are already stored")
+
+    def add_run(self, run: QueuedRun, stored: Any, packet_id: int = 0) -> RunRecorder:
+        raise AssertionError("a cluster stores no runs; check supports_runs first")
+
+    # ---- incoming QoS 2 messages
+
+    def add_held(self, packet_id: int, message: Message) -> None:
+        if self.is_persistent:
+            unique_id = self.held_ids[packet_id] = secrets.token_hex(12)
+            self._change(Kind.HELD, f"{packet_id} {unique_id}", message)
+
+    def delete_held(self, packet_id: int, message: Message) -> None:
+        unique_id = self.held_ids.pop(packet_id, None)
+        if unique_id is not None:
+            self.needs_flush = True
+            self._change(Kind.HELD, f"{packet_id} {unique_id}", None)
+
+    # ---- saving
+
+    def update_head(self, applied: int) -> None:
+        """Make `head` describe the session as it is now, at position *applied* in the message log."""
+        head = self.head
+        session = self.session
+        head.seen = applied
+        head.loading = False
+        if session is None or self.needs_rewrite or self._is_mostly_outdated(session):
+            self.needs_rewrite = False
+            head.pages = {}
+            head.paged_bytes = 0
+            head.tail = b""
+            head.last_delivery = 0
+            if session is not None:
+                self._mark_all_changed(session)
+        if session is None or self.has_ended:
+            head.version = 0
+            head.connected = False
+            self.needs_rewrite = True
+            return
+        core = self._saver.core
+        clock_offset = core.wall() - core.clock()
+        head.tail += b"".join(self._encode_changes(clock_offset))
+        self._deliveries = {}
+        self._changes = {}
+        head.last_delivery = self._last_delivery
+        head.user_name = session.user_name
+        head.version = int(session.version)
+        head.connected = session.connected
+        head.expiry_interval = session.expiry_interval if self.is_persistent else 0
+        head.expires_at = None if session.expires_at == NEVER else session.expires_at + clock_offset
+        head.will_delay = 0 if self.will is None else self.will.delay
+        # A will that has left the session is being published, so it is due at once on another node.
+        will_due = session.will_due + clock_offset if session.will is self.will else 0.0
+        head.will_due = None if will_due == NEVER else will_due
+
+    def _is_mostly_outdated(self, session: Session) -> bool:
+        head = self.head
+        live_bytes = session.message_bytes + session.fixed_bytes + self._source_bytes
+        return head.paged_bytes + len(head.tail) > 2 * live_bytes or len(head.pages) > MAX_PAGE_SERIES
+
+    def _mark_all_changed(self, session: Session) -> None:
+        self._deliveries = {
+            each.row_id: each
+            for each in chain(session.inflight.entries.values(), session.queue)
+            if isinstance(each, Delivery) and each.record is self
+        }
+        self._changes = {}
+        for topic_filter, subscription in session.subscriptions.items():
+            if self.is_persistent or subscription.share_name:
+                self._changes[Kind.SUBSCRIPTION, topic_filter] = subscription
+        for packet_id, unique_id in self.held_ids.items():
+            self._changes[Kind.HELD, f"{packet_id} {unique_id}"] = session.inflight.held[packet_id]
+        if self.will is not None:
+            self._changes[Kind.WILL, ""] = self.will.message
+        if self.encode_source is not None:
+            self._changes[Kind.SOURCE, ""] = None
+
+    def _encode_changes(self, clock_offset: float) -> Iterator[bytes]:
+        for (kind, key), item in self._changes.items():
+            value = b""
+            if isinstance(item, Subscription):
+                value = encode_subscription(item)
+            elif item is not None:
+                value = encode_message(item, clock_offset)
+            elif kind is Kind.SOURCE and self.encode_source is not None:
+                value = self.encode_source()
+                self._source_bytes = len(value)
+            yield encode_change(kind, key, value)
+        for number, delivery in self._deliveries.items():
+            key = str(number)
+            if delivery is None:
+                yield encode_change(Kind.DELIVERY, key, b"")
+                continue
+            if number > self.head.last_delivery:
+                yield encode_change(Kind.DELIVERY, key, encode_delivery(delivery, clock_offset))
+            if delivery.packet_id:
+                yield encode_change(Kind.PROGRESS, key, PROGRESS.pack(delivery.packet_id, delivery.state))

@@ -1,0 +1,71 @@
+"""Gives claimed sessions the messages that were published after their records were saved."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from broker.cluster.entries import Entry
+from broker.cluster.node import Node
+from broker.cluster.sessions.recorder import Recorder
+from broker.packet.message import Message
+from broker.topic.subscription import Subscription
+from broker.topic.tree import SubscriptionTree
+
+
+class Replay:
+    """One pass over the message log for any number of sessions."""
+
+    def __init__(self, node: Node) -> None:
+        self._core = node.core
+        self._node = node
+        self.recorders: dict[str, Recorder] = {}  # by ClientID
+        self._tree: SubscriptionTree[Any] = SubscriptionTree(node.core.config.protocol.overlap)
+
+    def add(self, recorder: Recorder) -> None:
+        session = recorder.session
+        assert session is not None
+        self.recorders[session.client_id] = recorder
+        for subscription in session.subscriptions.values():
+            if not subscription.share_name and self._core.subscriptions.is_routed(session, subscription):
+                self._tree.subscribe(session, subscription)
+
+    async def run(self) -> None:
+        """Replay up to the node's own position. Route to the sessions before the next `await`."""
+        heads = [recorder.head for recorder in self.recorders.values()]
+        await self._node.log.reach(max(head.seen for head in heads))
+        oldest = min(head.seen for head in heads)
+        if not await self._node.log.replay(oldest, self._visit):
+            for head in heads:
+                if head.seen == oldest:
+                    self._core.dropped(head.client_id, None, "log_trimmed")
+
+    def _visit(self, entry: Entry) -> None:
+        message = entry.message
+        for subscription in self._tree.match(message.topic_name).direct if entry.is_direct else ():
+            recorder = self.recorders[subscription.subscriber.client_id]
+            effective = subscription.own if recorder.head.client_id == message.client_id else subscription
+            if effective is not None and entry.position > recorder.head.seen:
+                self._deliver(recorder, message, effective)
+        for shared_filter, client_id, _ in entry.members:
+            member = self.recorders.get(client_id)
+            if member is None or member.session is None or entry.position <= member.head.seen:
+                continue
+            shared = member.session.subscriptions.get(shared_filter)
+            if shared is None:
+                self._node.groups.pass_on(client_id, shared_filter, message)
+            else:
+                self._deliver(member, message, shared)
+
+    def _deliver(self, recorder: Recorder, message: Message, subscription: Subscription) -> None:
+        assert recorder.session is not None
+        context = self._core.sessions.context
+        limit = context.maximum_queued_messages
+        if recorder.head.connected:  # the client may have received the message already
+            if not (message.qos and subscription.qos):
+                return
+            context.maximum_queued_messages = sys.maxsize
+        try:
+            self._core.router.deliver(recorder.session, message, subscription)
+        finally:
+            context.maximum_queued_messages = limit

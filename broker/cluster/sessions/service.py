@@ -1,0 +1,160 @@
+"""Connects the MQTT front end and the node's life cycle to the session records."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from broker.cluster.errors import Fenced
+from broker.cluster.node import Node
+from broker.cluster.sessions.adoption import adopt_sessions
+from broker.cluster.sessions.claims import Claims
+from broker.cluster.sessions.recorder import Recorder
+from broker.cluster.sessions.writer import RecordWriter
+from broker.core.service import Service
+from broker.errors import MqttError, ReasonCode, ServerShuttingDown
+from broker.mqtt.state import MqttState
+from broker.packet.message import Message
+from broker.session.session import Session
+
+log = logging.getLogger("broker.cluster")
+
+STOP_TIMEOUT_SECONDS = 5.0
+
+
+class ClusterSessions(Service):
+    """Implements SessionDirectory, which documents the methods. It stops after the MQTT server."""
+
+    def __init__(self, core: MqttState, node: Node) -> None:
+        self._core = core
+        self._node = node
+        self.restore_source: Callable[[Session, bytes], Awaitable[None]] = _do_nothing
+        self.resume_source: Callable[[Session], Awaitable[None]] = _do_nothing
+        self.flush_source: Callable[[str], Awaitable[None]] = _do_nothing
+        self._writer = RecordWriter(core, node, lambda client_id: self.flush_source(client_id))
+        self._claims = Claims(node, self._writer, lambda session, data: self.restore_source(session, data))
+        self._tasks: list[asyncio.Task[Any]] = []
+        self._node_died = asyncio.Event()
+        core.sessions.directory = self
+        node.members.on_dead.append(lambda _: self._node_died.set())
+        node.on_fence.append(lambda: self._forget_all(Fenced()))
+        node.on_rejoin.append(self.start)
+
+    # ---- the life cycle
+
+    async def start(self) -> None:
+        node = self._node
+        self._node_died = asyncio.Event()
+        self._tasks = [
+            node.spawn(self._run_checkpoints()),
+            node.spawn(adopt_sessions(node, self._claims, self._node_died)),
+        ]
+
+    async def stop(self) -> None:
+        tasks = [*self._tasks, *self._claims.cancel()]
+        while tasks := [task for task in tasks if task.cancel()]:  # nats-py can swallow a cancellation
+            await asyncio.wait(tasks, timeout=0.1)
+        try:
+            self._node.check_available()
+            async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
+                await self._writer.checkpoint()
+        except (MqttError, TimeoutError):
+            log.warning("stopped without saving all sessions; they will continue from the last checkpoint")
+        finally:
+            self._forget_all(ServerShuttingDown("the broker is shutting down"))
+
+    async def _run_checkpoints(self) -> None:
+        while True:
+            await asyncio.sleep(self._node.settings.checkpoint_interval)
+            await self._writer.checkpoint()
+
+    def _forget_all(self, error: MqttError) -> None:
+        for task in self._tasks:
+            task.cancel()
+        self._claims.cancel()
+        for recorder in tuple(self._writer.owned.values()):
+            self._writer.forget(recorder, error)
+
+    # ---- CONNECT
+
+    @property
+    def maximum_packet_size(self) -> int:
+        return self._node.maximum_packet_size
+
+    def check_available(self) -> None:
+        self._node.check_available()
+
+    @asynccontextmanager
+    async def claim(self, client_id: str, user_name: str | None) -> AsyncIterator[None]:
+        writer = self._writer
+        writer.connecting.add(client_id)
+        try:
+            await self._claims.claim(client_id, user_name)
+            yield
+        except Fenced as error:
+            raise MqttError(str(error), ReasonCode.SERVER_UNAVAILABLE) from None
+        finally:
+            writer.connecting.discard(client_id)
+            if client_id in writer.owned:
+                writer.save_now(writer.owned[client_id])
+
+    def attach_recorder(self, session: Session) -> None:
+        recorder = self._writer.owned.get(session.client_id)
+        if recorder is None:
+            error = MqttError("another node has claimed the session", ReasonCode.SERVER_UNAVAILABLE)
+            self._writer.discard_session(session, error)
+            raise error
+        recorder.attach(session)
+
+    # ---- SUBSCRIBE
+
+    async def before_subscribe(self, session: Session, is_shared: bool) -> None:
+        await asyncio.sleep(0)  # makes the caller create a task, which timeouts need
+        await self._node.log.catch_up()
+        if is_shared:  # other members get its messages if this node dies, even if it is not kept
+            session.state_recorder = session.recorder
+
+    def refresh_retained(self) -> asyncio.Future[None]:
+        task = self._node.spawn(self._node.shared.catch_up())
+        self._writer.batches.add(task)
+        return task
+
+    async def sync_groups(self) -> None:
+        await self._node.groups.settle()
+
+    # ---- publishing once
+
+    def will_id(self, session: Session) -> str:
+        recorder = session.recorder
+        return f"will-{recorder.head.will_id}" if isinstance(recorder, Recorder) else ""
+
+    def held_id(self, session: Session, packet_id: int) -> str:
+        recorder = session.recorder
+        unique_id = recorder.held_ids.get(packet_id) if isinstance(recorder, Recorder) else None
+        return f"q2-{unique_id}" if unique_id else ""
+
+    def release_id(self, session: Session, message: Message) -> str:
+        for packet_id, held in session.inflight.held.items():  # clients release the oldest first
+            if held is message:
+                return self.held_id(session, packet_id)
+        return ""
+
+    def save_after(self, session: Session, stored: asyncio.Future[None]) -> None:
+        if isinstance(session.recorder, Recorder):
+            session.recorder.prerequisites.append(stored)
+
+    # ---- queues and streams
+
+    def save_source(self, client_id: str, encode: Callable[[], bytes] | None, urgent: bool = False) -> None:
+        recorder = self._writer.owned.get(client_id) or self._writer.loading.get(client_id)
+        if recorder is not None:
+            recorder.save_source(encode if recorder.is_persistent else None)
+            if urgent and recorder.is_persistent:
+                self._writer.save_now(recorder)
+
+
+async def _do_nothing(*arguments: object) -> None:
+    """Stand in for the callbacks of queues and streams."""

@@ -1,0 +1,182 @@
+"""Keeps the records of this node's sessions up to date, and gives up the sessions that have moved."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from broker.cluster.errors import Fenced, WriteConflict
+from broker.cluster.node import Node
+from broker.cluster.sessions.batches import Batches
+from broker.cluster.sessions.format import RECORD_KIND
+from broker.cluster.sessions.pages import delete_pages, write_pages
+from broker.cluster.sessions.recorder import Recorder
+from broker.errors import MqttError, SessionTakenOver
+from broker.hook.validation import future_error
+from broker.log_limiter import LogLimiter, quote
+from broker.mqtt.state import MqttState
+from broker.session.context import NEVER
+from broker.session.session import Session
+
+log = logging.getLogger("broker.cluster")
+
+CONCURRENT_SAVES = 128
+CHECKPOINT_STEP_SESSIONS = 64  # leaves room for the saves that clients are waiting for
+RETRY_SECONDS = 1.0
+
+
+@dataclass(slots=True)
+class Save:
+    done: asyncio.Future[None]  # also when the session is lost; its client has been closed by then
+    batch: int = 0  # in the journal, if output may wait for this save
+
+
+class RecordWriter:
+    """Writes each record by compare-and-set, one save at a time. Implements Saver."""
+
+    def __init__(self, core: MqttState, node: Node, flush_source: Callable[[str], Awaitable[None]]) -> None:
+        self.core = core
+        self._node = node
+        self._flush_source = flush_source
+        self.batches = Batches(core.journal)
+        self.owned: dict[str, Recorder] = {}  # by ClientID
+        self.loading: dict[str, Recorder] = {}  # claimed, but not yet complete enough to be saved
+        self.connecting: set[str] = set()  # these ClientIDs stay claimed even without a session
+        self.dirty: set[Recorder] = set()
+        self._requested: dict[Recorder, Save] = {}
+        self._running: dict[Recorder, Save] = {}
+        self._slots = asyncio.Semaphore(CONCURRENT_SAVES)
+        self._error_log = LogLimiter(log, core.clock)
+
+    def owns(self, recorder: Recorder) -> bool:
+        return self.owned.get(recorder.head.client_id) is recorder
+
+    def save_now(self, recorder: Recorder) -> int:
+        """Begin saving. Return the journal batch that commits when the current state is stored."""
+        if not self.owns(recorder):
+            return 0
+        save = self._request(recorder)
+        if not save.batch:
+            save.batch = self.batches.add(save.done)
+        self.core.journal.change_count += 1
+        return save.batch
+
+    async def wait_saved(self, recorder: Recorder) -> None:
+        """Wait for the saves that have been requested so far."""
+        save = self._requested.get(recorder) or self._running.get(recorder)
+        if save is not None:
+            await asyncio.shield(save.done)
+
+    async def checkpoint(self) -> None:
+        """Save the sessions that differ from their records, then publish how far all records are complete."""
+        node = self._node
+        position = node.log.applied
+        recorders = list(self.dirty.union(self._requested, self._running))
+        self.dirty.clear()
+        try:
+            while recorders:
+                step = recorders[-CHECKPOINT_STEP_SESSIONS:]
+                for recorder in step:
+                    if recorder.has_changes and self.owns(recorder):
+                        self._request(recorder)
+                for recorder in step:
+                    await self.wait_saved(recorder)
+                del recorders[-CHECKPOINT_STEP_SESSIONS:]
+        finally:
+            self.dirty.update(filter(self.owns, recorders))
+        await node.log.flush()  # shared messages that went to other members
+        node.members.set_checkpoint(position)
+
+    def _request(self, recorder: Recorder) -> Save:
+        save = self._requested.get(recorder)
+        if save is None:
+            save = self._requested[recorder] = Save(asyncio.get_running_loop().create_future())
+            if recorder not in self._running:
+                self._node.spawn(self._run_saves(recorder))
+        return save
+
+    async def _run_saves(self, recorder: Recorder) -> None:
+        while recorder in self._requested:
+            async with self._slots:
+                if not self.owns(recorder):
+                    return
+                save = self._running[recorder] = self._requested.pop(recorder)
+                while self.owns(recorder) and not await self._try_write(recorder):
+                    recorder.needs_rewrite = True
+                if self._running.pop(recorder, None) is save:
+                    save.done.set_result(None)
+
+    async def _try_write(self, recorder: Recorder) -> bool:
+        try:
+            return await self._write(recorder)
+        except WriteConflict:
+            self.forget(recorder, SessionTakenOver("the session has moved to another node"))
+        except Fenced:
+            raise
+        except Exception as error:
+            client_id = quote(recorder.head.client_id)
+            self._error_log.log(
+                logging.ERROR, "save", client_id, "cannot save session %s: %r", client_id, error
+            )
+            await asyncio.sleep(RETRY_SECONDS)
+        return False
+
+    async def _write(self, recorder: Recorder) -> bool:
+        """Store the current state. Return False if a message that it no longer includes was not stored."""
+        node = self._node
+        head = recorder.head
+        previous = recorder.sequence
+        is_deletion = recorder.has_ended and head.client_id not in self.connecting
+        had_pages = bool(head.pages)
+        recorder.update_head(node.log.applied)
+        replaces_pages = had_pages and not head.pages
+        prerequisites, recorder.prerequisites = recorder.prerequisites, []
+        if recorder.needs_flush or node.groups.members:  # a shared message may have gone to another member
+            recorder.needs_flush = False
+            await node.log.flush()
+        if prerequisites:
+            await asyncio.wait(prerequisites)
+            if any(future_error(each) for each in prerequisites):
+                return False
+        await self._flush_source(head.client_id)
+        if is_deletion:
+            await node.records.delete(RECORD_KIND, head.client_id, previous)
+            self.forget(recorder, SessionTakenOver("the session has ended"))
+        else:
+            await write_pages(node, head, recorder.token, previous)
+            recorder.sequence = await node.records.put(RECORD_KIND, head.client_id, head.encode(), previous)
+        if replaces_pages:
+            node.spawn(delete_pages(node, head, previous))
+        return True
+
+    def forget(self, recorder: Recorder, error: MqttError) -> None:
+        """Stop owning a ClientID, and close its client with *error*."""
+        if not self.owns(recorder):
+            return
+        del self.owned[recorder.head.client_id]
+        if recorder.session is not None:
+            self.discard_session(recorder.session, error)
+        self.dirty.discard(recorder)
+        for save in (self._requested.pop(recorder, None), self._running.pop(recorder, None)):
+            if save is not None:
+                save.done.set_result(None)
+
+    def discard_session(self, session: Session, error: MqttError) -> None:
+        """Free a session without ending it. Its will and its shared messages are the next owner's."""
+        core = self.core
+        session.recorder = None
+        session.state_recorder = None
+        session.set_will(None)
+        session.will_due = NEVER
+        if core.access.permissions is not None:
+            core.access.permissions.restored_wills.pop(session.client_id, None)
+        client = core.clients.get(session.client_id)
+        if client is not None and client.session is session:
+            del core.clients[session.client_id]
+            client.end(error)
+            session.detach(client)
+        if core.sessions.delete(session):
+            core.subscriptions.forget_session(session)
+        session.clear()
