@@ -18,7 +18,7 @@ validation:
 theme:
   name: material
   font: false
-  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs]
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, toc.integrate]
 extra_css: [site.css]
 
 markdown_extensions:
@@ -55,6 +55,7 @@ nav:
       - Python:
           - embedding.md
           - hooks.md
+          - pytest.md
           - Examples: repository/examples.md
       - Running a broker:
           - transports.md
@@ -86,6 +87,7 @@ nav:
           - Broker: api.md
           - Settings: api-settings.md
           - Hooks: api-hooks.md
+          - Testing: api-testing.md
           - Queues: api-queues.md
           - Cable and channels: api-web.md
           - Errors: api-errors.md

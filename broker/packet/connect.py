@@ -149,7 +149,7 @@ def encode_connect(packet: Connect, version: Version) -> bytes:
 def decode_connack(flags: int, body: bytes, dialect: Dialect) -> Connack:
     bits, at = read_uint8(body, 0)
     code, at = read_uint8(body, at)
-    if bits & ~(dialect.version != MQTT_3_1):
+    if bits & ~int(dialect.version != MQTT_3_1):
         raise MalformedPacket("reserved bit in CONNACK")
     known(code, _CONNACK_CODES if dialect.five else _RETURN_CODES)
     if bits and code:

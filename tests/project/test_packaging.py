@@ -53,7 +53,8 @@ def test_version_is_consistent(project: dict[str, Any]) -> None:
 
 
 def test_types_are_published(project: dict[str, Any]) -> None:
-    assert {"broker", "spark"} <= set(project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"])
+    packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+    assert packages == ["broker", "pytest_pybroker", "spark"]
     assert (ROOT / "broker" / "py.typed").is_file()
 
 

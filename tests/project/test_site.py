@@ -10,7 +10,7 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-import broker
+import broker.testing
 from tests.project.test_docs import ROOT
 
 pytestmark = pytest.mark.xdist_group("site")  # build only once
@@ -58,6 +58,7 @@ def test_api_reference_has_every_export(pages):
         anchor.replace("broker.errors.", "broker.") for page in pages.values() for anchor in page.anchors
     }
     names = set(broker.__all__) - {"__version__"}
+    names |= {f"testing.{name}" for name in broker.testing.__all__}
     for kind in (broker.Broker, broker.HookBase, broker.BroadcastQueue):
         members = (name for name, value in vars(kind).items() if hasattr(value, "__get__"))
         names |= {f"{kind.__name__}.{name}" for name in members if not name.startswith("_")}
