@@ -66,6 +66,7 @@ nav:
           - operations.md
           - deployment.md
           - bridge.md
+          - cluster.md
       - Beyond MQTT:
           - queues.md
           - broadcast-queue.md
