@@ -69,7 +69,7 @@ def build_services(core: MqttState) -> list[Service]:
     Put a service that stores messages before the MQTT server, which publishes wills when it starts and stops.
     """
     node = _cluster_node(core)
-    queues = QueueService(core)
+    queues = _queue_service(core, node)
     mqtt_server = MqttServer(core)
     return [
         *([] if node is None else [node]),
@@ -100,6 +100,14 @@ def _session_services(core: MqttState, node: Node | None) -> list[Service]:
     from broker.cluster.sessions import ClusterSessions
 
     return [ClusterSessions(core, node)]
+
+
+def _queue_service(core: Core, node: Node | None) -> QueueService:
+    if node is None:
+        return QueueService(core)
+    from broker.cluster.logs.service import SharedQueueService
+
+    return SharedQueueService(node)
 
 
 def _bridge_services(core: Core, queues: QueueService) -> list[Service]:

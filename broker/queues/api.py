@@ -155,7 +155,7 @@ class Queues(LogAdministration):
                 f"the payload has {len(built.payload)} bytes (limits.maximum_packet_size = {maximum})"
             )
         source = ProgramAppend(client, expect)
-        await core.publishing.publish(source, built)
+        await self._service.publish(source, built)
         assert source.result is not None
         return dict(zip(names, source.result.offsets, strict=True))
 

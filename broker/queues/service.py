@@ -13,12 +13,13 @@ from broker.core.state import Core
 from broker.errors import BrokerError
 from broker.log_limiter import LogLimiter
 from broker.logs import Logs
+from broker.packet.message import Message
 from broker.queues.consumer import ConsumerContext
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, STREAM
 from broker.queues.policy import QueuePolicy, queue_limits, stream_limits
 from broker.queues.provider import QueueProvider
-from broker.queues.sink import LogSink
+from broker.queues.sink import LogSink, ProgramAppend
 from broker.queues.status import StatusTopics
 from broker.threads import await_in_loop, running_loop
 
@@ -143,6 +144,9 @@ class QueueService(Service):
             raise BrokerError("queues are disabled, because protocol.dollar_topics lists $queue/")
         self.core.journal.check_open()
         self.core.flush_pending()
+
+    async def publish(self, source: ProgramAppend, message: Message) -> None:
+        await self.core.publishing.publish(source, message)
 
     async def sync(self, log_name: str) -> None:
         """Wait until every cursor is stored as durably as the messages of that log."""

@@ -1,0 +1,76 @@
+"""Consumers whose cursors are stored in NATS."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from broker.cluster.logs.cursors import GroupCursor
+from broker.logs import Lease, Record
+from broker.packet.message import Message
+from broker.queues.backlog import Backlog
+from broker.queues.consumer import Assignment, Consumer
+from broker.store.budget import ByteBudget
+
+
+class SharedConsumer(Consumer):
+    def _new_backlog(self) -> Backlog:
+        if isinstance(self.cursor, GroupCursor):
+            return GroupBacklog(self.cursor, self.lease, self._core.budget, self.wake)
+        return super()._new_backlog()
+
+    def _move(self, assignment: Assignment, dead_log: str, message: Message) -> None:
+        """Acknowledge the record only after its copy is stored, since the two cannot commit together."""
+
+        def finish(stored: asyncio.Future[None]) -> None:
+            error = stored.exception()
+            if error is None:
+                self.ack(assignment)
+                self._context.logs.clients.flush()
+            elif assignment.is_current:
+                self._retry_dead_letter(assignment, dead_log, error)
+
+        self._context.deadlines.pop(assignment, None)
+        stored = self._context.logs.append([dead_log], message).future
+        assert stored is not None
+        stored.add_done_callback(finish)
+
+
+class GroupBacklog(Backlog):
+    """Yields only the records that this node has claimed."""
+
+    _cursor: GroupCursor
+
+    def __init__(
+        self, cursor: GroupCursor, lease: Lease, budget: ByteBudget, on_ready: Callable[[], None]
+    ) -> None:
+        def loaded() -> None:
+            cursor.is_loading = False
+            on_ready()
+
+        super().__init__(cursor, lease, (), budget, loaded)
+
+    def pop(self) -> Record | None:
+        cursor = self._cursor
+        if cursor.dropped is not None:
+            self.note_dropped(*cursor.dropped)
+            cursor.dropped = None
+        while cursor.ready:
+            offset = cursor.ready[-1]
+            record = self._reread(offset) if offset in cursor.outstanding else None
+            cursor.is_loading = record is None and offset in cursor.outstanding
+            if cursor.is_loading:
+                return None
+            cursor.ready.pop()
+            if record is not None:
+                return record
+        cursor.ask_for_more()
+        cursor.log.watch(self._on_ready)
+        return None
+
+    def put_back(self, offset: int) -> None:
+        self._cursor.put_back(offset)
+
+    def close(self) -> None:
+        self._cursor.log.unwatch(self._on_ready)
+        super().close()

@@ -1,0 +1,339 @@
+"""Queues, streams and the broadcast queue with clients on different nodes."""
+
+import asyncio
+import json
+import subprocess
+from contextlib import ExitStack
+
+import paho.mqtt.client as mqtt
+import pytest
+
+from broker import Conflict, LeaseLost, QuotaExceeded, SessionActive, StoreUnavailable
+from broker.broadcast import ReceiverActive
+from tests.cluster.harness import KEPT
+from tests.conformance import wire
+from tests.queues.helpers import fill, offsets, pairs, progress, take
+from tests.support.nats import wait_for
+from tests.support.tools import require_tool
+
+GROUP = "$share/g/$queue/q"
+
+
+def receive(client, count, **fields):
+    return [client.expect("PUBLISH", **fields) for _ in range(count)]
+
+
+def indexes(deliveries):
+    return [delivery.offset for delivery in deliveries]
+
+
+def stored_bytes(cluster):
+    return cluster.server.api("STREAM.INFO.MQ_STREAMS")["state"]["bytes"]
+
+
+async def replay(node, topic_name, count, start="oldest"):
+    async with node.broker.streams.subscribe(topic_name, start=start) as records:
+        return await take(records, count)
+
+
+def test_mosquitto_clients_continue_a_queue_on_any_node(cluster):
+    def run(program, node, *arguments):
+        common = ["-h", "127.0.0.1", "-p", str(node.port()), "-q", "1", "-t", "$queue/q"]
+        return subprocess.check_output([require_tool(program), *common, *arguments], text=True, timeout=20)
+
+    a, b = cluster.node(), cluster.node()
+    for publisher, subscriber, text in [(a, b, "first"), (b, a, "second")]:
+        run("mosquitto_pub", publisher, "-m", text)
+        assert run("mosquitto_sub", subscriber, "-i", "billing", "-c", "-C", "1") == f"{text}\n"
+
+
+def test_acknowledgements_carry_positions_and_refusals(cluster):
+    settings = {"queues.overflow": "reject", "queues.maximum_messages": 3}
+    one, two = cluster.node(settings).connect("one"), cluster.node(settings).connect("two")
+    first = pairs(one.publish("$queue/q", "x", 1))
+    assert first["offset"] == "1"
+    two.publish("$queue/q", "x", 1, user_property=[("expect", "5")], reason=0x83)
+    two.send(wire.publish("$queue/q", b"x", qos=2, packet_id=9, version=5))
+    two.expect("PUBREC")
+    assert pairs(two.release(9)) == {"offset": "2", "epoch": first["epoch"]}
+    both = one.publish("$queue/q,r", "x", 1).properties["user_property"]
+    assert [value for name, value in both if name == "offset"] == ["q=3", "r=1"]
+    two.publish("$queue/q", "x", 1, reason=0x97)
+
+
+@pytest.mark.parametrize("loss", [0, 0.2])
+def test_concurrent_publishers_get_one_order_without_holes(cluster, loss):
+    nodes = [cluster.node(servers=cluster.proxy(loss=loss).url) for _ in range(2)]
+
+    async def publish(node, name):
+        texts = [f"{name}-{number}".encode() for number in range(15)]
+        return [((await node.broker.queues.publish("p", "q", text))["q"], text) for text in texts]
+
+    async def scenario():
+        results = await asyncio.gather(*(publish(nodes[n % 2], n) for n in range(4)))
+        acknowledged = sorted(each for result in results for each in result)
+        assert [index for index, _ in acknowledged] == list(range(1, 61))
+        for node in nodes:
+            records = await replay(node, "$queue/q", 60)
+            assert [(each.offset, each.message.payload) for each in records] == acknowledged
+        race = (node.broker.queues.publish("p", "q", "x", expect=60) for node in nodes)
+        assert set(map(type, await asyncio.gather(*race, return_exceptions=True))) == {dict, Conflict}
+
+    nodes[0].run(scenario())
+
+
+@pytest.mark.parametrize("topic_filter", ["$queue/q", "$stream/@1/$queue/q"])
+@pytest.mark.parametrize("qos", [1, 2])
+def test_session_keeps_its_packet_identifiers_when_it_moves(cluster, topic_filter, qos):
+    a, b = cluster.node(), cluster.node()
+    b.run(fill(b.broker, "q", 3))
+    client = a.connect("c", **KEPT)
+    client.subscribe(topic_filter, qos=qos)
+    sent = receive(client, 3)
+    client.ack(sent.pop(0))
+    for node in (b, b, a):
+        client.expect_nothing()
+        client = node.connect("c", **KEPT)
+        again = receive(client, 2, dup=True)
+        assert offsets(again) == [2, 3]
+        assert [each.packet_id for each in again] == [each.packet_id for each in sent]
+    b.run(fill(b.broker, "q", 1))
+    assert offsets(receive(client, 1)) == [4]
+
+
+def test_client_has_one_session_in_the_cluster(cluster):
+    a, b = cluster.node(name="a"), cluster.node(name="b")
+    a.run(fill(a.broker, "q", 3))
+    session = a.run(a.broker.queues.subscribe("c", "q").__aenter__())
+    a.run(a.run(take(session, 3))[1].ack(durable=True))
+    assert b.run(progress(b.broker, "c")) == (2, [1, 3])
+    client = b.connect("c")
+    refusal = client.subscribe("$queue/other", granted=[0x97])
+    assert refusal.properties["reason_string"] == "session active on a"
+    assert b.run(b.broker.queues.describe("other")) is None
+    for call in (b.broker.queues.unregister("c"), b.broker.queues.forget("c", "q")):
+        with pytest.raises(SessionActive):
+            b.run(call)
+    client.subscribe("$SYS/queue-clients/c")
+    assert json.loads(client.expect("PUBLISH").payload)["session"]["node"] == "a"
+    client.unsubscribe("$SYS/queue-clients/c")
+    a.run(session.close())
+    client.subscribe("$queue/q", qos=1)
+    assert offsets(receive(client, 2)) == [1, 3]
+
+    async def race():
+        sessions = [node.broker.queues.subscribe("racer", "q") for node in (a, b, a, b)]
+        results = await asyncio.gather(*(each.__aenter__() for each in sessions), return_exceptions=True)
+        assert sum(isinstance(each, SessionActive) for each in results) == 3
+        for each in sessions:
+            await each.close()
+
+    for _ in range(10):
+        a.run(race())
+    assert [b.run(b.broker.queues.unregister("racer")) for _ in range(2)] == [True, False]
+
+
+def test_group_divides_the_work_between_nodes(cluster):
+    nodes = [cluster.node(), cluster.node()]
+    done = [[], []]
+
+    async def work(session, own, finished):
+        async for delivery in session:
+            own.append(delivery.index)
+            await asyncio.sleep(0.001)
+            await delivery.ack()
+            if sum(map(len, done)) == 300:
+                finished.set()
+
+    async def scenario():
+        finished = asyncio.Event()
+        one, two = (node.broker.queues.subscribe("w", "q", group="g") for node in nodes)
+        async with asyncio.TaskGroup() as tasks, one, two:
+            tasks.create_task(work(one, done[0], finished))
+            tasks.create_task(work(two, done[1], finished))
+            await fill(nodes[0].broker, "q", 300)
+            await finished.wait()
+            while await progress(nodes[1].broker, "$share/g") != (300, []):
+                await asyncio.sleep(0.02)
+
+    nodes[0].run(scenario())
+    assert sorted(done[0] + done[1]) == list(range(1, 301))
+    assert min(map(len, done)) >= 50
+
+
+def test_group_member_gives_back_rejects_and_seeks(cluster):
+    a, b = cluster.node(), cluster.node()
+    a.run(fill(a.broker, "q", 4))
+    one, two = a.connect("one", receive_maximum=2), b.connect("two")
+    one.subscribe(GROUP, qos=1)
+    held = receive(one, 2)
+    two.subscribe(GROUP, qos=1)
+    assert sorted(offsets(receive(two, 2))) == [3, 4]
+    one.ack(held[0])
+    one.disconnect()
+    (again,) = receive(two, 1)
+    assert (pairs(again)["offset"], pairs(again)["redelivered"]) == ("2", "1")
+    two.ack(again, 0x80)
+    assert pairs(a.run(replay(a, "$queue/q.dead", 1))[0].message)["dead-index"] == "2"
+    wait_for(lambda: a.run(progress(a.broker, "$share/g")) == (2, [3, 4]), "the acknowledgement")
+    a.run(a.broker.queues.subscribe("idle", "q", group="g", seek="oldest").__aenter__())
+    assert offsets(receive(two, 4)) == [1, 2, 3, 4]
+
+
+def test_new_node_replays_a_stream_by_offset_and_time(cluster):
+    a, b = cluster.node(), cluster.node()
+    reader = a.connect("reader")
+    reader.subscribe("$stream/t", qos=1)
+    publisher = b.connect("publisher")
+    for number in range(1, 21):
+        publisher.publish("t", str(number), 1)
+        publisher.publish("$queue/other", "x", 1)
+    assert offsets(receive(reader, 20)) == list(range(1, 21))
+    a.stop()
+    b.stop()
+    late = cluster.node()
+    records = late.run(replay(late, "t", 20))
+    for record in records:
+        assert late.run(replay(late, "t", 1, record.offset))[0].message.payload == b"%d" % record.offset
+        first = next(each.offset for each in records if each.timestamp == record.timestamp)
+        assert indexes(late.run(replay(late, "t", 1, record.timestamp))) == [first]
+
+
+def test_trim_and_delete_reach_every_node(cluster):
+    a, b = cluster.node(), cluster.node()
+
+    async def scenario():
+        async with b.broker.queues.subscribe("c", "q") as session:
+            await fill(a.broker, "q", 5)
+            assert await a.broker.queues.trim("q", 4) == 3
+            assert await b.broker.queues.describe("q") == await a.broker.queues.describe("q")
+            (old,) = await take(session, 1)
+            assert (old.index, old.dropped) == (4, (1, 3))
+            assert await a.broker.queues.delete("q")
+            assert await b.broker.queues.list() == []
+            await fill(a.broker, "q", 1)
+            (new,) = await take(session, 1)
+            assert new.index == 1 and new.epoch != old.epoch
+
+    a.run(scenario())
+
+
+def test_log_larger_than_memory_is_read_from_nats_and_purged(cluster):
+    settings = {"capacity.maximum_bytes": "16MiB", "queues.maximum_messages": 170}
+    a, b = cluster.node(settings), cluster.node(settings)
+    for _ in range(240):
+        a.run(a.broker.queues.publish("p", "q", bytes(100_000)))
+    for number in range(71, 241, 34):
+        assert indexes(b.run(replay(b, "$queue/q", 34, number))) == list(range(number, number + 34))
+    wait_for(lambda: stored_bytes(cluster) < 210 * 100_000, "the purge")
+    with pytest.raises(QuotaExceeded, match="max_payload"):
+        a.run(a.broker.queues.publish("p", "q", bytes(1 << 20)))
+    b.run(b.broker.queues.trim("q", 241))
+    assert stored_bytes(cluster) < 1000
+    assert a.run(a.broker.queues.publish("p", "q", "x")) == {"q": 241}
+
+
+def test_retention_deletes_only_what_no_node_uses(cluster, monkeypatch):
+    monkeypatch.setattr("broker.queues.service.RETENTION_INTERVAL_SECONDS", 0.1)
+    settings = {"streams.maximum_age": 0.1, "queues.transient_retention": 0.1}
+    a, b = cluster.node(settings), cluster.node(settings)
+    b.connect("active").subscribe("$stream/read", "$queue/q")
+    epoch = a.run(a.broker.streams.describe("read")).epoch
+    a.run(a.broker.publish("read", "x", qos=1))
+    a.run(a.broker.queues.register("transient", False))
+    a.run(a.broker.streams.record("unused"))
+    a.run(a.broker.publish("unused", "x", qos=1))
+    wait_for(lambda: b.run(b.broker.streams.describe("unused")) is None, "the expiry")
+    assert [(each.epoch, each.oldest) for each in b.run(b.broker.streams.list())] == [(epoch, 2)]
+    assert [each.name for each in b.run(b.broker.queues.list_clients())] == ["active"]
+
+
+def test_broadcast_receiver_continues_on_another_node(cluster):
+    a, b = cluster.node(), cluster.node()
+    seen = []
+
+    async def handler(number, data):
+        with pytest.raises(ReceiverActive):
+            await b.broker.broadcast.follow("n", handler)
+        seen.append((number, data))
+
+    assert b.run(b.broker.broadcast.publish_many([b"x", b"y", b"z"])) == [1, 2, 3]
+    a.run(a.broker.broadcast.follow("n", handler, count=2))
+    b.run(b.broker.broadcast.follow("n", handler, count=1))
+    assert seen == [(1, b"x"), (2, b"y"), (3, b"z")]
+
+
+def test_fenced_node_acknowledges_nothing_and_loses_its_leases(cluster):
+    proxy = cluster.proxy()
+    a, b = cluster.node(servers=proxy.url, lease=3), cluster.node(lease=3)
+    seen = []
+
+    async def scenario():
+        await fill(b.broker, "q", 2)
+        receiver = asyncio.create_task(a.broker.broadcast.follow("n", lambda n, _: seen.append(n), count=1))
+        stream = await a.broker.streams.subscribe("$queue/q").__aenter__()
+        (stale,) = await take(a.broker.queues.subscribe("c", "q"), 1)
+        await take(a.broker.queues.subscribe("w", "q", group="g"), 1)
+        await asyncio.to_thread(proxy.cut)
+        with pytest.raises(StoreUnavailable):
+            await a.broker.queues.publish("p", "unstored", "x")
+        with pytest.raises(LeaseLost):
+            await stale.ack()
+        async with b.broker.queues.subscribe("w", "q", group="g") as member:
+            assert sorted(indexes(await take(member, 2))) == [1, 2]
+        async with b.broker.queues.subscribe("c", "q") as session:
+            assert indexes(await take(session, 2)) == [1, 2]
+        for _ in range(3):
+            await fill(b.broker, "q", 1)
+        await b.broker.broadcast.publish(b"x")
+        await asyncio.to_thread(proxy.heal)
+        await receiver
+        assert indexes(await take(stream, 3)) == [3, 4, 5]
+        assert await a.broker.queues.publish("p", "q", "x") == {"q": 6}
+
+    a.run(scenario())
+    assert seen == [1]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("servers", [1, 3])
+def test_killing_a_busy_node_loses_nothing_and_repeats_no_qos_2_message(make_cluster, servers):
+    cluster = make_cluster(servers)
+    lease = 3 if servers == 1 else 15
+    victim, survivor = cluster.start_daemons(2, lease=lease)
+    total = 600
+    with ExitStack() as cleanup:
+        reader = Roamer(cleanup, victim, "reader", "$queue/q", 2)
+        workers = [Roamer(cleanup, node, f"w{n}", GROUP, 1) for n, node in enumerate([victim, survivor])]
+        publisher = Roamer(cleanup, victim, "publisher")
+        sent = [publisher.client.publish("$queue/q", str(number), 2) for number in range(total)]
+        wait_for(lambda: len(reader.received) > 50, "the first deliveries")
+        reader.next_port = publisher.next_port = survivor.port()
+        victim.kill()
+        assert not sent[-1].is_published()
+        wait_for(lambda: all(each.is_published() for each in sent), "the acknowledgements")
+        wait_for(lambda: total - 1 in reader.received, "the last delivery")
+        assert reader.received == list(range(total))
+        wait_for(lambda: len({*workers[0].received, *workers[1].received}) == total, "the group")
+
+
+class Roamer:
+    """A paho client with a kept session, which reconnects to `next_port`."""
+
+    def __init__(self, cleanup, node, client_id, topic_filter=None, qos=0):
+        self.received = []
+        self.next_port = node.port()
+        subscribed = []
+        client = self.client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id, clean_session=False)
+        client.on_message = lambda _, __, message: self.received.append(int(message.payload))
+        client.on_subscribe = lambda *_: subscribed.append(True)
+        client.on_pre_connect = lambda *_: setattr(client, "_port", self.next_port)
+        client.reconnect_delay_set(0.1, 0.5)
+        client.connect("127.0.0.1", node.port())
+        client.loop_start()
+        cleanup.callback(client.loop_stop)
+        cleanup.callback(client.disconnect)
+        wait_for(client.is_connected, "CONNACK")
+        if topic_filter:
+            client.subscribe(topic_filter, qos)
+            wait_for(lambda: subscribed, "SUBACK")
