@@ -57,6 +57,7 @@ class ClientRoutes:
         page_of(CLIENT),
         Field("search", "Part of a client ID, user name or address.", ""),
         *PAGING,
+        scope="pages",
     )
     async def list_clients(self, search: str, limit: int, cursor: str) -> Json:
         """List the connected clients of every protocol."""
@@ -69,7 +70,7 @@ class ClientRoutes:
 
         return await self._pager.page("clients", access.client_ids, select, _describe_client, limit, cursor)
 
-    @route("GET", API + "/clients/{client_id}", CLIENT)
+    @route("GET", API + "/clients/{client_id}", CLIENT, scope="owner")
     async def get_client(self, client_id: str) -> Json:
         """Describe a connected client."""
         client = self._core.access.find(client_id)
@@ -77,7 +78,7 @@ class ClientRoutes:
             raise not_found("connected client", client_id)
         return _describe_client(client)
 
-    @route("DELETE", API + "/clients/{client_id}")
+    @route("DELETE", API + "/clients/{client_id}", scope="owner")
     async def disconnect_client(self, client_id: str) -> None:
         """Close a client's connection. A persistent session stays."""
         if not await self._broker.disconnect(client_id):
@@ -90,6 +91,7 @@ class ClientRoutes:
         Field("search", "Part of a client ID or user name.", ""),
         Field("state", "Which sessions to list.", "all", choices=("all", "connected", "offline")),
         *PAGING,
+        scope="pages",
     )
     async def list_sessions(self, search: str, state: str, limit: int, cursor: str) -> Json:
         """List the MQTT sessions."""
@@ -105,7 +107,7 @@ class ClientRoutes:
         describe = self._describe_session
         return await self._pager.page("sessions", sessions.client_ids, select, describe, limit, cursor)
 
-    @route("GET", API + "/sessions/{client_id}", SESSION)
+    @route("GET", API + "/sessions/{client_id}", SESSION, scope="owner")
     async def get_session(self, client_id: str) -> Json:
         """Describe a session."""
         session = self._core.sessions.get(client_id)
@@ -113,7 +115,7 @@ class ClientRoutes:
             raise not_found("session", client_id)
         return self._describe_session(session)
 
-    @route("DELETE", API + "/sessions/{client_id}")
+    @route("DELETE", API + "/sessions/{client_id}", scope="owner")
     async def delete_session(self, client_id: str) -> None:
         """Disconnect a client, and delete its subscriptions and queued messages."""
         if not await self._broker.delete_session(client_id):
@@ -126,6 +128,7 @@ class ClientRoutes:
         Field("client", "List only those of this client ID.", ""),
         Field("search", "Part of a client ID or topic filter.", ""),
         *PAGING,
+        scope="pages",
     )
     async def list_subscriptions(self, client: str, search: str, limit: int, cursor: str) -> Json:
         """List the subscriptions of the MQTT sessions."""

@@ -78,6 +78,7 @@ class Explainer:
         Field("topic", "The topic name."),
         Field("qos", "The QoS at which the message is published.", 1, maximum=2),
         Field("size", "The size of its payload in bytes.", 0, maximum=MAX_PACKET_BYTES),
+        scope="owner",
     )
     async def explain(self, client: str, topic: str, qos: int, size: int) -> Json:
         """Explain whether an MQTT client would receive a message on a topic. Nothing is published."""

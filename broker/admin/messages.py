@@ -55,7 +55,14 @@ class MessageRoutes:
         self._broker = broker
         self._pager = pager
 
-    @route("GET", f"{API}/retained", page_of(MESSAGE), Field("filter", "A topic filter.", ""), *PAGING)
+    @route(
+        "GET",
+        f"{API}/retained",
+        page_of(MESSAGE),
+        Field("filter", "A topic filter.", ""),
+        *PAGING,
+        scope="shared",
+    )
     async def list_retained(self, filter: str, limit: int, cursor: str) -> Json:
         """List the retained messages, with the start of each payload."""
         if filter:
@@ -73,12 +80,12 @@ class MessageRoutes:
 
         return await self._pager.page("retained", keys, select, _describe, limit, cursor)
 
-    @route("GET", API + "/retained/{topic}", MESSAGE)
+    @route("GET", API + "/retained/{topic}", MESSAGE, scope="shared")
     async def get_retained(self, topic: str) -> Json:
         """Return a retained message with its whole payload."""
         return _describe(await self._require(topic), None)
 
-    @route("DELETE", API + "/retained/{topic}")
+    @route("DELETE", API + "/retained/{topic}", scope="shared")
     async def delete_retained(self, topic: str) -> None:
         """Delete a retained message by publishing an empty one, which subscribers receive."""
         await self._require(topic)
@@ -93,6 +100,7 @@ class MessageRoutes:
         Field("encoding", "The encoding of `payload`.", "utf-8", choices=ENCODINGS),
         Field("qos", "At 1 and 2, the response waits until the message is stored.", 0, maximum=2),
         Field("retain", "Whether to retain the message.", False),
+        scope="shared",
     )
     async def publish(self, topic: str, payload: str, encoding: str, qos: int, retain: bool) -> Json:
         """Publish a message. Access rules do not apply."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import heapq
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from broker.config import VERSION
 
@@ -37,6 +38,21 @@ METRICS = {
     "logs/bytes": ("logs_stored_bytes", "Size of all queues and streams."),
     "logs/memory": ("logs_memory_bytes", "Memory used by queues and streams."),
 }
+CLUSTER_METRICS = {
+    "cluster/nodes": ("cluster_nodes", "Live nodes, as this node sees them."),
+    "cluster/lag": ("cluster_lag_batches", "Batches in the cluster's log that this node has yet to route."),
+    "cluster/checkpoint_age_ms": ("cluster_checkpoint_age_seconds", "Time since the last checkpoint."),
+    "cluster/append_time_us": ("cluster_append_seconds", "Moving average of the time to store a batch."),
+    "cluster/appends": ("cluster_appends_total", "Batches appended to the cluster's log."),
+    "cluster/retries": ("cluster_retries_total", "Requests to NATS that were repeated."),
+    "cluster/gaps": ("cluster_gaps_total", "Times that this node missed records and read them from NATS."),
+    "cluster/claims": ("cluster_claims_total", "Sessions claimed by this node."),
+    "cluster/adopted_sessions": ("cluster_adopted_sessions_total", "Sessions taken over from dead nodes."),
+    "cluster/fences": ("cluster_fences_total", "Times that this node lost NATS and closed its clients."),
+    "cluster/qos0_dropped": ("cluster_qos0_dropped_total", "QoS 0 messages not sent to the other nodes."),
+}
+UNITS_PER_SECOND = {"cluster/checkpoint_age_ms": 1e3, "cluster/append_time_us": 1e6}
+NODE_STATES = ("joining", "ready", "unavailable", "fenced", "stopped")
 # The same for the last level of bridges/<name>/...
 BRIDGE_METRICS = {
     "connected": ("bridge_connected", "Whether a bridge is connected."),
@@ -65,6 +81,8 @@ def render(
         if isinstance(value, str):
             if topic in ("store/state", "log/state"):
                 states[parent] = int(value == "ok")
+        elif topic in CLUSTER_METRICS:
+            families.append(_single(*CLUSTER_METRICS[topic], value / UNITS_PER_SECOND.get(topic, 1)))
         elif topic in METRICS:
             families.append(_single(*METRICS[topic], value))
         elif topic.startswith("dropped/"):
@@ -86,6 +104,19 @@ def render(
         _labelled("sys_value", "Other numbers below $SYS/broker/, such as those of hooks.", "topic", others),
     ]
     return "".join(families)
+
+
+def render_nodes(name: str, state: str, nodes: Sequence[Mapping[str, Any]]) -> str:
+    """Return the labelled metrics of a cluster node."""
+    states = {each: int(each == state) for each in NODE_STATES}
+    live_names = {node["name"] for node in nodes if node["state"] == "live"}
+    # A restarted node is listed twice until its former sessions have been adopted.
+    live = {node["name"]: int(node["name"] in live_names) for node in nodes}
+    return (
+        _labelled("cluster_node_info", "The name of this node.", "node", {name: 1})
+        + _labelled("cluster_state", "The state of this node.", "state", states)
+        + _labelled("cluster_node_live", "Whether this node knows a node to be live.", "node", live)
+    )
 
 
 def _header(name: str, description: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.admin.routing import Handler, Json, Route, RouteTable
+from broker.admin.routing import Handler, Json, Route, RouteTable, Scope
 from broker.config import VERSION
 
 STRING: Json = {"type": "string"}
@@ -22,6 +22,20 @@ def array(items: Json) -> Json:
 
 def nullable(schema: Json) -> Json:
     return {**schema, "type": [schema["type"], "null"]}
+
+
+def in_cluster(schema: Json, **properties: Json) -> Json:
+    """Add the properties that a record has only in a cluster."""
+    return {**schema, "properties": schema["properties"] | properties}
+
+
+def _with_nodes(schema: Json, scope: Scope) -> Json:
+    if scope == "pages":
+        item = in_cluster(schema["properties"]["items"]["items"], node=STRING)
+        return in_cluster(schema, items=array(item), unreachable=array(STRING))
+    if scope == "all":
+        return in_cluster(schema, nodes=array(STRING))
+    return in_cluster(schema, node=STRING) if scope == "owner" else schema
 
 
 def build_document(routes: RouteTable) -> Json:
@@ -48,7 +62,8 @@ def build_document(routes: RouteTable) -> Json:
 def _operation(route: Route, handler: Handler) -> Json:
     responses: Json = {"204": {"description": "Done."}}
     if route.result is not None:
-        responses = {"200": {"description": "Success.", "content": _content(route.result)}}
+        content = _content(_with_nodes(route.result, route.scope))
+        responses = {"200": {"description": "Success.", "content": content}}
     responses |= {status: {"$ref": "#/components/responses/Error"} for status in ("4XX", "503")}
     parameters: list[Json] = []
     operation: Json = {
@@ -57,6 +72,8 @@ def _operation(route: Route, handler: Handler) -> Json:
         "parameters": parameters,
         "responses": responses,
     }
+    if route.scope == "node":
+        operation["description"] = "In a cluster, this is the view of the node that answers."
     if route.is_public:
         operation["security"] = []
     if route.placeholder:

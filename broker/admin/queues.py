@@ -73,10 +73,10 @@ class QueueRoutes:
         self._queues = Queues(service)
         self._pager = pager
 
-    @route("GET", f"{API}/queues", page_of(QUEUE_SCHEMA), SEARCH, *PAGING)
+    @route("GET", f"{API}/queues", page_of(QUEUE_SCHEMA), SEARCH, *PAGING, scope="shared")
     async def list_queues(self, search: str, limit: int, cursor: str) -> Json:
         """List the queues. `lag` is the backlog of the slowest consumer."""
-        self._service.check_usable(needs_queues=True)
+        await self._refresh()
         lags = await lags_by_queue(self._logs)
 
         def names() -> Iterator[str]:
@@ -91,27 +91,27 @@ class QueueRoutes:
             "queues", names, select, lambda log: _describe_queue(log, lags), limit, cursor
         )
 
-    @route("GET", API + "/queues/{name}", QUEUE_SCHEMA)
+    @route("GET", API + "/queues/{name}", QUEUE_SCHEMA, scope="shared")
     async def get_queue(self, name: str) -> Json:
         """Describe a queue."""
-        self._service.check_usable(needs_queues=True)
+        await self._refresh()
         log = self._logs.get(queue_log_name(name))
         if log is None or log.is_provisional:
             raise not_found("queue", name)
         return _describe_queue(log, await lags_by_queue(self._logs))
 
-    @route("DELETE", API + "/queues/{name}")
+    @route("DELETE", API + "/queues/{name}", scope="shared")
     async def delete_queue(self, name: str) -> None:
         """Delete a queue with its messages and cursors."""
         if not await self._queues.delete(name):
             raise not_found("queue", name)
 
-    @route("GET", f"{API}/queue-clients", page_of(CLIENT), SEARCH, *PAGING)
+    @route("GET", f"{API}/queue-clients", page_of(CLIENT), SEARCH, *PAGING, scope="shared")
     async def list_queue_clients(self, search: str, limit: int, cursor: str) -> Json:
         """List the registered consumers and groups."""
         return await self._client_page(search, limit, cursor, only_active=False)
 
-    @route("GET", f"{API}/active-clients-subs", page_of(CLIENT), SEARCH, *PAGING)
+    @route("GET", f"{API}/active-clients-subs", page_of(CLIENT), SEARCH, *PAGING, scope="shared")
     async def list_active_queue_clients(self, search: str, limit: int, cursor: str) -> Json:
         """List the consumers and groups that are subscribed now."""
         return await self._client_page(search, limit, cursor, only_active=True)
@@ -123,29 +123,34 @@ class QueueRoutes:
         Field("name", "The consumer's client ID."),
         Field("persistent", "Whether its cursors outlast its sessions.", True),
         Field("user_name", "The user that a new consumer belongs to.", ""),
+        scope="shared",
     )
     async def register_queue_client(self, name: str, persistent: bool, user_name: str) -> Json:
         """Register a consumer, or change `persistent` of an existing one."""
         await self._queues.register(name, persistent, user_name=user_name or None)
         return await self.get_queue_client(name)
 
-    @route("GET", API + "/queue-clients/{name}", CLIENT)
+    @route("GET", API + "/queue-clients/{name}", CLIENT, scope="shared")
     async def get_queue_client(self, name: str) -> Json:
         """Describe a consumer or group."""
-        self._service.check_usable(needs_queues=True)
+        await self._refresh()
         client = self._logs.clients.get(name)
         if client is None:
             raise not_found("queue client", name)
         return self._describe_client(client)
 
-    @route("DELETE", API + "/queue-clients/{name}")
+    @route("DELETE", API + "/queue-clients/{name}", scope="shared")
     async def delete_queue_client(self, name: str) -> None:
         """Delete a consumer and its cursors. The status is 409 while it is subscribed."""
         if not await self._queues.unregister(name):
             raise not_found("queue client", name)
 
-    async def _client_page(self, search: str, limit: int, cursor: str, only_active: bool) -> Json:
+    async def _refresh(self) -> None:
         self._service.check_usable(needs_queues=True)
+        await self._logs.refresh()
+
+    async def _client_page(self, search: str, limit: int, cursor: str, only_active: bool) -> Json:
+        await self._refresh()
         logs = self._logs
 
         def names() -> Iterator[str]:

@@ -18,6 +18,7 @@ TIMEOUT_SECONDS = 60
 class RemoteBroker:
     def __init__(self, url: str, token: str = "", cafile: str | None = None) -> None:
         self._url = url
+        self.unreachable: list[str] = []  # the nodes whose entries `items` had to leave out
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
         try:
             parts = urlsplit(url)
@@ -68,5 +69,6 @@ class RemoteBroker:
         cursor: str | None = ""
         while cursor is not None:
             page = self.call("GET", path, **query, limit=500, cursor=cursor)
+            self.unreachable += page.get("unreachable", ())
             yield from page["items"]
             cursor = page["next"]

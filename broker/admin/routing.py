@@ -5,18 +5,48 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 from urllib.parse import parse_qsl, unquote
 
+from broker.errors import (
+    BrokerError,
+    ConfigError,
+    Conflict,
+    MqttError,
+    QuotaExceeded,
+    ReasonCode,
+    SessionActive,
+    StoreError,
+    StoreUnavailable,
+)
 from broker.log_limiter import quote
 from broker.transport.http11 import HttpError, Request
 from broker.web.json_text import JsonError, parse
 
 API = "/api/v1"
+# The first matching class decides.
+ERROR_STATUSES = {
+    StoreUnavailable: 503,
+    StoreError: 503,
+    QuotaExceeded: 429,
+    SessionActive: 409,
+    Conflict: 409,
+    MqttError: 400,
+    ConfigError: 422,
+    BrokerError: 409,
+}
 
 Json = dict[str, Any]
 Handler = Callable[..., Awaitable[Any]]
 H = TypeVar("H", bound=Handler)
+# Where a route runs in a cluster:
+Scope = Literal[
+    "node",  # on this node
+    "shared",  # on this node, once its copy of the shared state is up to date
+    "owner",  # on the node that has the client
+    "pages",  # on one node after the other, as one list
+    "all",  # on every node
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +100,7 @@ class Route:
     result: Json | None  # the schema of the response; None for 204
     fields: Sequence[Field]  # in the body of a POST, otherwise in the query
     is_public: bool
+    scope: Scope
 
     @property
     def placeholder(self) -> str:
@@ -121,12 +152,17 @@ def _parse_query(request: Request, fields: Mapping[str, Field]) -> Json:
 
 
 def route(
-    method: str, path: str, result: Json | None = None, *fields: Field, public: bool = False
+    method: str,
+    path: str,
+    result: Json | None = None,
+    *fields: Field,
+    public: bool = False,
+    scope: Scope = "node",
 ) -> Callable[[H], H]:
     """Mark a method as a handler. Its docstring is its summary in the OpenAPI document."""
 
     def mark(handler: H) -> H:
-        vars(handler)["route"] = Route(method, path, result, fields, public)
+        vars(handler)["route"] = Route(method, path, result, fields, public, scope)
         return handler
 
     return mark
@@ -155,6 +191,17 @@ class RouteTable:
         if request.method not in by_method:
             raise method_not_allowed(by_method)
         return by_method[request.method]
+
+
+def error_status(error: BrokerError) -> int:
+    if isinstance(error, HttpError):
+        return error.status
+    if isinstance(error, MqttError) and error.reason in (
+        ReasonCode.SERVER_UNAVAILABLE,
+        ReasonCode.SERVER_BUSY,
+    ):
+        return 503
+    return next(status for kind, status in ERROR_STATUSES.items() if isinstance(error, kind))
 
 
 def method_not_allowed(methods: Iterable[str]) -> HttpError:

@@ -16,26 +16,18 @@ from broker.admin.drops import DropHistory
 from broker.admin.explain import Explainer
 from broker.admin.guard import authorize
 from broker.admin.messages import MessageRoutes
+from broker.admin.nodes import Forwarder
 from broker.admin.openapi import build_document
 from broker.admin.paging import Pager
 from broker.admin.queues import QueueRoutes
-from broker.admin.routing import API, Json, RouteTable, method_not_allowed, route
+from broker.admin.routing import API, Json, RouteTable, error_status, method_not_allowed, route
 from broker.admin.status import StatusRoutes
 from broker.admin.traffic import TrafficSampler
 from broker.config import Config
 from broker.config.http import parse_http_address
 from broker.core.service import Service
 from broker.core.state import Core
-from broker.errors import (
-    BrokerError,
-    ConfigError,
-    Conflict,
-    MqttError,
-    QuotaExceeded,
-    SessionActive,
-    StoreError,
-    StoreUnavailable,
-)
+from broker.errors import BrokerError
 from broker.log_limiter import LogLimiter, quote
 from broker.mqtt.server import MqttServer
 from broker.queues.service import QueueService
@@ -59,21 +51,13 @@ COMMON_HEADERS = (
         "require-trusted-types-for 'script'",
     ),
 )
-# The first matching class decides.
-ERROR_STATUSES = {
-    StoreUnavailable: 503,
-    StoreError: 503,
-    QuotaExceeded: 429,
-    SessionActive: 409,
-    Conflict: 409,
-    MqttError: 400,
-    ConfigError: 422,
-    BrokerError: 409,
-}
 
 
 class AdminService(Service):
-    """Must be the first service: it then answers during shutdown, and its sink sees every message."""
+    """Must be the first service: it then answers during shutdown, and its sink sees every message.
+
+    A cluster node has this service even without `http.listen`, to answer the requests of other nodes.
+    """
 
     def __init__(self, core: Core, broker: Controls) -> None:
         self._core = core
@@ -113,6 +97,8 @@ class AdminService(Service):
                 self,
             ]
         )
+        cluster = core.cluster
+        self._forwarder = Forwarder(cluster, self._routes, self._status.transition) if cluster else None
 
     async def start(self) -> None:
         if not self._core.config.http.listen:
@@ -196,7 +182,7 @@ class AdminService(Service):
         if not is_read and (transition := self._status.transition()):
             raise HttpError(503, transition)
         self._core.flush_pending()
-        result = await handler(**arguments)
+        result = await (self._forwarder.call(found, arguments) if self._forwarder else handler(**arguments))
         if not is_read:
             level = logging.DEBUG if request.path == f"{API}/publish" else logging.INFO
             log.log(level, "%s %s from %s", request.method, quote(request.path), call.peer.address)
@@ -232,8 +218,7 @@ def _error_response(error: BrokerError) -> Response:
     reply = json_response({"error": str(error)})
     if isinstance(error, HttpError):
         return Response(error.status, reply.body, [*reply.headers, *error.headers])
-    status = next(status for kind, status in ERROR_STATUSES.items() if isinstance(error, kind))
-    return replace(reply, status=status)
+    return replace(reply, status=error_status(error))
 
 
 def _refuse(raw: RawConnection, error: HttpError) -> None:

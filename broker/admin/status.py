@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+from operator import itemgetter
 
 from broker.admin import metrics
 from broker.admin.controls import Controls
 from broker.admin.drops import drop_causes
-from broker.admin.openapi import INTEGER, NUMBER, STRING, array, nullable, record
+from broker.admin.nodes import known_nodes
+from broker.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, in_cluster, nullable, record
 from broker.admin.queues import lags_by_queue
 from broker.admin.routing import API, Json, route
 from broker.config import VERSION
@@ -19,7 +21,17 @@ from broker.sys_topics import current_values
 from broker.transport.http11 import HttpError
 from broker.web.http import Response
 
+NODE = record(
+    name=STRING,
+    id=STRING,
+    state={**STRING, "enum": ["live", "dead", "stopped", "unknown"]},
+    clients=nullable(INTEGER),
+    uptime=nullable(INTEGER),
+    is_self=BOOLEAN,
+)
 STATUS = record(
+    node=nullable(STRING),
+    nodes=array(NODE),
     version=STRING,
     uptime=NUMBER,
     problem=nullable(STRING),
@@ -33,6 +45,7 @@ STATUS = record(
 class StatusRoutes:
     def __init__(self, core: Core, broker: Controls, mqtt_server: MqttServer, logs: Logs) -> None:
         self._core = core
+        self._cluster = core.cluster
         self._broker = broker
         self._mqtt_server = mqtt_server
         self._logs = logs
@@ -43,18 +56,27 @@ class StatusRoutes:
         """Succeed as long as the broker's event loop responds."""
         return {"status": "ok"}
 
-    @route("GET", "/ready", record(status=STRING), public=True)
+    @route("GET", "/ready", in_cluster(record(status=STRING), nodes=INTEGER), public=True)
     async def get_readiness(self) -> Json:
-        """Succeed if the broker accepts clients and can write to its store."""
+        """Succeed if the broker accepts clients and can write to its store. `nodes` counts live nodes."""
         if problem := self._problem():
             raise HttpError(503, problem)
-        return {"status": "ready"}
+        if self._cluster is None:
+            return {"status": "ready"}
+        return {"status": "ready", "nodes": sum(node["state"] == "live" for node in self._nodes())}
+
+    @route("GET", f"{API}/nodes", record(items=array(NODE)))
+    async def list_nodes(self) -> Json:
+        """List the nodes of the cluster. The list is empty for a single broker."""
+        return {"items": self._nodes()}
 
     @route("GET", "/metrics", STRING)
     async def get_metrics(self) -> Response:
         """Return the statistics in the Prometheus text format."""
         lags = await lags_by_queue(self._logs)
         text = metrics.render(self._values(), self._drop_causes, lags, self._core.budget.maximum)
+        if self._cluster is not None:
+            text += metrics.render_nodes(self._cluster.name, self._cluster.state, self._nodes())
         return Response(200, text.encode(errors="replace"), [("Content-Type", metrics.CONTENT_TYPE)])
 
     @route("GET", f"{API}/status", STATUS)
@@ -62,6 +84,8 @@ class StatusRoutes:
         """Return the statistics. `values` are keyed by their topic below `$SYS/broker/`."""
         core = self._core
         return {
+            "node": self._cluster.name if self._cluster else None,
+            "nodes": self._nodes(),
             "version": VERSION,
             "uptime": core.clock() - core.stats.started_at,
             "problem": self._problem(),
@@ -74,7 +98,7 @@ class StatusRoutes:
             ],
         }
 
-    @route("POST", f"{API}/reload", record(status=STRING))
+    @route("POST", f"{API}/reload", record(status=STRING), scope="all")
     async def reload(self) -> Json:
         """Read passwords, access rules and certificates again. After a 422, the old ones stay in force."""
         await self._broker.reload()
@@ -88,7 +112,25 @@ class StatusRoutes:
             return "the broker is starting"
         return None
 
+    def _nodes(self) -> list[Json]:
+        if self._cluster is None:
+            return []
+        is_cut_off = self._cluster.problem() is not None
+        nodes = []
+        for node in sorted(known_nodes(self._cluster), key=itemgetter("name", "id")):
+            description = {key: node.get(key) for key in NODE["properties"]}
+            if is_cut_off:
+                description["state"] = "unknown"
+            if description["state"] == "live":
+                description["uptime"] = max(0, int(self._core.wall() - node["started_at"]))
+            else:
+                description["clients"] = None
+            nodes.append(description)
+        return nodes
+
     def _problem(self) -> str | None:
+        if self._cluster is not None:
+            return self.transition() or self._cluster.problem()
         return "the store cannot be written" if self._core.journal.failure else self.transition()
 
     def _values(self) -> dict[str, float | str]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 import unicodedata
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -57,6 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         return action
 
     add_action("status", "show the statistics", _status)
+    add_action("nodes", "list the nodes of the cluster", _nodes)
     for name, (summary, _) in LISTS.items():
         add = add_action(name, summary, _list).add_argument
         if name == "retained":
@@ -99,7 +101,9 @@ def run(args: argparse.Namespace) -> int:
     with closing(RemoteBroker(url, settings.token, args.cafile)) as broker:
         value, lines = args.perform(broker, args)
     print(json.dumps(value, indent=2) if args.json else "\n".join(map(_escape, lines)))
-    return 0
+    for name in broker.unreachable:
+        print(f"pybroker: the list is incomplete, because node {name!r} does not answer", file=sys.stderr)
+    return 1 if broker.unreachable else 0
 
 
 def _url_of(listen: str) -> str:
@@ -118,8 +122,17 @@ Output = tuple[Any, list[str]]
 def _status(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     status = broker.call("GET", "/status")
     values = {"state": status["problem"] or "ready", **status["values"]}
+    if status.get("node"):
+        values = {"node": f"{status['node']} (the values cover only this node)", **values}
     rows = [{"name": name, "value": value} for name, value in values.items()]
     return status, _table(rows, ["name", "value"])
+
+
+def _nodes(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    nodes = broker.call("GET", "/nodes")["items"]
+    if not nodes:
+        return nodes, ["this broker is not part of a cluster (cluster.engine)"]
+    return nodes, _table(nodes, ["name", "state", "clients", "uptime", "id"])
 
 
 def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:
@@ -127,6 +140,8 @@ def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     query = {name: getattr(args, name) for name in ("search", "filter", "client") if name in args}
     items = list(islice(broker.items(f"/{args.action}", **query), args.limit))
     items.sort(key=lambda item: item[columns[0]])
+    if items and "node" in items[0]:
+        columns.append("node")
     return items, [] if args.json else _table(items, columns)
 
 
@@ -150,7 +165,8 @@ def _explain(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 
 
 def _reload(broker: RemoteBroker, args: argparse.Namespace) -> Output:
-    return broker.call("POST", "/reload"), ["reloaded"]
+    result = broker.call("POST", "/reload")
+    return result, [f"reloaded {name}" for name in result.get("nodes", ())] or ["reloaded"]
 
 
 # ---- tables

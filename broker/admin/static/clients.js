@@ -4,6 +4,7 @@ import { call } from "./api.js";
 import { byId, facts, html, onSubmit, render } from "./dom.js";
 import { askAbout } from "./explain.js";
 import { bytes, count, duration } from "./format.js";
+import { inCluster } from "./nodes.js";
 import { PagedTable, onSearch } from "./table.js";
 
 const dialog = byId("client-dialog");
@@ -42,11 +43,12 @@ const OFFLINE = {
     ["Expires in", session => (session.expires_in === null ? "never" : duration(session.expires_in)), "number"],
   ],
 };
+const columnsOf = kind => (inCluster ? [...kind.columns, ["Node", client => client.node, "optional"]] : kind.columns);
 const kindOf = client => (client.connected === false ? OFFLINE : CONNECTED);
 
 const clients = new PagedTable(byId("client-list"), () => {
   const kind = byId("client-kind").value === "offline" ? OFFLINE : CONNECTED;
-  return { ...kind, query: { ...kind.query, search: byId("client-search").value.trim() } };
+  return { ...kind, columns: columnsOf(kind), query: { ...kind.query, search: byId("client-search").value.trim() } };
 });
 const subscriptions = new PagedTable(byId("subscription-list"), () => ({
   path: "subscriptions",
@@ -60,12 +62,12 @@ const subscriptions = new PagedTable(byId("subscription-list"), () => ({
 
 async function openDialog(client) {
   selected = client;
-  const { columns, action } = kindOf(client);
-  const values = columns.slice(1).map(([title, content]) => [title, content(client)]);
+  const kind = kindOf(client);
+  const values = columnsOf(kind).slice(1).map(([title, content]) => [title, content(client)]);
   byId("client-name").textContent = client.client_id;
   render(byId("client-facts"), facts(Object.fromEntries(values)));
   removeForm.reset();
-  removeForm.elements.confirm.textContent = action;
+  removeForm.elements.confirm.textContent = kind.action;
   await subscriptions.restart();
   if (!byId("clients-page").hidden) dialog.showModal();
 }

@@ -4,6 +4,7 @@ import { get, setToken } from "./api.js";
 import * as clients from "./clients.js";
 import { byId, onSubmit } from "./dom.js";
 import * as explain from "./explain.js";
+import * as nodes from "./nodes.js";
 import * as overview from "./overview.js";
 import * as queues from "./queues.js";
 import * as topics from "./topics.js";
@@ -40,6 +41,7 @@ function showState(text, level, error) {
 async function refresh() {
   try {
     const status = await get("status");
+    nodes.show(status);
     overview.record(status);
     await PAGES[currentPage()].refresh?.(status);
     if (status.problem) showState("Not ready", "problem", `Not ready: ${status.problem}.`);

@@ -92,11 +92,11 @@ export function refresh(status) {
     Uptime: duration(status.uptime),
     Listeners: status.listeners.join("\n"),
     Connections: `${total("connections/total")} since the start, ${total("connections/refused")} refused`,
-    Store: values["store/state"] ?? "in memory",
+    Store: status.node ? "NATS JetStream" : values["store/state"] ?? "in memory",
   }));
 }
 
 onSubmit(byId("reload"), async () => {
-  await call("POST", "reload");
-  return "Reloaded.";
+  const { nodes } = await call("POST", "reload");
+  return nodes ? `Reloaded ${nodes.join(", ")}.` : "Reloaded.";
 });

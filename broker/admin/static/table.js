@@ -43,6 +43,9 @@ export class PagedTable {
       const page = await get(path, { ...query, limit: PAGE_SIZE, cursor: this.#cursors.at(-1) });
       const note = query?.search ? "Nothing matches the search." : emptyText;
       content = [page.items.length ? table(columns, page.items) : empty(note), ...this.#pager(page.next)];
+      for (const name of page.unreachable ?? []) {
+        content.push(html("p", { class: "note warning" }, `Node ${name} does not answer, so its entries are missing.`));
+      }
     } catch (error) {
       if (error.status === 410) return this.restart();
       content = [empty(error.message)];
@@ -64,7 +67,7 @@ export class PagedTable {
   }
 }
 
-function table(columns, items) {
+export function table(columns, items) {
   const titles = columns.map(([title, , classes]) => html("th", { class: classes }, title));
   const cells = item =>
     columns.map(([, content, classes = ""]) => html("td", { class: `clip ${classes}` }, content(item) ?? "–"));

@@ -1,0 +1,195 @@
+"""The admin API, the metrics, `ctl` and the dashboard in a cluster."""
+
+import json
+import re
+import subprocess
+from urllib.parse import urlsplit
+
+import pytest
+
+from broker.admin.metrics import CLUSTER_METRICS
+from broker.cli.main import main
+from tests.admin.support import Site
+from tests.admin.test_dashboard import browser  # noqa: F401
+from tests.admin.test_metrics import unpacked_prometheus  # noqa: F401
+from tests.cluster.harness import KEPT
+from tests.support.nats import wait_for
+from tests.support.tools import require_tool
+
+
+class Admin:
+    """The node `a`, with an HTTP listener."""
+
+    request, get, column = Site.request, Site.get, Site.column
+
+    def __init__(self, cluster, **options):
+        self.node = cluster.node({"http.listen": "127.0.0.1:0"}, name="a", **options)
+        self.http_port = urlsplit(self.node.http_address).port
+
+    def ctl(self, capsys, *words, status=0):
+        assert main(["ctl", "--url", str(self.http_port), *words]) == status
+        return capsys.readouterr()
+
+    def metrics(self):
+        found = re.findall(r"(?m)^pybroker_(.+) (\S+)$", self.get("/metrics"))
+        return {name: float(value) for name, value in found}
+
+
+@pytest.fixture
+def other(cluster):
+    """The node `b`, which has no HTTP listener."""
+    return cluster.node(name="b")
+
+
+@pytest.fixture
+def admin(cluster, other):
+    return Admin(cluster)
+
+
+def test_nodes_in_readiness_ctl_and_metrics(admin, other, capsys):
+    other.connect()
+    admin.node.connect("publisher").publish("t", b"x", 1)
+    assert admin.get("/ready") == {"status": "ready", "nodes": 2}
+    wait_for(lambda: [node["clients"] for node in admin.get("nodes")["items"]] == [1, 1], "the counts")
+    rows = [line.split()[:3] for line in admin.ctl(capsys, "nodes").out.splitlines()]
+    assert rows == [["NAME", "STATE", "CLIENTS"], ["a", "live", "1"], ["b", "live", "1"]]
+    assert "a (the values cover only this node)" in admin.ctl(capsys, "status").out
+    metrics = admin.metrics()
+    assert metrics.keys() >= {name for name, _ in CLUSTER_METRICS.values()}
+    assert metrics["cluster_nodes"] == 2
+    assert metrics['cluster_state{state="ready"}'] == metrics['cluster_node_live{node="b"}'] == 1
+    assert metrics["cluster_appends_total"] == metrics["cluster_claims_total"] == 1
+    assert 0 < metrics["cluster_append_seconds"] < 30
+    command = [require_tool("promtool", install="prometheus"), "check", "metrics"]
+    done = subprocess.run(command, input=admin.get("/metrics").encode(), capture_output=True)
+    assert (done.returncode, done.stdout + done.stderr) == (0, b"")
+    other.stop()
+    wait_for(lambda: admin.get("/ready")["nodes"] == 1, "the node to leave")
+
+
+def test_lists_cover_all_nodes(admin, other, capsys):
+    names = ["a0", "a1", "a2", "b0", "b1", "b2"]
+    for name in names:
+        (other if name[0] == "b" else admin.node).connect(name).subscribe("t")
+    for path in ("clients", "sessions", "subscriptions"):
+        for limit in (1, 2, 3, 100):
+            assert sorted(admin.column(path, "client_id", limit=limit)) == names
+        assert admin.column(path, "node", search="b1") == ["b"]
+        rows = [line.split() for line in admin.ctl(capsys, path).out.splitlines()[1:]]
+        assert [(row[0], row[-1]) for row in rows] == [(name, name[0]) for name in names]
+    assert admin.request("GET", "clients?cursor=nonsense")[0] == 400
+
+
+def test_actions_find_the_node_of_a_client(admin, other):
+    client = other.connect("far/1", **KEPT)
+    client.subscribe("t", qos=1)
+    assert admin.get("clients/far%2F1")["node"] == "b"
+    assert admin.get("explain", client="far/1", topic="t")["verdict"] == "yes"
+    assert admin.request("DELETE", "clients/far%2F1")[0] == 204
+    client.expect("DISCONNECT", reason_code=0x98)
+    assert admin.request("DELETE", "clients/far%2F1")[0] == 404
+    assert admin.get("sessions/far%2F1")["connected"] is False
+    assert admin.request("DELETE", "sessions/far%2F1")[0] == 204
+    assert admin.request("GET", "sessions/far%2F1")[0] == 404
+    assert admin.get("explain", client="far/1", topic="t")["findings"][0]["code"] == "no_session"
+    other.stop()
+    admin.node.connect("far/1", **KEPT)
+    assert admin.column("subscriptions", "filter") == []
+
+
+def test_retained_messages_and_queues_are_shared(admin, other):
+    client = other.connect("worker")
+    client.publish("t", b"kept", 1, retain=True)
+    assert admin.get("retained/t")["payload"] == "kept"
+    assert admin.request("DELETE", "retained/t")[0] == 204
+    client.subscribe("t")
+    client.subscribe("$queue/jobs", qos=1)
+    assert admin.request("POST", "publish", {"topic": "$queue/jobs", "payload": "job", "qos": 1})[0] == 200
+    client.expect("PUBLISH", payload=b"job")  # and no retained message
+    queue = admin.get("queues/jobs")
+    assert (queue["messages"], queue["consumers"], queue["lag"]) == (1, 1, 1)
+    assert [each["node"] for each in admin.column("active-clients-subs", "session")] == ["b"]
+    assert admin.request("DELETE", "queue-clients/worker")[0] == 409
+    other.run(other.broker.queues.register("idle"))
+    other.run(other.broker.publish("$queue/old", b"x", qos=1))
+    for path in ("queue-clients/idle", "queues/old"):
+        assert [admin.request("DELETE", path)[0] for _ in range(2)] == [204, 404]
+    assert not other.run(other.broker.queues.delete("old"))
+    assert not other.run(other.broker.queues.unregister("idle"))
+
+
+def test_reload_runs_on_every_node(cluster, tmp_path, capsys):
+    rules = tmp_path / "acl"
+    rules.write_text("topic readwrite t\n")
+    cluster.node({"acl.file": rules}, name="b").connect("far").subscribe("t")
+    admin = Admin(cluster)
+    rules.write_text("topic readwrite other\n")
+    assert admin.get("explain", client="far", topic="t")["verdict"] == "yes"
+    assert admin.ctl(capsys, "reload").out == "reloaded a\nreloaded b\n"
+    assert admin.get("explain", client="far", topic="t")["verdict"] == "no"
+    rules.write_text("nonsense\n")
+    status, body = admin.request("POST", "reload")
+    assert status == 422 and re.fullmatch(r"node 'b': .*acl.* \(done on 'a'\)", body["error"])
+
+
+def test_answers_name_a_node_that_is_missing(cluster, capsys):
+    killed = cluster.daemon(name="b")
+    admin = Admin(cluster)
+    killed.connect("far", **KEPT)
+    admin.node.connect("near")
+    killed.kill()
+    printed = admin.ctl(capsys, "clients", "--json", status=1)
+    assert [each["client_id"] for each in json.loads(printed.out)] == ["near"]
+    assert "node 'b' does not answer" in printed.err
+    for method, path in (("DELETE", "sessions/far"), ("POST", "reload")):
+        status, body = admin.request(method, path)
+        assert status == 503 and "node 'b' does not answer" in body["error"]
+
+
+@pytest.mark.full
+def test_node_without_nats_is_not_ready_and_refuses_changes(cluster):
+    link = cluster.proxy()
+    admin = Admin(cluster, servers=link.url, lease=4)
+    link.cut()
+    assert admin.request("POST", "publish", {"topic": "t", "qos": 1})[0] == 503
+    for method, path in (
+        ("GET", "/ready"),
+        ("GET", "retained"),
+        ("GET", "clients"),
+        ("DELETE", "sessions/x"),
+    ):
+        status, body = admin.request(method, path)
+        assert status == 503 and "NATS" in body["error"]
+    assert admin.get("/health")
+    assert {node["state"] for node in admin.get("nodes")["items"]} == {"unknown"}
+    assert admin.metrics()['cluster_state{state="ready"}'] == 0
+    link.heal()
+    wait_for(lambda: admin.request("GET", "/ready")[0] == 200, "the node to join again")
+    assert admin.metrics()["cluster_fences_total"] == 1
+
+
+@pytest.mark.full
+def test_dashboard(cluster, browser, tmp_path):  # noqa: F811
+    from playwright.sync_api import expect
+
+    client = cluster.node(name="edge-2").connect("far")
+    admin = Admin(cluster)
+    page = browser.new_page(viewport={"width": 1280, "height": 900})
+    complaints = []
+    for event in ("console", "pageerror", "dialog"):
+        page.on(event, lambda complaint: complaints.append(complaint))
+    page.goto(admin.node.http_address)
+    expect(page.locator("#node-list tbody tr")).to_contain_text(["a (this node)live", "edge-2live"])
+    expect(page.get_by_text("The figures below cover only node a.")).to_be_visible()
+    for width in (375, 1280):
+        page.set_viewport_size({"width": width, "height": 900})
+        page.screenshot(path=tmp_path / f"overview-{width}.png")
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+    page.get_by_role("link", name="Clients").click()
+    expect(page.locator("#client-list")).to_contain_text("edge-2")
+    page.get_by_role("button", name="far").click()
+    page.screenshot(path=tmp_path / "clients.png")
+    page.get_by_role("button", name="Disconnect").click()
+    client.expect("DISCONNECT", reason_code=0x98)
+    page.close()
+    assert not complaints
