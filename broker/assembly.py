@@ -78,7 +78,7 @@ def build_services(core: MqttState) -> list[Service]:
         *_bridge_services(core, queues),
         *_session_services(core, node),
         mqtt_server,
-        *([CableService(core, queues.logs)] if core.config.cable.enabled else []),
+        *([_cable_service(core, node, queues)] if core.config.cable.enabled else []),
         *([ChannelService(core)] if core.config.channels.enabled else []),
         SysTopics(core),
         Housekeeping(core),
@@ -108,6 +108,14 @@ def _queue_service(core: Core, node: Node | None) -> QueueService:
     from broker.cluster.logs.service import SharedQueueService
 
     return SharedQueueService(node)
+
+
+def _cable_service(core: Core, node: Node | None, queues: QueueService) -> CableService:
+    if node is None:
+        return CableService(core, queues.logs)
+    from broker.cluster.cable.service import ClusterCableService
+
+    return ClusterCableService(node, queues.logs)
 
 
 def _bridge_services(core: Core, queues: QueueService) -> list[Service]:

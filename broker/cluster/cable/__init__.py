@@ -1,0 +1,1 @@
+"""Shares cable sessions, presence, whispers and remote disconnects between the nodes."""
