@@ -1,0 +1,129 @@
+"""The daemon's loop: direct readers delay no other work, and only a busy crowd is moderated."""
+
+import asyncio
+import socket
+import threading
+from functools import partial
+
+import pytest
+
+from broker import system
+from broker.transport import epoll
+from broker.transport import loop as daemon_loop
+from tests.transport.sockets import PATIENCE, serving
+from tests.transport.test_epoll import Eager
+
+pytestmark = pytest.mark.skipif(not system.has_epoll(), reason="needs epoll")
+
+MAX_CALLS = 1000
+
+
+@pytest.fixture
+def loop():
+    with asyncio.Runner(debug=False, loop_factory=partial(daemon_loop.new_event_loop, 250e-6)) as runner:
+        yield runner.get_loop()
+
+
+@pytest.fixture
+def readable():
+    """A descriptor that always has input."""
+    near, far = socket.socketpair()
+    with near, far:
+        far.send(b"x")
+        yield near.fileno()
+
+
+@pytest.fixture
+def sleeps(monkeypatch):
+    recorded = []
+    monkeypatch.setattr(daemon_loop, "sleep", recorded.append)
+    return recorded
+
+
+def stop_from_thread(loop):
+    thread = threading.Thread(target=loop.call_soon_threadsafe, args=(loop.stop,))
+    thread.start()
+    thread.join()
+
+
+def stop_from_future(loop):
+    future = loop.create_future()
+    future.add_done_callback(lambda _: loop.stop())
+    future.set_result(None)
+
+
+def stop_from_error_handler(loop):
+    loop.set_exception_handler(lambda _, report: isinstance(report["exception"], KeyError) and loop.stop())
+    raise KeyError
+
+
+@pytest.mark.parametrize(
+    "stop",
+    [
+        lambda loop: loop.stop(),
+        lambda loop: loop.call_soon(loop.stop),
+        lambda loop: loop.call_later(0, loop.stop),
+        stop_from_thread,
+        stop_from_future,
+        stop_from_error_handler,
+    ],
+)
+def test_work_from_a_direct_reader_runs_before_its_next_call(loop, readable, stop):
+    calls = []
+
+    def reader():
+        calls.append(None)
+        if len(calls) == 3:
+            stop(loop)
+        elif len(calls) == MAX_CALLS:
+            loop.stop()
+
+    loop.add_direct_reader(readable, reader)
+    loop.run_forever()
+    loop.remove_reader(readable)
+    assert len(calls) == 3
+
+
+def test_a_busy_direct_reader_leaves_timers_and_other_sockets_their_turn(loop, readable, sleeps):
+    loop.selector.wakeup_interval = 10 * PATIENCE
+    loop.add_direct_reader(readable, loop.selector.delay_next_wakeup)
+    near, far = socket.socketpair()
+    with near, far:
+        near.setblocking(False)
+        loop.call_later(0.01, far.send, b"x")
+        assert loop.run_until_complete(asyncio.wait_for(loop.sock_recv(near, 1), PATIENCE)) == b"x"
+    loop.remove_reader(readable)
+    assert not sleeps, "a timer was due sooner"
+
+
+@pytest.mark.parametrize(
+    ("senders", "gap", "interval", "is_moderated"),
+    [
+        (20, 100e-6, 250e-6, True),
+        (2, 100e-6, 250e-6, False),
+        (20, 1e-3, 250e-6, False),
+        (20, 100e-6, 0, False),
+    ],
+)
+def test_only_a_busy_crowd_is_moderated(loop, sleeps, monkeypatch, senders, gap, interval, is_moderated):
+    received = []
+    for module in (epoll, daemon_loop):
+        monkeypatch.setattr(module, "monotonic", lambda: gap * len(received))
+    loop.selector.wakeup_interval = interval
+
+    async def send_in_turns():
+        arrivals = asyncio.Queue()
+        async with serving(engine="epoll") as server:
+            pairs = [await server.pair() for _ in range(senders)]
+            for connection, _ in pairs:
+                connection.attach(Eager(connection, lambda _, data: arrivals.put_nowait(data)))
+            for number in range(200):
+                pairs[number % senders][1].send(bytes([number]))
+                received.extend(await arrivals.get())
+            for _, sock in pairs:
+                sock.close()
+
+    loop.run_until_complete(asyncio.wait_for(send_in_turns(), PATIENCE))
+    assert received == list(range(200))
+    assert bool(sleeps) == is_moderated
+    assert all(seconds < interval for seconds in sleeps)
