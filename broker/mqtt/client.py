@@ -289,8 +289,17 @@ class Client:
             fast_connect = self._context.fast_connect
             if fast_connect is not None and fast_connect(self, data):
                 return b""
-        remainder = self._offer_to_fast_lane(data)
-        self.count_bytes_received(len(data) - len(remainder))
+        # `_offer_to_fast_lane` and `count_bytes_received` are inlined, because this runs for every read.
+        context = self._context
+        try:
+            remainder = context.fast_lane(self, data)
+        except Exception as error:
+            self.abort_on_internal_error(error, "fast lane")
+            remainder = b""
+        size = len(data) - len(remainder)
+        context.stats.bytes_received += size
+        if self.cached_info is not None:
+            self.cached_info.bytes_received += size
         if remainder and self._start_reading(remainder):
             return b""
         return remainder

@@ -247,17 +247,20 @@ class OutputQueue:
 
     def put(self, data: Octets, count: int = 1) -> None:
         """Queue *data*, and add *count* to the number of packets sent."""
-        packets = self._packets
-        if packets is NO_PACKETS:
-            packets = self._packets = []
-        packets.append(data)
-        self._queued_bytes += len(data)
-        self._context.stats.messages_sent += count
+        context = self._context
+        context.stats.messages_sent += count
+        is_first = self._packets is NO_PACKETS
+        if is_first:
+            self._packets = [data]
+            self._queued_bytes = len(data)
+        else:
+            self._packets.append(data)
+            self._queued_bytes += len(data)
         state = self.backpressure
         if state is not NO_BACKPRESSURE and (state.blocked or state.cork_batch):
             self._reserve_blocked(len(data))
-        elif len(packets) == 1:
-            self._context.flusher.add(self)
+        elif is_first:
+            context.flusher.add(self)
         elif self._queued_bytes > FLUSH_THRESHOLD_BYTES:
             self.flush()
 

@@ -152,8 +152,11 @@ class SubscriptionTree(Generic[S]):
 
     def match_uncached(self, topic_name: str) -> Route[S]:
         """Like `match`, for a caller with its own cache. The result holds until `generation` changes."""
-        with self._lock:
+        self._lock.acquire()  # cheaper than `with`
+        try:
             return self._route(topic_name)
+        finally:
+            self._lock.release()
 
     def _put(self, topic_filter: str, subscription: Subscription) -> bool:
         held, subscriber = self._held.get(topic_filter), subscription.subscriber
@@ -372,28 +375,29 @@ class WildcardFilters:
         level_count = len(levels)
         node: _Node | None = root
         depth = 0
-        if topic_name[:1] == "$":  # not for + and # at the root
+        if topic_name and topic_name[0] == "$":  # not for + and # at the root
             node = (root.children or {}).get(levels[0])
             depth = 1
-        branches: list[tuple[_Node, int]] = []  # still to be visited, with their depths
+        branches: list[tuple[_Node, int]] = []  # still to be visited, with their parents' depths
         while node is not None:
             if node.rest is not None:  # a/# also matches a
                 found.append(node.rest)
-            below = None
-            if depth < level_count:
-                if node.children is not None:
-                    below = node.children.get(levels[depth])
-                depth += 1
-                if below is None:
-                    below = node.plus
-                elif node.plus is not None:
-                    branches.append((below, depth))
-                    below = node.plus
-            elif node.here is not None:
-                found.append(node.here)
-            if below is None and branches:
-                below, depth = branches.pop()
-            node = below
+            if depth == level_count:
+                if node.here is not None:
+                    found.append(node.here)
+                node = None
+            elif node.children is None:
+                node = node.plus
+            elif node.plus is None:
+                node = node.children.get(levels[depth])
+            else:
+                child = node.children.get(levels[depth])
+                if child is not None:
+                    branches.append((child, depth))
+                node = node.plus
+            if node is None and branches:
+                node, depth = branches.pop()
+            depth += 1
         return found
 
 

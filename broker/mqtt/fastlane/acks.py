@@ -52,18 +52,25 @@ class AckPath:
         size = len(data)
         while True:  # runs and individual messages may alternate
             start = offset
-            while offset < size and (run := session.inflight.qos1_runs) is not None:
-                count = count_acknowledged(data, offset, PUBACK, run)
-                if not count:
-                    break
-                session.complete_qos1_run(count)
-                offset += ACK_BYTES * count
-            if offset > start:
-                self._resume_sending(client, session, (offset - start) // ACK_BYTES)
+            offset = self.consume_run_pubacks(client, session, data, offset)
             if offset < size:
                 offset = self._consume_individual(client, session, data, offset, PUBACK)
             if offset in (start, size) or client.is_closing:
                 return offset
+
+    def consume_run_pubacks(self, client: Client, session: Session, data: bytes, offset: int) -> int:
+        """Like `consume_pubacks`, but only for messages in runs, which need no work allowance."""
+        start = offset
+        last_offset = len(data) - ACK_BYTES
+        while offset <= last_offset and (run := session.inflight.qos1_runs) is not None:
+            count = count_acknowledged(data, offset, PUBACK, run)
+            if not count:
+                break
+            session.complete_qos1_run(count)
+            offset += ACK_BYTES * count
+        if offset > start:
+            self._resume_sending(client, session, (offset - start) // ACK_BYTES)
+        return offset
 
     def consume_qos2_acks(self, client: Client, data: bytes, offset: int) -> int:
         """Handle the PUBREC or the PUBCOMP packets from *offset* on, and return the offset after them."""

@@ -82,7 +82,7 @@ class FastLane:
         self._qos1 = Qos1Path(core, self.route_cache, self._read, self._blocks)
         self._qos2 = Qos2Path(core, self.route_cache, self._read)
         self._retained = RetainedPath(core, self.route_cache, self._read, self._qos0)
-        self._uniform = UniformPath(core, self.route_cache, self._qos1)
+        self._uniform = UniformPath(core, self.route_cache, self._qos1, self._blocks)
         self._appends = AppendPath(core, self.route_cache)
         self._acks = AckPath(core, self._read)
         self._run_notifier = RunNotifier(core)
@@ -139,6 +139,8 @@ class FastLane:
         offset = 0
         if not pubacks_only and data[0] in self._uniform_first_bytes:
             offset = self._uniform.consume(client, data)
+        elif data[0] == PUBACK and not self.precheck.enabled:
+            offset = self._acks.consume_run_pubacks(client, client.session, data, 0)
         if offset < len(data):
             offset = self._consume_mixed(client, data, offset, pubacks_only)
         if notifier.enabled:

@@ -41,7 +41,9 @@ class Qos1Path:
     def accepts_from(self, client: Client) -> bool:
         """Return False if a packet might be refused: its identifier may be held, or the store has failed."""
         session = client.session
-        return session is not None and not session.inflight.has_held and self._journal.failure is None
+        if session is None or self._journal.failure is not None:
+            return False
+        return session.inflight.is_shared_empty or not session.inflight.has_held
 
     def consume(self, client: Client, data: bytes, offset: int) -> int:
         """Forward and acknowledge the QoS 1 packets from *offset* on, and return the offset after them."""
@@ -185,7 +187,6 @@ class Qos1Path:
                 recipients.tails = []
                 self._read.work_left -= len(recipients.acked_members) * run.count // QOS1_PACKETS_PER_WORK
                 stored_run = self.forward(recipients, run)
-                recipients.shared_filters = None
         collecting.clear()
         return stored_run
 
@@ -206,8 +207,11 @@ class Qos1Path:
         is_v5 = run.is_v5
         overhead = self._session_context.overhead
         now = self._clock()
+        shared_filters = recipients.shared_filters
+        recipients.shared_filters = None
         stored_run: StoredRun | None = None
-        encodings: dict[tuple[bool, int], bytes] = {}  # by format and first Packet Identifier
+        # By the first Packet Identifier, which is negated for packets converted to the other format.
+        encodings: dict[int, bytes] = {}
         for member in recipients.acked_members:
             session = member.session
             recorder = session.state_recorder
@@ -222,20 +226,20 @@ class Qos1Path:
             # The session keeps the publisher's format, properties included: an MQTT 3 subscriber may
             # reconnect with MQTT 5.
             first_id = session.inflight.next_packet_id()
-            packets = encodings.get((is_v5, first_id))
+            packets = encodings.get(first_id)
             if packets is None:
                 packets = run.with_packet_ids(is_v5, first_id)
-                encodings[is_v5, first_id] = packets
+                encodings[first_id] = packets
             cost = len(packets) + count * overhead
             sent_run = SentRun(first_id, count, packets, cost, run.client_id, is_v5, now)
-            sent_run.shared_filters = recipients.shared_filters
+            sent_run.shared_filters = shared_filters
             if recorder is not None:
                 sent_run.stored_part = recorder.add_run(run.to_queued_run(overhead), stored_run, first_id)
                 stored_run = sent_run.stored_part.stored_run
             session.track_sent_run(sent_run)
 
             if member.is_v5 != is_v5:
-                key = (member.is_v5, first_id)
+                key = -first_id
                 if key not in encodings:
                     encodings[key] = convert_publishes(packets, is_v5, 1, member.is_v5, 1)
                 packets = encodings[key]

@@ -109,8 +109,10 @@ class RouteCache:
     def decode_topic(self, topic: bytes) -> str:
         """Return the Topic Name in an encoded topic, or "" if it is invalid."""
         try:
-            name = decode_text(topic[2:], self._strict)
-        except MqttError:
+            name = topic[2:].decode()
+            if not name.isprintable():  # every forbidden character is unprintable
+                decode_text(topic[2:], self._strict)
+        except (UnicodeDecodeError, MqttError):
             return ""
         return "" if "+" in name or "#" in name else name
 
@@ -123,10 +125,12 @@ class RouteCache:
         table = self.qos_0[is_v5]
         if topic in table:
             return table[topic]
-        if not self._has_time_to_match():
-            return None
+        return self.load_qos0(topic, is_v5) if self._has_time_to_match() else None
+
+    def load_qos0(self, topic: bytes, is_v5: bool) -> Qos0Entry:
+        """Like `find_qos0`, for a topic that is not cached, and without a time limit."""
         entry = self._match_qos0(self.decode_topic(topic), is_v5, False)
-        self._store(table, topic, entry)
+        self._store(self.qos_0[is_v5], topic, entry)
         return entry
 
     def permitted_qos0(self, allowed_topics: set[bytes]) -> dict[bytes, Qos0Entry]:
@@ -165,18 +169,18 @@ class RouteCache:
         return entry
 
     def find_acked(self, topic: bytes, is_v5: bool, qos: int) -> AckedEntry:
-        """Return the recipients of a QoS 1 or 2 message, or None if it needs the handlers.
-
-        A topic is cached on its second use, so that topics used only once take no memory.
-        """
+        """Return the recipients of a QoS 1 or 2 message, or None if it needs the handlers."""
         table = (self.qos_1 if qos == 1 else self.qos_2)[is_v5]
         if topic in table:
             return table[topic]
-        if not self._has_time_to_match():
-            return None
-        seen_before = self._seen_topics.add(topic)
+        return self.load_acked(topic, is_v5, qos) if self._has_time_to_match() else None
+
+    def load_acked(self, topic: bytes, is_v5: bool, qos: int) -> AckedEntry:
+        """Like `find_acked`, for a topic that is not cached, and without a time limit.
+
+        Recipients that serve only this topic take much memory, so they are cached on its second use.
+        """
         route = self._publishing.bypass_route(self.decode_topic(topic))
-        entry: AckedEntry = None
         if route is not None and route.is_common:
             key = (route, is_v5, qos)
             try:
@@ -185,10 +189,12 @@ class RouteCache:
                 entry = self._build_acked(route, is_v5, qos, True)
                 self._acked_by_route[key] = entry
                 self._limit_size(len(self._acked_by_route))
-        elif route is not None:
-            entry = self._build_acked(route, is_v5, qos, seen_before)
-        if seen_before:
-            self._store(table, topic, entry)
+        else:
+            seen_before = self._seen_topics.add(topic)
+            entry = None if route is None else self._build_acked(route, is_v5, qos, seen_before)
+            if not seen_before:
+                return entry
+        self._store((self.qos_1 if qos == 1 else self.qos_2)[is_v5], topic, entry)
         return entry
 
     def _match_qos0(self, topic_name: str, is_v5: bool, retain: bool) -> Qos0Entry:

@@ -150,7 +150,7 @@ class MixedRun:
 
 
 class UniformRun:
-    """QoS 1 packets without properties that differ only in their Packet Identifiers and payload bytes."""
+    """QoS 1 packets that differ only in their Packet Identifiers and payload bytes."""
 
     __slots__ = ("_id_offset", "_packet_size", "_packets", "client_id", "count", "is_v5")
 
@@ -177,7 +177,7 @@ class UniformRun:
         return convert_publishes(self._packets, self.is_v5, 1, is_v5, 0)
 
     def to_queued_run(self, overhead: int) -> QueuedRun:
-        """Return the run for a session's queue, at *overhead* bytes a message."""
+        """Return the run for a session's queue, at *overhead* bytes a message. It must have no properties."""
         packets = self._packets
         name_start = 5 if packets[1] > 0x7F else 4
         payload_size = self._packet_size - self._id_offset - 2 - self.is_v5
@@ -195,9 +195,6 @@ class UniformRun:
 
     def encode_acks(self, first_byte: int) -> bytes:
         """Return an acknowledgement for each packet, or b"" if one has the invalid Packet Identifier 0."""
-        if self.count == 1:
-            packet_id = self._packets[self._id_offset : self._id_offset + 2]
-            return b"" if packet_id == b"\0\0" else bytes((first_byte, 2)) + packet_id
         high_bytes = self._packets[self._id_offset :: self._packet_size]
         low_bytes = self._packets[self._id_offset + 1 :: self._packet_size]
         if 0 in low_bytes and (0, 0) in zip(high_bytes, low_bytes, strict=True):

@@ -1,15 +1,16 @@
 """A shortcut for a read that has one PUBLISH, or starts with many of the same topic and size.
 
 Most reads have a single packet. The general paths could handle these too, but with only one topic there is
-nothing to collect, and one parsed header describes every packet. The shortcut applies only to packets without
-properties whose permission is already cached.
+nothing to collect, and one parsed header describes every packet. The topic's permission must be cached, and
+a packet with properties, or with QoS 1 for a shared group, must be alone in its read.
 """
 
 from __future__ import annotations
 
 from broker.core.state import Core
 from broker.mqtt.client import Client
-from broker.mqtt.fastlane.qos1 import Qos1Path
+from broker.mqtt.fastlane.properties import PropertyBlockCache
+from broker.mqtt.fastlane.qos1 import PUBACK_HEADER, Qos1Path
 from broker.mqtt.fastlane.recipients import AckedRecipients, Qos0Recipients
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import MQTT_5, PUBACK, PUBLISH_0, UniformRun, count_uniform, slice_or_view
@@ -20,12 +21,15 @@ from broker.packet.raw import convert_publishes
 class UniformPath:
     """Forwards QoS 0 and 1 packets with identical headers. Shared by all clients."""
 
-    def __init__(self, core: Core, route_cache: RouteCache, qos1: Qos1Path) -> None:
+    def __init__(
+        self, core: Core, route_cache: RouteCache, qos1: Qos1Path, blocks: PropertyBlockCache
+    ) -> None:
         self._tree = core.tree
         self._session_context = core.sessions.context
         self._stats = core.stats
         self._permissions = core.access.permissions
         self._route_cache = route_cache
+        self._blocks = blocks
         self.qos1 = qos1
 
     def consume(self, client: Client, data: bytes) -> int:
@@ -52,8 +56,13 @@ class UniformPath:
         is_qos0 = data[0] == PUBLISH_0
         topic_end = topic_start + 2 + (data[topic_start] << 8 | data[topic_start + 1])
         tail_start = topic_end if is_qos0 else topic_end + 2
-        if packet_size > size or tail_start + is_v5 > packet_size or (is_v5 and data[tail_start]):
+        if packet_size > size or tail_start + is_v5 > packet_size:
             return 0
+        if is_v5 and data[tail_start]:
+            payload_start = tail_start + 1 + data[tail_start]
+            block = data[tail_start:payload_start]
+            if packet_size < size or payload_start > size or self._blocks[block] != block:
+                return 0
         topic = data[topic_start:topic_end]
         if self._permissions is not None and topic not in self._permissions.allowed_topics(client.info):
             return 0
@@ -62,10 +71,10 @@ class UniformPath:
         return self._forward_qos1(client, data, topic, topic_end, packet_size, is_v5)
 
     def _forward_qos0(self, data: bytes, topic: bytes, topic_end: int, packet_size: int, is_v5: bool) -> int:
-        recipients = self._route_cache.qos_0[is_v5].get(topic)
-        if recipients is None and packet_size == len(data):
-            self._route_cache.begin_read()
-            recipients = self._route_cache.find_qos0(topic, is_v5)
+        table = self._route_cache.qos_0[is_v5]
+        recipients = table.get(topic)
+        if recipients is None and packet_size == len(data) and topic not in table:
+            recipients = self._route_cache.load_qos0(topic, is_v5)
         if not isinstance(recipients, Qos0Recipients):
             return 0
         for member in recipients.members:
@@ -93,19 +102,52 @@ class UniformPath:
     def _forward_qos1(
         self, client: Client, data: bytes, topic: bytes, topic_end: int, packet_size: int, is_v5: bool
     ) -> int:
-        recipients = self._route_cache.qos_1[is_v5].get(topic)
-        if recipients is None and packet_size == len(data):
-            self._route_cache.begin_read()
-            recipients = self._route_cache.find_acked(topic, is_v5, 1)
-        if not isinstance(recipients, AckedRecipients) or not self.qos1.accepts_from(client):
+        table = self._route_cache.qos_1[is_v5]
+        recipients = table.get(topic)
+        if packet_size < len(data):
+            if not isinstance(recipients, AckedRecipients):
+                return 0
+            return self._forward_qos1_run(client, data, recipients, topic_end, packet_size, is_v5)
+        if recipients is None and topic not in table:
+            recipients = self._route_cache.load_acked(topic, is_v5, 1)
+        packet_id = data[topic_end : topic_end + 2]
+        if recipients is None or packet_id == b"\0\0" or not self.qos1.accepts_from(client):
+            return 0
+        if isinstance(recipients, AckedRecipients):
+            if not recipients.update_free_slots(packet_size, self._session_context):
+                return 0
+            if (recipients.queuing_count or recipients.has_durable_member) and is_v5 and data[topic_end + 2]:
+                return 0  # queued and stored runs cannot have properties
+        else:
+            rotation = recipients
+            recipients, next_place = rotation.turns[rotation.group.next_place]
+            if not recipients.update_free_slots(packet_size, self._session_context):
+                return 0
+            if recipients.queuing_count or recipients.has_durable_member:
+                return 0
+            rotation.group.next_place = next_place
+            recipients.shared_filters = {0: rotation.topic_filter}
+        run = UniformRun(data, packet_size, topic_end, is_v5, client.client_id)
+        self.qos1.send_pubacks(client, PUBACK_HEADER + packet_id, self.qos1.forward(recipients, run))
+        return packet_size
+
+    def _forward_qos1_run(
+        self,
+        client: Client,
+        data: bytes,
+        recipients: AckedRecipients,
+        topic_end: int,
+        packet_size: int,
+        is_v5: bool,
+    ) -> int:
+        if not self.qos1.accepts_from(client):
             return 0
         if not recipients.update_free_slots(len(data), self._session_context):
             return 0
-        if packet_size < len(data):
-            count = min(count_uniform(data, 0, packet_size, data[:topic_end]), recipients.free_slots)
-            data = data[: count * packet_size]
-            if is_v5 and data[topic_end + 2 :: packet_size].count(0) != count:
-                return 0  # a later packet has properties
+        count = min(count_uniform(data, 0, packet_size, data[:topic_end]), recipients.free_slots)
+        data = data[: count * packet_size]
+        if is_v5 and data[topic_end + 2 :: packet_size].count(0) != count:
+            return 0  # a later packet has properties
         run = UniformRun(data, packet_size, topic_end, is_v5, client.client_id)
         pubacks = run.encode_acks(PUBACK)
         if not pubacks:

@@ -260,7 +260,7 @@ async def test_what_cannot_be_taken_is_not_asked_about_again(qos: int) -> None:
         found = aiter(local)
         assert [(await anext(found)).topic_name for _ in range(3)] == [*"tuv"]
         data = publishes(*"tuv", qos=qos)
-        assert take(broker, "p", data) == data and len(looks.shown) == 3 * (1 + qos), "of QoS 0 that is known"
+        assert take(broker, "p", data) == data and len(looks.shown) == 3, "the cached route skips the hooks"
 
 
 @pytest.mark.parametrize("last_word", ["on_accepted", "on_taken"])

@@ -48,14 +48,14 @@ async def test_names_that_take_long_to_be_matched_are_left_to_others(qos: int) -
         packets = [publishes(f"t/{number}", qos=qos) for number in range(6)]
         times = count(1.0, route_cache.MATCH_SECONDS_PER_READ * 0.6)  # what each search takes
         broker._mqtt_server._context.fast_lane.__self__.route_cache.clock = lambda: next(times)  # type: ignore[attr-defined]
-        for left in (2, 2, 4, 4, 6) if qos else (2, 4, 6):  # of QoS 1 what comes once is not remembered
+        for left in (2, 4, 6):
             assert take(broker, "p", b"".join(packets)) == b"".join(packets[left:]), "what is known is free"
 
 
 @run_async
-async def test_a_topic_that_comes_once_is_not_remembered() -> None:
+async def test_a_topic_with_its_own_route_is_cached_on_its_second_use() -> None:
     async with memory_broker(by_hand()) as broker:
-        await joined(broker, "s", "#", qos=1)
+        await joined(broker, "s", *(f"t/{number}" for number in range(50)), qos=1)
         await joined(broker, "p")
         topics = broker._mqtt_server._context.fast_lane.__self__.route_cache  # type: ignore[attr-defined]
         topics.clock = lambda: 1.0
@@ -69,7 +69,7 @@ async def test_a_topic_that_comes_once_is_not_remembered() -> None:
 @run_async
 async def test_what_is_remembered_and_what_is_not_come_in_order() -> None:
     async with memory_broker(by_hand()) as broker:
-        wire = await joined(broker, "s", "#", qos=1)
+        wire = await joined(broker, "s", *"tuvw", qos=1)
         await joined(broker, "p")
         for _ in range(2):
             assert take(broker, "p", publishes("t", qos=1)) == b""

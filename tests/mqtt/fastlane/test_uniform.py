@@ -33,7 +33,8 @@ def reads(draw: st.DrawFn) -> list[dict[str, Any]]:
             "size": draw(st.sampled_from((0, 3, 126, 130))),
             "qos": draw(st.sampled_from((0, 1, 1))),
             "count": draw(st.sampled_from((1, 1, 2, 9, 30, 70))),
-            "retain": False, "dup": False, "properties": {},
+            "retain": False, "dup": False,
+            "properties": draw(st.sampled_from(({}, {}, {"correlation_data": b"1"}))),
         }  # fmt: skip
         changes = {"size": 4, "topic": "d/e/f", "qos": 2, "retain": True, "properties": {"content_type": "x"}}
         tails = [alike | {"count": 1, name: changed} for name, changed in changes.items()]
@@ -58,6 +59,7 @@ def reads(draw: st.DrawFn) -> list[dict[str, Any]]:
 @given(
     reads(), st.lists(st.integers(0, 2), min_size=3, max_size=3), st.sampled_from((1, 5, 65535)),
     st.booleans(), st.booleans(), st.sampled_from((None, *REFUSED)),
+    st.sampled_from(("#", "#", "$share/g/#")),
 )  # fmt: skip
 @run_async
 async def test_with_the_lane_and_without(
@@ -67,10 +69,18 @@ async def test_with_the_lane_and_without(
     clean: bool,
     is_v5: bool,
     refused: tuple[str, ...] | None,
+    topic_filter: str,
 ) -> None:
     """The third client, which hears all, has little room perhaps, and goes perhaps."""
     third = {"do": "connect", "who": 2, "version": V5 if is_v5 else V3, "clean": clean, "window": window}
-    hears = {"do": "subscribe", "who": 2, "filter": "#", "qos": hear[2], "no_local": False, "identifier": 0}
+    hears = {
+        "do": "subscribe",
+        "who": 2,
+        "filter": topic_filter,
+        "qos": hear[2],
+        "no_local": False,
+        "identifier": 0,
+    }
     conversation = iter([third, hears, *events])
     await compare(lambda _: next(conversation, None), hear[:2], {}, "merge", {}, refused)
 
