@@ -10,6 +10,7 @@ import os
 import re
 import socket
 import stat
+import sys
 from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -391,7 +392,8 @@ def _set_options(sock: socket.socket) -> None:
     """What the sockets accepted from *sock* inherit: small packets leave at once, and a peer that does not
     read costs the machine as much as it may cost us, and no more."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    option = getattr(socket, "TCP_NOTSENT_LOWAT", None)  # Linux and macOS
+    # Linux and macOS have the option, but conda's Python for Linux lacks the constant.
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
     if option is not None:
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, option, UNSENT)
