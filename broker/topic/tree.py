@@ -382,16 +382,17 @@ class WildcardFilters:
         while node is not None:
             if node.rest is not None:  # a/# also matches a
                 found.append(node.rest)
+            children = node.children
             if depth == level_count:
                 if node.here is not None:
                     found.append(node.here)
                 node = None
-            elif node.children is None:
+            elif children is None:
                 node = node.plus
             elif node.plus is None:
-                node = node.children.get(levels[depth])
+                node = children.get(levels[depth])
             else:
-                child = node.children.get(levels[depth])
+                child = children.get(levels[depth])
                 if child is not None:
                     branches.append((child, depth))
                 node = node.plus
