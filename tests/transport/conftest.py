@@ -1,13 +1,16 @@
-"""Run the socket tests on each engine, and with --full also on uvloop."""
+"""Run the socket tests on each engine, and with --full also on the daemon's loop and on uvloop."""
 
 from __future__ import annotations
 
 import asyncio
 import select
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
+from broker import Capacity
+from broker.transport.loop import new_event_loop
 from tests.transport import sockets
 
 try:
@@ -16,6 +19,7 @@ except ImportError:
     uvloop = None
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"asyncio": asyncio.new_event_loop}
+LOOPS["daemon"] = partial(new_event_loop, Capacity().wakeup_interval)
 if uvloop is not None:
     LOOPS["uvloop"] = uvloop.new_event_loop
 ENGINES = ["asyncio", *(["epoll"] if hasattr(select, "epoll") else [])]

@@ -40,47 +40,50 @@ def sleeps(monkeypatch):
     return recorded
 
 
-def stop_from_thread(loop):
-    thread = threading.Thread(target=loop.call_soon_threadsafe, args=(loop.stop,))
+def call_from_thread(loop, callback):
+    thread = threading.Thread(target=loop.call_soon_threadsafe, args=(callback,))
     thread.start()
     thread.join()
 
 
-def stop_from_future(loop):
+def call_from_future(loop, callback):
     future = loop.create_future()
-    future.add_done_callback(lambda _: loop.stop())
+    future.add_done_callback(lambda _: callback())
     future.set_result(None)
 
 
-def stop_from_error_handler(loop):
-    loop.set_exception_handler(lambda _, report: isinstance(report["exception"], KeyError) and loop.stop())
+def call_from_error_handler(loop, callback):
+    loop.set_exception_handler(lambda _, report: isinstance(report["exception"], KeyError) and callback())
     raise KeyError
 
 
 @pytest.mark.parametrize(
-    "stop",
+    "schedule",
     [
-        lambda loop: loop.stop(),
-        lambda loop: loop.call_soon(loop.stop),
-        lambda loop: loop.call_later(0, loop.stop),
-        stop_from_thread,
-        stop_from_future,
-        stop_from_error_handler,
+        lambda loop, callback: callback(),
+        lambda loop, callback: loop.call_soon(callback),
+        lambda loop, callback: loop.call_later(0, callback),
+        call_from_thread,
+        call_from_future,
+        call_from_error_handler,
     ],
 )
-def test_work_from_a_direct_reader_runs_before_its_next_call(loop, readable, stop):
+def test_work_from_a_direct_reader_runs_before_its_next_call(loop, readable, schedule):
     calls = []
+
+    def finish():
+        loop.remove_reader(readable)
+        loop.stop()
 
     def reader():
         calls.append(None)
         if len(calls) == 3:
-            stop(loop)
+            schedule(loop, finish)
         elif len(calls) == MAX_CALLS:
-            loop.stop()
+            finish()
 
     loop.add_direct_reader(readable, reader)
     loop.run_forever()
-    loop.remove_reader(readable)
     assert len(calls) == 3
 
 
