@@ -1,6 +1,8 @@
 """Sessions that move between nodes, and that outlive the node that held them."""
 
+import random
 import time
+from collections import deque
 
 import pytest
 
@@ -253,3 +255,21 @@ def test_fenced_node_closes_its_clients_and_adopts_its_own_sessions(cluster):
     proxy.heal()
     wait_for(lambda: node.get("/ready")[0] == 200, "the node to join again")
     expect_only(resume(node), node.connect("publisher"), b"will")
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+def test_partly_read_backlog_moves_without_loss_or_repeats(cluster, qos):
+    rng = random.Random(qos)
+    nodes = [cluster.node(checkpoint_interval=0.1) for _ in range(2)]
+    subscriber(nodes[0], qos=qos)
+    publisher = nodes[0].connect("publisher")
+    pending = deque()
+    for move in range(40):
+        for _ in range(rng.randrange(8)):
+            pending.append(rng.randbytes(rng.choice([8, 3000, 20_000])))
+            publisher.publish("t", pending[-1], qos)
+        client = resume(nodes[move % 2], receive_maximum=1)
+        for _ in range(min(len(pending), rng.randrange(7))):
+            client.ack(client.expect("PUBLISH", payload=pending.popleft()))
+        client.fence()
+    expect_only(resume(nodes[0]), publisher, *pending)

@@ -81,8 +81,9 @@ async def _release_once(
         client, message, session, packet_id, directory.held_id(session, packet_id)
     )
     receipt = result if isinstance(result, Receipt) else await result
-    if receipt.hold is not None and receipt.hold.acknowledgement is not None:
-        directory.save_after(session, receipt.hold.acknowledgement)
+    stored = None if receipt.hold is None else receipt.hold.acknowledgement
+    if stored is not None and core.publishing.has_sink(message.topic_name):
+        directory.save_after(session, stored)  # by itself, the save waits only for the cluster's log
     batch = core.journal.pending_batch
     saved = Receipt(
         receipt.matched, batch, receipt.hold, receipt.properties, receipt.message, receipt.throttle
