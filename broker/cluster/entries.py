@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from struct import Struct
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from broker.cluster.errors import ClusterError
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES
 from broker.packet.properties import Place, PropertyBlocks, copied, property_block
+from broker.topic.tree import SubscriptionTree
 
 BATCH_VERSION = b"\x01"
 # Total length; flags; lengths of the topic, ClientID, properties and members; expiry in Unix time, or 0.
@@ -74,9 +75,9 @@ class Codec:
         return [message for _, message, _, _ in self.decode_batch(BATCH_VERSION + data)]
 
     def decode_batch(
-        self, data: bytes, sequence: int = 0, is_wanted: Callable[[str], bool] | None = None
+        self, data: bytes, sequence: int = 0, tree: SubscriptionTree[Any] | None = None
     ) -> Iterator[tuple[int, Message, bool, tuple[Addressee, ...]]]:
-        """Yield the fields of each Entry, except those with no members and an unwanted topic."""
+        """Yield the fields of each Entry, except those with no members and no match in *tree*."""
         if not data.startswith(BATCH_VERSION):
             raise ClusterError("a batch of messages in NATS has an unknown format; upgrade this node")
         position = (sequence << INDEX_BITS) - 1
@@ -91,8 +92,10 @@ class Codec:
             id_start = end + HEADER_BYTES + topic_size
             topic_name = data[end + HEADER_BYTES : id_start].decode()
             end += size
-            if is_wanted is not None and not names_size and not is_wanted(topic_name):
-                continue
+            if tree is not None and not names_size:
+                route = tree.routes.get(topic_name) or tree.match(topic_name)
+                if not route.direct:
+                    continue
             id_end = id_start + id_size
             payload_start = id_end + properties_size + names_size
             message = Message(

@@ -118,7 +118,7 @@ class ClusterLog:
         self._lease.check(node_id)
         router = self._core.router
         overflowed = self._core.flow.overflowed
-        entries = self._codec.decode_batch(data, sequence, router.has_subscribers)
+        entries = self._codec.decode_batch(data, sequence, router.tree)
         yield_at = monotonic() + self._slice_seconds
         for position, message, is_direct, members in entries:
             if is_direct:

@@ -244,12 +244,13 @@ class Node(ClusterNode):
             await self.nats.wait_closed()
 
     async def _leave(self) -> None:
+        seconds = max(MIN_LEAVE_SECONDS, self.core.config.capacity.grace_time)
         self.groups.leave_all()
         try:
             with contextlib.suppress(TimeoutError):  # another node may be silent
-                async with asyncio.timeout(MIN_LEAVE_SECONDS):
+                async with asyncio.timeout(seconds):
                     await self.groups.settle()
-            async with asyncio.timeout(max(MIN_LEAVE_SECONDS, self.core.config.capacity.grace_time)):
+            async with asyncio.timeout(seconds):
                 await self._forwarder.live.flush()
                 await self.log.flush()
                 await self.members.leave()

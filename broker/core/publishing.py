@@ -91,7 +91,8 @@ class PublishPipeline:
         self._overflowed = self._flow.overflowed
         self._drop_log = drop_log
         self._flush_pending = flush_pending
-        self._always_in_steps = hooks.has_on_accepted or hooks.has_on_taken or hooks.has_store_retained
+        self._has_commit_hooks = hooks.has_on_accepted or hooks.has_on_taken or hooks.has_store_retained
+        self._always_in_steps = self._has_commit_hooks
         self._has_store = journal.has_store
         # A topic with at most this many characters cannot exceed either limit.
         self._short_topic_length = min(
@@ -311,7 +312,19 @@ class PublishPipeline:
             or self._always_in_steps
             or (acknowledged and (self._has_store or needs_check(self._context, message)))
         ):
-            return self._commit_in_steps(source, message, dup, acknowledged, sinks)
+            forwarder = self._forwarder
+            if (
+                forwarder is None
+                or sinks
+                or self._has_commit_hooks
+                or acknowledged
+                or message.retain
+                or source.origin != "client"
+            ):
+                return self._commit_in_steps(source, message, dup, acknowledged, sinks)
+            forwarder.check(message, None)  # plain QoS 0 in a cluster needs no other step
+            hold = forwarder.submit(message, False)
+            return MATCHED if hold is None else Receipt(True, 0, hold)
         # Nothing records this message, so only the last three steps remain.
         if message.retain:
             try:

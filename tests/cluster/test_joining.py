@@ -1,0 +1,123 @@
+"""The settings of a node, its connection to NATS, and the records that it keeps there."""
+
+import asyncio
+import subprocess
+import sys
+
+import pytest
+import trustme
+
+from broker import Broker
+from broker.cluster import records, retained
+from broker.cluster.errors import WriteConflict
+from broker.config.loading import load
+from broker.errors import BrokerError, ConfigError
+from tests.cluster.harness import ROOT
+from tests.support.nats import wait_for
+
+NATS = ["cluster.engine=nats", "cluster.servers=127.0.0.1"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "error"),
+    [
+        (["cluster.servers="], "cluster.servers must be set"),
+        (["cluster.servers=http://127.0.0.1"], "nats://HOST:PORT"),
+        (["cluster.servers=127.0.0.1:port"], "nats://HOST:PORT"),
+        (["cluster.servers=nats://ann:secret@127.0.0.1"], "cluster.password"),
+        (["store.path=broker.db"], "store.path"),
+        (["cluster.replicas=3", "cluster.lease=5"], "at least 15"),
+        (["cluster.prefix=a.b"], "cluster.prefix"),
+        (["cluster.tls_ca=missing.pem"], "cluster.tls_ca: cannot load"),
+        (["cluster.credentials=missing.creds"], "cluster.credentials: cannot read"),
+        ([f"cluster.credentials={__file__}"], "must contain a NATS user JWT"),
+    ],
+)
+def test_invalid_settings_are_explained_without_secrets(settings, error):
+    with pytest.raises(ConfigError, match=error) as raised:
+        Broker(load(environ={}, sets=NATS + settings))
+    assert "secret" not in str(raised.value)
+
+
+def test_only_the_nats_engine_needs_the_extra():
+    program = f"""
+import sys
+sys.modules["nats"] = None
+from broker import Broker, config
+Broker()
+assert "broker.cluster" not in sys.modules
+Broker(config.load(environ={{}}, sets={NATS}))
+"""
+    result = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True)
+    assert "pip install '.[nats]'" in result.stderr
+
+
+def test_node_logs_in_over_tls(make_cluster, tmp_path):
+    authority = trustme.CA()
+    ca, pem = tmp_path / "ca.pem", tmp_path / "server.pem"
+    authority.cert_pem.write_to_path(ca)
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
+    tls = f'tls {{cert_file: "{pem}", key_file: "{pem}"}}'
+    cluster = make_cluster(nats_config=tls + "\nauthorization {user: ann, password: right}")
+    with pytest.raises(BrokerError, match=r"certificate.*cluster\.tls_ca"):
+        cluster.node(user="ann", password="right")
+    with pytest.raises(BrokerError, match="refused the credentials"):
+        cluster.node(user="ann", password="wrong", tls_ca=ca)
+    cluster.node(user="ann", password="right", tls_ca=ca).connect().publish("t", "x", 1, reason=0)
+
+
+def test_broker_can_start_again_after_a_failed_join_and_after_a_stop(cluster):
+    broker = Broker(cluster.config(join_timeout=3))
+
+    async def round_trip():
+        async with broker, broker.subscribe("t") as messages:
+            await broker.publish("t", "x", qos=1)
+            assert (await anext(messages)).payload == b"x"
+
+    cluster.server.kill()
+    with pytest.raises(BrokerError, match=f"cannot reach NATS at {cluster.server.url}"):
+        asyncio.run(round_trip())
+    cluster.server.start()
+    asyncio.run(round_trip())
+    asyncio.run(round_trip())
+
+
+def test_prefixes_separate_clusters(cluster):
+    cluster.node(prefix="other").connect().publish("t", "x", 1, retain=True)
+    client = cluster.node().connect()
+    client.subscribe("t")
+    client.expect_nothing()
+
+
+def test_repeated_conditional_write_is_not_a_conflict(cluster):
+    proxy = cluster.proxy()
+    node = cluster.node(servers=proxy.url)
+    state = node.broker._core.cluster.records
+
+    async def write():
+        proxy.stall()
+        asyncio.get_running_loop().call_later(1.4, proxy.heal)  # both attempts then reach the server
+        sequence = await state.put("test", "name", b"first", 0)
+        with pytest.raises(WriteConflict):
+            await state.put("test", "name", b"first", 0)
+        assert await state.get("test", "name") == ("name", b"first", sequence)
+
+    node.run(write())
+
+
+def test_deleted_and_expired_retained_messages_leave_nats(cluster, monkeypatch):
+    monkeypatch.setattr(records, "TOMBSTONE_SECONDS", 0.1)
+    monkeypatch.setattr(retained, "EXPIRY_SWEEP_SECONDS", 0.1)
+    client = cluster.node().connect()
+    client.publish("kept", "x", 1, retain=True)
+    client.publish("deleted", "", 1, retain=True)
+    client.publish("expired", "x", 1, retain=True, message_expiry_interval=1)
+
+    def subjects():
+        info = cluster.server.api("STREAM.INFO.MQ_SHARED", subjects_filter="mq.k.retained.*")
+        return info["state"]["subjects"]
+
+    wait_for(lambda: len(subjects()) == 1)
+    reader = cluster.node().connect("reader")
+    reader.subscribe("#")
+    reader.expect_messages(("kept", "x"))

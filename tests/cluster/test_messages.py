@@ -1,0 +1,206 @@
+"""Messages and retained messages across nodes."""
+
+import asyncio
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from broker import HookBase
+from broker.errors import MqttError
+from tests.conformance import wire
+from tests.support.nats import wait_for
+from tests.support.tools import require_tool
+
+
+def subscriber(node, topic_filter, client_id="subscriber", **options):
+    client = node.connect(client_id)
+    client.auto_ack = True
+    client.subscribe(topic_filter, **{"qos": 2} | options)
+    return client
+
+
+def payloads(client, count):
+    return [client.expect("PUBLISH").payload for _ in range(count)]
+
+
+async def publish_all(node, messages, **options):
+    await asyncio.gather(*(node.broker.publish(topic, payload, **options) for topic, payload in messages))
+
+
+def test_mosquitto_clients_meet_through_daemons_with_default_settings(cluster, tmp_path, monkeypatch):
+    require_tool("mosquitto_pub")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.delenv("PYBROKER_STORE_PATH", raising=False)
+    first, second = cluster.start_daemons(2)
+
+    def run(program, node, *flags):
+        command = [program, "-h", "127.0.0.1", "-p", str(node.port()), "-t", "t", "-q", "2", *flags]
+        return subprocess.check_output(command, text=True, timeout=30)
+
+    run("mosquitto_pub", first, "-r", "-m", "hello")
+    assert run("mosquitto_sub", second, "-C", "1") == "hello\n"
+    assert f"kept in NATS at {cluster.server.url}" in first.log
+    assert (first.stop(), second.stop()) == (0, 0)
+    assert not list(tmp_path.rglob("*.db"))
+
+
+def test_messages_keep_their_qos_flags_and_properties(cluster):
+    first, second = cluster.node(), cluster.node()
+    clients = [subscriber(node, "#", str(node.port()), retain_as_published=True) for node in (first, second)]
+    publisher = subscriber(first, "#", "publisher", no_local=True)
+    topic = "a b/ü.*>/"
+    properties = {"content_type": "x", "correlation_data": b"\0", "user_property": [("k", "1"), ("k", "2")]}
+    for qos in range(3):
+        publisher.publish(topic, b"\xff\r\n", qos, retain=True, message_expiry_interval=100, **properties)
+        publisher.publish(topic, b"", qos, reason=0)
+        for client in clients:
+            packet = client.expect("PUBLISH", payload=b"\xff\r\n", qos=qos, retain=True, **properties)
+            assert 80 < packet.properties["message_expiry_interval"] <= 100
+            client.expect("PUBLISH", topic_name=topic, payload=b"", qos=qos, retain=False, properties={})
+    for client in (publisher, *clients):
+        client.expect_nothing()
+
+
+def test_wills_and_the_program_reach_other_nodes_but_sys_does_not(cluster):
+    first, second = cluster.node(), cluster.node()
+    client = subscriber(second, "t")
+    client.subscribe("$SYS/note", "$other")
+    for qos in range(3):
+        first.run(first.broker.publish("$SYS/note", "local", qos=qos))
+        first.run(first.broker.publish("$other", "program", qos=qos))
+        client.expect("PUBLISH", payload="program")
+        first.connect(f"dying{qos}", will=wire.Will("t", b"will", qos=qos)).drop()
+        client.expect("PUBLISH", payload="will", qos=qos)
+
+
+def test_hooks_run_on_the_node_of_their_client(cluster):
+    class Sign(HookBase):
+        def __init__(self, name):
+            self.name = name
+
+        def on_publish_received(self, client, message):
+            return message.with_(payload=message.payload + b" from " + self.name)
+
+        def on_publish_deliver(self, client_id, message):
+            return message.with_(payload=message.payload + b" to " + self.name)
+
+    client = subscriber(cluster.node(hooks=[Sign(b"B")]), "t")
+    cluster.node(hooks=[Sign(b"A")]).connect().publish("t", "sent", 1)
+    client.expect("PUBLISH", payload="sent from A to B")
+
+
+@pytest.mark.parametrize("loss", [0.2, 1])
+def test_all_nodes_see_one_order_although_republished_records_are_lost(cluster, loss):
+    nodes = [cluster.node(), cluster.node(), cluster.node(servers=cluster.proxy(loss).url)]
+    clients = [subscriber(node, "t", str(node.port())) for node in nodes]
+
+    async def publish(index):
+        for number in range(100):
+            await nodes[index].broker.publish("t", bytes([index, number]), qos=1 + number % 2)
+
+    async def publish_on_two_nodes():
+        await asyncio.gather(publish(0), publish(1))
+
+    nodes[0].run(publish_on_two_nodes())
+    orders = [payloads(client, 200) for client in clients]
+    assert orders[0] == orders[1] == orders[2]
+    for index in range(2):
+        assert [number for sender, number in orders[0] if sender == index] == list(range(100))
+
+
+def test_retained_changes_are_visible_once_acknowledged(cluster):
+    first, second = cluster.node(), cluster.node(servers=cluster.proxy(1).url)
+    publisher = first.connect()
+    client = second.connect("subscriber")
+    for payload in ("old", "new", ""):
+        publisher.publish("t", payload, 1, retain=True)
+        client.subscribe("t")
+        client.expect_messages(*filter(None, [payload]), retain=True)
+        client.unsubscribe("t")
+
+
+def test_new_node_loads_the_retained_messages_of_a_stopped_one(cluster):
+    first = cluster.node()
+    for payload, step, qos in ((b"old", 1, 1), (b"new", 2, 0), (b"", 3, 0)):
+        messages = [(f"t/{number}", payload) for number in range(0, 900, step)]
+        first.run(publish_all(first, messages, qos=qos, retain=True))
+    first.stop()
+    client = subscriber(cluster.node(), "t/#", qos=0)
+    found = {packet.topic_name: packet.payload for packet in (client.recv() for _ in range(600))}
+    assert found == {f"t/{number}": b"old" if number % 2 else b"new" for number in range(900) if number % 3}
+    client.expect_nothing()
+
+
+def test_nodes_agree_on_messages_that_they_retain_at_once(cluster):
+    nodes = [cluster.node(), cluster.node()]
+
+    async def race():
+        writes = [(node, [(f"t/{each}", str(node.port())) for each in range(50)]) for node in nodes]
+        await asyncio.gather(*(publish_all(*each, qos=1, retain=True) for each in writes))
+
+    nodes[0].run(race())
+    clients = [subscriber(node, "t/#", str(node.port()), qos=0) for node in (*nodes, cluster.node())]
+    found = [{packet.topic_name: packet.payload for packet in client.drain()} for client in clients]
+    assert len(found[0]) == 50
+    assert found[0] == found[1] == found[2]
+
+
+def test_announced_packet_size_fits_and_larger_messages_are_refused(make_cluster):
+    cluster = make_cluster(nats_config="max_payload: 65536")
+    client = subscriber(cluster.node(), "$share/group/t")
+    publisher = cluster.node().connect()
+    largest = bytes(publisher.connack.properties["maximum_packet_size"] - 10)
+    for qos in range(3):
+        publisher.publish("t", bytes(65000), qos, reason=0x97)
+        publisher.publish("t", largest, qos, retain=True)
+        client.expect("PUBLISH", payload=largest, qos=qos)
+
+
+@pytest.mark.parametrize(
+    ("topic_filter", "is_remote"), [("slow/#", True), ("slow/#", False), ("$share/g/slow/#", True)]
+)
+def test_slow_subscriber_slows_only_its_publishers_and_loses_nothing(cluster, topic_filter, is_remote):
+    cluster.settings["limits.maximum_queued_bytes"] = 100_000
+    first = cluster.node()
+    second = cluster.node() if is_remote else first
+    slow = second.connect("slow", receive_maximum=5)
+    slow.subscribe(topic_filter, qos=1)
+    fast = subscriber(second, "fast")
+    publisher = first.connect("publisher")
+    messages = [bytes([number]) * 10_000 for number in range(60)]
+    with ThreadPoolExecutor(1) as pool:
+        sent = [pool.submit(publisher.publish, "slow/t", payload, 1) for payload in messages]
+        sent[8].result()
+        time.sleep(0.5)
+        first.connect("other").publish("fast", "passes", 1)
+        fast.expect("PUBLISH", payload="passes")
+        assert not sent[30].done()
+        slow.auto_ack = True
+        assert payloads(slow, len(messages)) == messages
+        sent[-1].result()
+
+
+def test_stalled_subscriber_releases_the_publishers_of_other_nodes(cluster):
+    second = cluster.node({"limits.maximum_queued_bytes": 20_000, "limits.stall_timeout": 0.3})
+    second.connect("stalled", receive_maximum=1).subscribe("t", qos=1)
+    publisher = cluster.node().connect()
+    for _ in range(30):
+        publisher.publish("t", bytes(10_000), 1, reason=0)
+
+
+def test_program_is_refused_while_fenced_and_continues_afterwards(cluster):
+    proxy = cluster.proxy()
+    first, second = cluster.node({"http.listen": 0}, servers=proxy.url, lease=3), cluster.node()
+    messages = first.broker.subscribe("t")
+    second.run(second.broker.publish("r/deleted", "x", qos=1, retain=True))
+    proxy.cut()
+    with pytest.raises(MqttError, match="not connected to its cluster"):
+        first.run(first.broker.publish("r/refused", "x", qos=1, retain=True))
+    second.run(publish_all(second, [("r/deleted", ""), ("r/added", "x")], qos=1, retain=True))
+    proxy.heal()
+    wait_for(lambda: first.get("/ready")[0] == 200)
+    subscriber(first, "r/#").expect_messages(("r/added", "x"))
+    second.run(second.broker.publish("t", "again", qos=1))
+    assert first.run(anext(messages)).payload == b"again"
