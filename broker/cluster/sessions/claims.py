@@ -31,7 +31,7 @@ log = logging.getLogger("broker.cluster")
 CLOSE = "close_session"
 LOSE = "lose_session"
 POLL_SECONDS = 0.5
-CONCURRENT_ADOPTIONS = 32
+CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to queue behind
 
 
 class Claims:
@@ -137,7 +137,8 @@ class Claims:
         if recorder is not None:
             await self._loader.load(recorder)
             self._node.counters["adopted_sessions"] += 1
-            await self._settle(recorder)
+            async with slots:
+                await self._settle(recorder)
 
     async def _read(self, client_id: str) -> tuple[Head, int]:
         record = await self._node.records.get(RECORD_KIND, client_id)
