@@ -1,4 +1,7 @@
-"""pybroker: an MQTT 3.1.1 and 5.0 broker in plain Python."""
+"""pybroker: an MQTT 3.1.1 and 5.0 broker in plain Python.
+
+PYTEST_DONT_REWRITE: without this word, pytest warns if the package was imported before its plugin.
+"""
 
 from broker.acl.hook import AclFile
 from broker.broadcast import BroadcastQueue

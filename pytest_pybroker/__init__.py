@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 __tracebackhide__ = True
 
 _running: list[tuple[pytest.Config, str, MqttBroker]] = []  # with the name of each broker's fixture
+_session_options: dict[pytest.Config, dict[str, Any]] = {}
 
 
 @pytest.fixture
@@ -47,7 +48,9 @@ def mqtt_broker_session(
     request: pytest.FixtureRequest, mqtt_broker_session_options: dict[str, Any]
 ) -> Iterator[MqttBroker]:
     """One MQTT broker for all tests of this process. Its history and faults are reset before each test."""
+    _session_options[request.config] = mqtt_broker_session_options
     yield from _serve(request.config, "mqtt_broker_session", mqtt_broker_session_options)
+    del _session_options[request.config]
 
 
 def _apply_marker(options: dict[str, Any], marker: pytest.Mark) -> None:
@@ -91,6 +94,17 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     for broker in _brokers(item).values():
         broker._begin_test()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> None:
+    """Fail a test whose session options would be ignored."""
+    used = _session_options.get(pyfuncitem.config)
+    if used is not None and pyfuncitem.funcargs.get("mqtt_broker_session_options", used) != used:
+        pytest.fail(
+            "an earlier test started mqtt_broker_session with different options; "
+            "override mqtt_broker_session_options only in your top conftest.py"
+        )
 
 
 @pytest.hookimpl(trylast=True)

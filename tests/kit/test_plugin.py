@@ -87,6 +87,17 @@ def test_asserts(mqtt_broker):
     assert False
 """
 
+LATE_OPTIONS = """
+import pytest
+
+@pytest.fixture(scope="session")
+def mqtt_broker_session_options():
+    return {"timeout": 1}
+
+def test_late_options(mqtt_broker_session):
+    pass
+"""
+
 
 def run(folder, *command, status=0, **variables):
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "PYTHON"))}
@@ -125,9 +136,10 @@ def test_guide_and_example_under_xdist(tmp_path):
 
 
 def test_fixtures_and_failure_reports(tmp_path):
-    write(tmp_path, a_unrelated=UNRELATED, failing=FAILING, fixtures=FIXTURES)
+    write(tmp_path, a_unrelated=UNRELATED, failing=FAILING, fixtures=FIXTURES, late=LATE_OPTIONS)
     output = run_from_source(tmp_path, status=1)
-    assert " 4 failed, 6 passed in" in output, output
+    assert " 5 failed, 6 passed in" in output, output
+    assert "started mqtt_broker_session with different options" in output
     assert "test_failing.py:6 was never awaited" in output
     assert "test_failing.py:10 was never awaited" in output
     assert "test_failing.py:13: AssertionError" in output
@@ -153,7 +165,12 @@ def test_installed_wheel(tmp_path):
     installed = tmp_path / "venv/bin/pytest"
     write(tmp_path, unrelated=UNRELATED)
     assert " 1 passed in" in run(tmp_path, installed)
-    (tmp_path / "test_unrelated.py").unlink()
-    count = write(tmp_path, guide=GUIDE, example=EXAMPLE, fixtures=FIXTURES)
-    for arguments in ([], ["-n", "2", "-p", "pytest_pybroker"]):
-        assert f" {count} passed in" in run(tmp_path, installed, *arguments, PYBROKER_CONFIG="missing.toml")
+    for files in ({"guide": GUIDE, "example": EXAMPLE}, {"fixtures": FIXTURES}):
+        count = write(tmp_path, **files)
+        names = [f"test_{name}.py" for name in files]
+        for arguments in (names, [*names, "-n", "2", "-p", "pytest_pybroker"]):
+            assert f" {count} passed in" in run(
+                tmp_path, installed, *arguments, PYBROKER_CONFIG="missing.toml"
+            )
+    imported_first = "import broker, pytest; raise SystemExit(pytest.main(['test_example.py']))"
+    run(tmp_path, tmp_path / "venv/bin/python", "-c", imported_first)
