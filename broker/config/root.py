@@ -129,7 +129,7 @@ class Config(Section):
         host = re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())
         if len(host) > 58:  # generated names often differ only at the end
             host = f"{host[:49]}-{zlib.crc32(host.encode()):08x}"
-        ports = (parse_address(address).port for address in self.addresses)
+        ports = (parse_address(each).port for each in self.addresses if not each.startswith("memory:"))
         return next((f"{host}-{port}" for port in ports if port), host)
 
     def validate(self) -> None:

@@ -39,6 +39,15 @@ def test_invalid_settings_are_explained_without_secrets(settings, error):
     assert "secret" not in str(raised.value)
 
 
+@pytest.mark.parametrize(
+    ("listen", "name"),
+    [(["memory:"], "db-local"), (["127.0.0.1:0"], "db-local"), (["memory:", "127.0.0.1:83"], "db-local-83")],
+)
+def test_default_name_is_the_host_and_the_first_port(listen, name, monkeypatch):
+    monkeypatch.setattr("socket.gethostname", lambda: "db.local")
+    assert load(environ={}, sets=NATS, listen=listen).node_name == name
+
+
 def test_only_the_nats_engine_needs_the_extra():
     program = f"""
 import sys
