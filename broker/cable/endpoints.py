@@ -75,7 +75,7 @@ class Endpoints:
         return Response(201, headers=cors)
 
     async def _publish(self, call: HttpCall, client: GatewayClient) -> None:
-        body = await call.body(self._core.config.limits.maximum_packet_size)
+        body = await call.body(self._hub.maximum_body_size)
         try:
             parsed = parse_body(body, self._hub.settings.topic_prefix)
         except ValueError as error:

@@ -45,6 +45,11 @@ class Hub:
         streams = Streams(self.core, logs if self.settings.history else None)
         return streams, Presence(streams), Sessions(self.core, self.log)
 
+    @property
+    def maximum_body_size(self) -> int:
+        """The most bytes that a publisher may send at once."""
+        return self.core.config.limits.maximum_packet_size
+
     def check_available(self) -> None:
         """Raise MqttError if clients and publishers should try another node of the cluster."""
 

@@ -163,8 +163,8 @@ class RedisConsumer:
         body = fields.get(b"payload")
         if body is None:
             raise ValueError('it has no field "payload"')
-        if len(body) > self._hub.core.config.limits.maximum_packet_size:
-            raise ValueError("it is too large (limits.maximum_packet_size)")
+        if len(body) > self._hub.maximum_body_size:
+            raise ValueError("it is too large (limits.maximum_packet_size, or a cluster's max_payload)")
         parsed = parse_body(body, self._hub.settings.topic_prefix)
         if isinstance(parsed, RemoteDisconnect):
             await self._hub.disconnect(parsed)

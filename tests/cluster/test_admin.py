@@ -106,6 +106,8 @@ def test_retained_messages_and_queues_are_shared(admin, other):
     client.subscribe("$queue/jobs", qos=1)
     assert admin.request("POST", "publish", {"topic": "$queue/jobs", "payload": "job", "qos": 1})[0] == 200
     client.expect("PUBLISH", payload=b"job")  # and no retained message
+    assert admin.request("POST", "publish", {"topic": "t", "payload": "live"}) == (200, {"matched": True})
+    client.expect("PUBLISH", payload=b"live")
     queue = admin.get("queues/jobs")
     assert (queue["messages"], queue["consumers"], queue["lag"]) == (1, 1, 1)
     assert [each["node"] for each in admin.column("active-clients-subs", "session")] == ["b"]
@@ -132,6 +134,7 @@ def test_reload_runs_on_every_node(cluster, tmp_path, capsys):
     assert status == 422 and re.fullmatch(r"node 'b': .*acl.* \(done on 'a'\)", body["error"])
 
 
+@pytest.mark.full
 def test_answers_name_a_node_that_is_missing(cluster, capsys):
     killed = cluster.daemon(name="b")
     admin = Admin(cluster)
@@ -144,6 +147,16 @@ def test_answers_name_a_node_that_is_missing(cluster, capsys):
     for method, path in (("DELETE", "sessions/far"), ("POST", "reload")):
         status, body = admin.request(method, path)
         assert status == 503 and "node 'b' does not answer" in body["error"]
+
+
+@pytest.mark.full
+def test_deleted_session_stays_deleted_when_its_node_dies(cluster):
+    owner = cluster.daemon(name="b", checkpoint_interval=5)
+    admin = Admin(cluster)
+    owner.connect("far", **KEPT).subscribe("t", qos=1)
+    assert admin.request("DELETE", "sessions/far")[0] == 204
+    owner.kill()
+    admin.node.connect("far", session_present=False, **KEPT)
 
 
 @pytest.mark.full

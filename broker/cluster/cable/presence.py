@@ -47,6 +47,8 @@ class ClusterPresence(Presence):
         if member is not None and topic_name not in self._joined.get(digest, ()):
             self._add(digest, topic_name, member)
             self._save(digest, topic_name, old_digest)
+            if old_digest in self._deadlines:
+                self.leave(old_digest, topic_name)
 
     def leave(self, digest: str, topic_name: str) -> None:
         if topic_name in self._joined.get(digest, ()):

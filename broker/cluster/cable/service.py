@@ -38,6 +38,10 @@ class ClusterHub(Hub):
         streams = ClusterStreams(node, logs)
         return streams, ClusterPresence(node, streams), ClusterSessions(node, self.log, self.revocations)
 
+    @property
+    def maximum_body_size(self) -> int:
+        return min(super().maximum_body_size, self._node.maximum_packet_size)
+
     def check_available(self) -> None:
         self._node.check_available()
 

@@ -58,10 +58,12 @@ class ClusterSessions(Sessions):
         session = await super().find(sid)
         if session is None and self._ttl:
             record = await self._node.records.get(KIND, self._key(sid))
-            if record.value:
+            if record.value and not record.value.startswith(self._node.id.encode()):
                 await self._node.shared.catch_up()  # with revocations and presence
                 _, last_revocation, text = record.value.split(b" ", 2)
                 session = RemoteSession(**json.loads(text), last_revocation=int(last_revocation))
+            else:  # memory decides about this node's own records, which it may just have adopted or deleted
+                session = await super().find(sid)
         return session if session is not None and self.is_valid(sid, session) else None
 
     def is_valid(self, sid: str, session: Session) -> bool:

@@ -1,0 +1,388 @@
+"""Cable and channels on several nodes, with raw frames and with @anycable/core."""
+
+import asyncio
+import json
+import random
+from contextlib import asynccontextmanager
+
+import aiohttp
+import pytest
+
+from broker import Broker, ConfigError
+from broker.channels import ChannelClient
+from tests.cable.support import Proxy, Server, after, goodbye, pubsub, until
+from tests.cable.test_npm_clients import subscriber
+from tests.cable.test_redis import KEY, redis  # noqa: F401
+from tests.cluster.harness import KEPT
+from tests.support.peer import run_async
+
+LISTEN = ("tcp://127.0.0.1:0", "ws://127.0.0.1:0")
+LEASE = 4
+
+
+@pytest.fixture(autouse=True)
+def cable_enabled(cluster, caplog):
+    cluster.settings |= {"cable.enabled": True, "http.listen": "127.0.0.1:0", "capacity.sweep_interval": 0.1}
+    yield
+    assert not [record for record in caplog.get_records("call") if record.exc_info]
+
+
+class CableNode(Server):
+    def __init__(self, node, http):
+        self.node = node
+        self.port = node.port("ws")
+        self.url = f"ws://127.0.0.1:{self.port}/cable"
+        self.http = http
+        self.sockets = []
+
+    async def send(self, *values, **meta):
+        assert await self.post([{"stream": "s", "data": str(each), "meta": meta} for each in values]) == 201
+
+    async def restores(self, client):
+        return (await self.connect(f"sid={client.sid}")).first.get("restored", False)
+
+    async def members(self):
+        response = await self.request("GET", "/api/presence/s/users")
+        return {each["id"]: each["info"] for each in (await response.json()).get("records", ())}
+
+
+@asynccontextmanager
+async def serving(*nodes):
+    async with aiohttp.ClientSession() as http:
+        servers = [CableNode(node, http) for node in nodes]
+        try:
+            yield servers
+        finally:
+            for server in servers:
+                for socket in server.sockets:
+                    socket.abort()
+
+
+def pair(cluster, settings=None):
+    return serving(cluster.node(settings, listen=LISTEN), cluster.node(settings, listen=LISTEN))
+
+
+async def event(client):
+    message = (await client.receive())["message"]
+    return message["type"], message["id"]
+
+
+async def join(client, presence_id, info=None):
+    client.send("join", presence={"id": presence_id, "info": info})
+    await client.drain()
+
+
+def stored(node, kind):
+    """Return the number of records of a kind in NATS."""
+
+    async def count():
+        cluster = node.broker._core.cluster
+        return len({each.name async for each in cluster.records.scan(kind)}) + len(cluster.shared.copy(kind))
+
+    return node.run(count())
+
+
+@run_async
+async def test_each_kind_of_broadcast_is_numbered_once_and_reaches_every_node(cluster, redis):  # noqa: F811
+    async with pair(cluster, {"cable.redis_url": redis.url}) as (a, b):
+        clients = [await a.subscriber(), await b.subscriber()]
+        devices = [a.node.connect("a"), b.node.connect("b")]
+        for device in devices:
+            device.subscribe("s", qos=0)
+        await a.send(1)
+        await b.node.broker.cable.broadcast("s", 2)
+        await a.node.broker.publish("s", "3", qos=1)
+        b.node.connect("publisher").publish("s", b"4", 1)
+        for number in (5, 6):
+            redis.broadcast(number)
+            await until(redis.is_empty)
+        await b.send(7)
+        first, second = [[await client.receive() for _ in range(7)] for client in clients]
+        assert first == second
+        assert [(each["message"], each["offset"]) for each in first] == [(n, n) for n in range(1, 8)]
+        for device in devices:
+            for number in range(1, 8):
+                device.expect("PUBLISH", payload=b"%d" % number)
+
+
+@run_async
+async def test_simultaneous_bursts_longer_than_the_history_have_one_order(cluster):
+    async with pair(cluster) as (a, b):
+        clients = await asyncio.gather(a.subscriber(), b.subscriber())
+        await asyncio.gather(a.send(*range(1, 301)), b.send(*range(301, 601)))
+        first, second = [await client.take(600) for client in clients]
+        assert first == second
+        assert sorted(first, key=lambda number: number > 300) == list(range(1, 601))
+
+
+@run_async
+async def test_whispers_transient_broadcasts_and_exclusions(cluster):
+    async with pair(cluster) as (a, b):
+        near, far = await a.subscriber(), await b.subscriber()
+        near.send("whisper", data="psst")
+        assert await far.receive() == {"identifier": pubsub(), "message": "psst"}
+        await a.send(1, transient=True, exclude_socket=far.sid)
+        await a.send(2, transient=True, broadcast_type="typing")
+        assert await far.take(1) == ["typing"]
+        await a.send(3, exclude_socket=far.sid)
+        await a.send(4)
+        assert await near.take(4) == [1, "typing", 3, 4]
+        assert await far.take(1) == [4]
+
+
+@run_async
+async def test_presence_is_one_set(cluster):
+    async with pair(cluster, {"cable.presence_ttl": 0.1}) as (a, b):
+        watcher, phone, laptop = await b.subscriber(), await a.subscriber(), await b.subscriber()
+        await join(phone, "ada", "phone")
+        assert await event(watcher) == ("join", "ada")
+        await join(laptop, "ada", "laptop")
+        phone.send("leave")
+        await join(phone, "bob")
+        assert await event(watcher) == ("join", "bob")
+        async with serving(cluster.node(listen=LISTEN)) as (late,):
+            assert await late.members() == await b.members() == {"ada": "laptop", "bob": None}
+        await phone.close()
+        assert await event(watcher) == ("leave", "bob")
+        laptop.send("unsubscribe")
+        assert await event(watcher) == ("leave", "ada")
+        await until(lambda: not stored(a.node, "cablepresence"))
+        assert await a.members() == {}
+
+
+@run_async
+async def test_session_history_and_presence_outlast_a_stopped_node(cluster):
+    async with pair(cluster, {"cable.restore_hold": 30}) as (a, b):
+        watcher, client = await b.subscriber(), await a.subscriber()
+        await join(client, "ada")
+        assert await event(watcher) == ("join", "ada")
+        await a.send(1)
+        last = await client.receive()
+        await client.close()
+        a.node.stop()
+        await b.send(2, 3)
+        again = await b.connect(f"sid={client.sid}")
+        assert again.first["restored_ids"] == [pubsub()]
+        again.send("history", history=after(last))
+        assert await again.take(3) == [2, 3, "confirm_history"]
+        assert await watcher.take(3) == [1, 2, 3]
+        assert await b.members() == {"ada": None}
+
+
+@run_async
+async def test_remote_disconnect_reaches_connections_and_sessions_everywhere(cluster):
+    async with pair(cluster) as (a, b):
+        near, far, ended = [await server.subscriber(query="username=ada") for server in (a, b, b)]
+        other = await b.subscriber(query="username=bob")
+        await ended.close()
+        assert await a.node.broker.cable.disconnect("ada") == 2
+        for client in (near, far):
+            assert await client.receive() == goodbye("remote", False)
+        for server in (a, b):
+            restored = [await server.restores(client) for client in (near, far, ended, other)]
+            assert restored == [False, False, False, True]
+        assert await a.restores(await b.subscriber(query="username=ada"))  # a new login
+        copy = await a.connect(f"sid={other.sid}")
+        assert await b.node.broker.disconnect(other.client_id)
+        assert await copy.receive() == goodbye("remote", True)
+        assert not await a.restores(copy)
+
+
+@pytest.mark.parametrize(("seed", "kills"), [(1, 1), pytest.param(2, 4, marks=pytest.mark.full)])
+@run_async
+async def test_anycable_client_moves_between_nodes_and_survives_their_death(cluster, seed, kills):
+    chance = random.Random(seed)
+    settings = {"cable.restore_hold": 10}  # a busy machine can delay the client's `history` command
+    daemons = cluster.start_daemons(kills, settings, listen=LISTEN)
+    async with (
+        serving(cluster.node(settings, listen=LISTEN), *daemons) as servers,
+        Proxy(servers[-1].port) as proxy,
+        subscriber("extended", proxy.url) as restoring,
+        subscriber("forgetful", proxy.url) as forgetful,
+    ):
+        sent = []
+
+        async def broadcast(server):
+            sent.append(len(sent) + 1)
+            await server.send(sent[-1])
+
+        async def wait_for_clients(slack=0):
+            for client in (restoring, forgetful):
+                await client.wait("message", max(1, len(sent) - slack))
+
+        watcher = await servers[0].subscriber()
+        restoring.send("join", 7, {"name": "Ada"})
+        assert await event(watcher) == ("join", "7")
+        watcher.send("whisper", data="psst")
+        sent.append("psst")
+        await wait_for_clients()
+        await broadcast(servers[0])
+        await wait_for_clients()
+        while len(servers) > 1:
+            for _ in range(100):
+                await broadcast(chance.choice(servers))
+                await wait_for_clients(slack=10)
+                if chance.random() < 0.08:
+                    proxy.cut(chance.choice(servers).port)
+            victim = servers.pop()
+            proxy.cut(victim.port)
+            for _ in range(2):
+                await broadcast(victim)
+                await wait_for_clients()
+            connects = len(restoring.events["connect"])
+            victim.node.kill()
+            for _ in range(5):
+                await broadcast(servers[0])
+            proxy.cut(servers[0].port)
+            await wait_for_clients()
+            assert restoring.events["connect"][connects:] == [True]
+        assert restoring.events["message"] == forgetful.events["message"] == sent
+        assert await watcher.take(len(sent) - 1) == sent[1:]  # and no presence event
+        forgetful.send("members")
+        assert await forgetful.wait("members") == [{"7": {"name": "Ada"}}]
+
+
+@pytest.mark.full
+@run_async
+async def test_state_of_a_killed_node_can_be_revoked_and_expires(cluster):
+    cluster.settings |= {"cluster.lease": LEASE, "cable.presence_ttl": 0.1, "cable.sessions_ttl": 2}
+    async with serving(cluster.daemon(listen=LISTEN), cluster.node(listen=LISTEN)) as (a, b):
+        ada, bob = await a.subscriber(query="username=ada"), await a.subscriber(query="username=bob")
+        watcher = await b.subscriber(protocol=None)
+        await join(ada, "ada")
+        assert await event(watcher) == ("join", "ada")
+        a.node.kill()
+        assert await b.post({"command": "disconnect", "payload": {"identifier": "ada"}}) == 201
+        for client, expected in ((ada, False), (bob, True)):
+            again = await b.connect(f"sid={client.sid}")
+            assert again.first.get("restored", False) == expected
+            await again.close()
+        assert await event(watcher) == ("leave", "ada")
+        await until(lambda: not any(stored(b.node, f"cable{k}") for k in ("session", "presence", "revoked")))
+        assert not await b.restores(bob)
+
+
+@pytest.mark.full
+@run_async
+async def test_short_outage_loses_no_message_subscription_or_disconnect(cluster):
+    link = cluster.proxy()
+    cluster.settings["cluster.lease"] = 60
+    async with serving(cluster.node(listen=LISTEN, servers=link.url), cluster.node(listen=LISTEN)) as (a, b):
+        client, revoked, late = await a.subscriber(), await a.connect("username=ada"), await a.connect()
+        await b.send(1)
+        last = await client.receive()
+        link.cut()
+        await until(lambda: a.node.get("/ready")[0] == 503)
+        assert await a.post({"stream": "s", "data": "refused"}) == 503
+        late.send("subscribe", history=after(last))
+        await b.send(2, 3)
+        await b.node.broker.cable.disconnect("ada")
+        link.heal()
+        assert await client.take(2) == [2, 3]
+        assert await late.take(4) == ["confirm_subscription", 2, 3, "confirm_history"]
+        assert await revoked.receive() == goodbye("remote", False)
+
+
+@pytest.mark.full
+@run_async
+async def test_fenced_node_closes_its_clients_and_keeps_their_sessions(cluster, redis):  # noqa: F811
+    link = cluster.proxy()
+    cluster.settings |= {"cluster.lease": LEASE, "cable.restore_hold": 10}
+    fenced = cluster.node({"cable.redis_url": redis.url}, listen=LISTEN, servers=link.url)
+    async with serving(fenced, cluster.node(listen=LISTEN)) as (a, b), subscriber("extended", a.url) as real:
+        client = await a.subscriber()
+        await join(client, "ada")
+        await a.send(1)
+        last = await client.receive()
+        link.cut()
+        redis.broadcast(3)
+        assert await a.post({"stream": "s", "data": "never stored"}) == 503
+        assert await client.close_code() == 1013
+        with pytest.raises(Exception, match="503"):
+            await a.connect()
+        await b.send(2)
+        again = await b.connect(f"sid={client.sid}")
+        again.send("history", history=after(last))
+        assert await again.take(2) == [2, "confirm_history"]
+        assert redis.call("XLEN", KEY) == "1"
+        link.heal()
+        assert await again.take(1) == [3]
+        assert await real.wait("message", 3) == [1, 2, 3]
+        assert real.events["connect"] == [False, True]
+        assert await a.members() == {"ada": None}
+
+
+@pytest.mark.full
+@run_async
+async def test_new_stream_does_not_wait_for_the_lease_of_a_killed_node(cluster):
+    killed = cluster.daemon(listen=LISTEN, lease=120)
+    async with serving(cluster.node(listen=LISTEN, lease=120)) as (server,):
+        killed.kill()
+        async with subscriber("extended", server.url) as client:
+            await server.send(1)
+            assert await client.wait("message") == [1]
+
+
+@pytest.mark.full
+@run_async
+async def test_lost_records_a_paused_node_and_a_killed_nats_server(cluster):
+    cluster.settings |= {"cluster.lease": LEASE, "cable.restore_hold": 10}
+    lossy = cluster.daemon(listen=LISTEN, servers=cluster.proxy(loss=0.1).url)
+    async with (
+        serving(lossy, cluster.node(listen=LISTEN, lease=60)) as (a, b),
+        subscriber("extended", a.url) as client,
+    ):
+        for number in range(1, 91):
+            await b.send(number)
+            if number == 20:
+                await client.wait("message", 20)
+                lossy.pause()
+                await until(lambda: json.loads(b.node.get("/ready")[1]).get("nodes") == 1)
+            elif number == 40:
+                lossy.resume()
+                await client.wait("message", 40)
+            elif number == 60:
+                cluster.server.kill()
+                await until(lambda: b.node.get("/ready")[0] == 503)
+                cluster.server.start()
+                await until(lambda: b.node.get("/ready")[0] == 200)
+        assert await client.wait("message", 90) == list(range(1, 91))
+        assert client.events["connect"][:2] == [False, True]
+
+
+@run_async
+async def test_broadcast_must_fit_the_nats_server(make_cluster):
+    small = make_cluster(nats_config="max_payload: 256KB")
+    async with pair(small, {"cable.enabled": True}) as (a, b):
+        client = await b.subscriber()
+        assert await a.post({"stream": "s", "data": "x" * 262_144}) == 413
+        for transient in (False, True):
+            await a.send("x" * 257_900, transient=transient)
+            assert await client.take(1) == ["x" * 257_900]
+
+
+def test_history_is_required(cluster):
+    with pytest.raises(ConfigError, match=r"cable\.history = false does not work in a cluster"):
+        Broker(cluster.config({"cable.history": False}, listen=LISTEN))
+
+
+@run_async
+async def test_channels_work_within_each_node(cluster):
+    nodes = [
+        cluster.node({"channels.enabled": True, "channels.bridge": True}, listen=LISTEN) for _ in range(2)
+    ]
+    here, there = (f"ws://127.0.0.1:{node.port('ws')}/channels" for node in nodes)
+    async with ChannelClient(here) as printer, ChannelClient(here) as app, ChannelClient(there) as far:
+        for client, role in ((printer, "printer"), (app, "app"), (far, "printer")):
+            await client.connect(role)
+        assert await app.list_by_role("printer") == [printer.id]
+        await (await app.open(printer.id)).send("hello")
+        assert await (await anext(printer.incoming())).receive() == "hello"
+        device = nodes[0].connect("device", **KEPT)
+        device.subscribe("replies", qos=1)
+        device.publish("$channels/register", b'{"role": "device"}', 0, response_topic="replies")
+        device.expect("PUBLISH", topic_name="replies")
+        (device_id,) = await app.list_by_role("device")
+        await (await app.open(device_id)).send("hello")
+        device.expect("PUBLISH", topic_name="replies")
+        assert json.loads(device.expect("PUBLISH").payload)["payload"] == "hello"
