@@ -1,4 +1,4 @@
-"""The least that a Python broker can cost: a bare epoll loop that relays the fleet load.
+"""The least that a Python broker can cost if it forwards each message at once: a bare epoll relay.
 
     python benchmarks/floor.py PORT
 

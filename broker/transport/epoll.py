@@ -43,9 +43,12 @@ TURN: Final = 256  # connections that are looked at in one go; the next one begi
 # So many connections, or bytes, are read before anything is written, if so many are ready: who is read with
 # others is answered with them, in few writes. It must not be all: then the clients and we would take turns.
 ENOUGH, ENOUGH_BYTES = 64, CHUNK
+SAMPLED_WAKEUPS: Final = 512
+RECENT_WAKEUPS: Final = 64  # the load is classified this often
 # Polling for replies pays with a few clients that wait for each other. With a crowd it only burns CPU.
-SAMPLED_WAKEUPS: Final = 64
-CROWD_CONNECTIONS: Final = 16  # distinct ones among those wake-ups
+CROWD_CONNECTIONS: Final = 16  # distinct ones among the recent wake-ups
+# Only a fleet is moderated. If fewer clients waited for their replies, moderation would limit their rate.
+FLEET_CONNECTIONS: Final = 128  # distinct ones among the sampled wake-ups
 MIN_READS_PER_INTERVAL: Final = 1.25  # with fewer, moderation would add more wake-ups than it saves
 
 Ready = Sequence[tuple[int, int]]  # descriptors and their events
@@ -70,10 +73,11 @@ class Poll:
         self.epoll = select.epoll()
         self._find: Callable[[], Ready] = partial(self.epoll.poll, 0, TURN)
         self.others_wait = False  # a task has something to do
-        self._wakers: list[int] = []  # the descriptors that caused the latest wake-ups
-        self._sampled_reads = 0
-        self._sampled_since = monotonic()
+        self._wakers: list[int] = [-1] * (SAMPLED_WAKEUPS - RECENT_WAKEUPS)  # a descriptor for each wake-up
+        self._recent_reads = 0
+        self._classified_at = monotonic()
         self._serves_crowd = False
+        self._serves_fleet = False
         self._moderator: DirectSelector | None = None  # set while wake-ups are moderated; see loop.py
         self._count = 0
         self._wanted = True
@@ -135,13 +139,13 @@ class Poll:
         ready = self._find()
         if ready:
             self._wakers.append(ready[-1][0])
-            self._sampled_reads += len(ready)
+            self._recent_reads += len(ready)
             if len(self._wakers) >= SAMPLED_WAKEUPS:
                 self._classify_load()
         if self._serves_crowd:
             if self._moderator is not None:
                 self._moderator.delay_next_wakeup()
-            self._serve(ready, 0)
+            self._serve(ready, 0 if self._serves_fleet else ENOUGH)
             return
         awake = self._one_turn.awake
         awake.woken()
@@ -151,18 +155,19 @@ class Poll:
             ready = () if self.others_wait or self.epoll.closed else awake.look(self._find)
 
     def _classify_load(self) -> None:
-        """Choose how to wait for input, based on the latest wake-ups, and start a new sample."""
+        """Choose how to wait for input, based on the latest wake-ups."""
         now = monotonic()
-        self._serves_crowd = len(set(self._wakers)) >= CROWD_CONNECTIONS
+        self._serves_crowd = len(set(self._wakers[-RECENT_WAKEUPS:])) >= CROWD_CONNECTIONS
+        self._serves_fleet = self._serves_crowd and len(set(self._wakers)) >= FLEET_CONNECTIONS
         self._moderator = None
-        if isinstance(self.loop, DaemonLoop):
+        if self._serves_fleet and isinstance(self.loop, DaemonLoop):
             selector = self.loop.selector
-            elapsed = now - self._sampled_since
-            if self._sampled_reads * selector.wakeup_interval > MIN_READS_PER_INTERVAL * elapsed:
+            elapsed = now - self._classified_at
+            if self._recent_reads * selector.wakeup_interval > MIN_READS_PER_INTERVAL * elapsed:
                 self._moderator = selector
-        self._wakers.clear()
-        self._sampled_reads = 0
-        self._sampled_since = now
+        del self._wakers[:RECENT_WAKEUPS]
+        self._recent_reads = 0
+        self._classified_at = now
 
     def _serve(self, ready: Ready, left: int) -> None:
         """Read the *ready* connections, look for more until *left* have been read, and then write."""

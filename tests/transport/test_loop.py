@@ -1,4 +1,4 @@
-"""The daemon's loop: direct readers delay no other work, and only a busy crowd is moderated."""
+"""The daemon's loop: direct readers delay no other work, and only a busy fleet is moderated."""
 
 import asyncio
 import socket
@@ -102,13 +102,14 @@ def test_a_busy_direct_reader_leaves_timers_and_other_sockets_their_turn(loop, r
 @pytest.mark.parametrize(
     ("senders", "gap", "interval", "is_moderated"),
     [
-        (20, 100e-6, 250e-6, True),
+        (150, 100e-6, 250e-6, True),
+        (100, 100e-6, 250e-6, False),
         (2, 100e-6, 250e-6, False),
-        (20, 1e-3, 250e-6, False),
-        (20, 100e-6, 0, False),
+        (150, 1e-3, 250e-6, False),
+        (150, 100e-6, 0, False),
     ],
 )
-def test_only_a_busy_crowd_is_moderated(loop, sleeps, monkeypatch, senders, gap, interval, is_moderated):
+def test_only_a_busy_fleet_is_moderated(loop, sleeps, monkeypatch, senders, gap, interval, is_moderated):
     received = []
     for module in (epoll, daemon_loop):
         monkeypatch.setattr(module, "monotonic", lambda: gap * len(received))
