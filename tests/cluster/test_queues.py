@@ -52,7 +52,8 @@ def test_acknowledgements_carry_positions_and_refusals(cluster):
     one, two = cluster.node(settings).connect("one"), cluster.node(settings).connect("two")
     first = pairs(one.publish("$queue/q", "x", 1))
     assert first["offset"] == "1"
-    two.publish("$queue/q", "x", 1, user_property=[("expect", "5")], reason=0x83)
+    for qos in (1, 2):
+        two.publish("$queue/q", "x", qos, user_property=[("expect", "5")], reason=0x83)
     two.send(wire.publish("$queue/q", b"x", qos=2, packet_id=9, version=5))
     two.expect("PUBREC")
     assert pairs(two.release(9)) == {"offset": "2", "epoch": first["epoch"]}
@@ -102,7 +103,7 @@ def test_session_keeps_its_packet_identifiers_when_it_moves(cluster, topic_filte
 
 
 def test_client_has_one_session_in_the_cluster(cluster):
-    a, b = cluster.node(name="a"), cluster.node(name="b")
+    a, b = cluster.node(name="a"), cluster.node({"http.listen": "127.0.0.1:0"}, name="b")
     a.run(fill(a.broker, "q", 3))
     session = a.run(a.broker.queues.subscribe("c", "q").__aenter__())
     a.run(a.run(take(session, 3))[1].ack(durable=True))
@@ -114,12 +115,17 @@ def test_client_has_one_session_in_the_cluster(cluster):
     for call in (b.broker.queues.unregister("c"), b.broker.queues.forget("c", "q")):
         with pytest.raises(SessionActive):
             b.run(call)
+    (active,) = json.loads(b.get("/api/v1/active-clients-subs")[1])["items"]
+    assert (active["name"], active["session"]["node"]) == ("c", "a")
     client.subscribe("$SYS/queue-clients/c")
     assert json.loads(client.expect("PUBLISH").payload)["session"]["node"] == "a"
     client.unsubscribe("$SYS/queue-clients/c")
     a.run(session.close())
     client.subscribe("$queue/q", qos=1)
     assert offsets(receive(client, 2)) == [1, 3]
+    client.subscribe("$queue/q", qos=1, user_property=[("seek", "offset=2")])
+    assert not client.inbox, "a message came before the SUBACK"
+    assert offsets(receive(client, 2)) == [2, 3]
 
     async def race():
         sessions = [node.broker.queues.subscribe("racer", "q") for node in (a, b, a, b)]
@@ -131,6 +137,19 @@ def test_client_has_one_session_in_the_cluster(cluster):
     for _ in range(10):
         a.run(race())
     assert [b.run(b.broker.queues.unregister("racer")) for _ in range(2)] == [True, False]
+
+
+def test_subscription_over_the_limit_defines_no_queue(cluster):
+    node = cluster.node({"queues.maximum_queues": 1})
+    with pytest.raises(QuotaExceeded):
+        node.run(node.broker.queues.subscribe("c", ["a", "b"]).__aenter__())
+    assert node.run(node.broker.queues.list()) == []
+
+
+def test_will_is_appended_to_a_queue(cluster):
+    a, b = cluster.node(), cluster.node()
+    a.connect("c", will=wire.Will("$queue/q", b"gone"), **KEPT).close()
+    assert b.run(replay(b, "$queue/q", 1))[0].message.payload == b"gone"
 
 
 def test_group_divides_the_work_between_nodes(cluster):
@@ -189,6 +208,8 @@ def test_new_node_replays_a_stream_by_offset_and_time(cluster):
         publisher.publish("t", str(number), 1)
         publisher.publish("$queue/other", "x", 1)
     assert offsets(receive(reader, 20)) == list(range(1, 21))
+    reader.close()
+    publisher.close()
     a.stop()
     b.stop()
     late = cluster.node()
@@ -218,6 +239,7 @@ def test_trim_and_delete_reach_every_node(cluster):
     a.run(scenario())
 
 
+@pytest.mark.full
 def test_log_larger_than_memory_is_read_from_nats_and_purged(cluster):
     settings = {"capacity.maximum_bytes": "16MiB", "queues.maximum_messages": 170}
     a, b = cluster.node(settings), cluster.node(settings)
@@ -315,6 +337,42 @@ def test_killing_a_busy_node_loses_nothing_and_repeats_no_qos_2_message(make_clu
         wait_for(lambda: total - 1 in reader.received, "the last delivery")
         assert reader.received == list(range(total))
         wait_for(lambda: len({*workers[0].received, *workers[1].received}) == total, "the group")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("servers", [1, 3])
+def test_killing_the_nats_leader_stores_and_delivers_each_message_once(make_cluster, servers):
+    cluster = make_cluster(servers)
+    nodes = [cluster.node(lease=30), cluster.node(lease=30)]
+    leader = cluster.leader("MQ_STREAMS") if servers > 1 else cluster.server
+    stored = {}
+    received = []
+
+    async def publish(node, name):
+        for number in range(100):
+            text = f"{name}-{number}".encode()
+            stored[(await node.broker.queues.publish("p", "q", text))["q"]] = text
+            if len(stored) == 200:
+                await asyncio.to_thread(leader.kill)
+                await asyncio.to_thread(leader.start)
+
+    async def work(session):
+        async for delivery in session:
+            received.append((delivery.index, delivery.message.payload))
+            await delivery.ack()
+
+    async def scenario():
+        one, two = (node.broker.queues.subscribe("w", "q", group="g") for node in nodes)
+        async with asyncio.TaskGroup() as tasks, one, two:
+            tasks.create_task(work(one))
+            tasks.create_task(work(two))
+            await asyncio.gather(*(publish(nodes[n % 2], n) for n in range(6)))
+            while len(received) < 600:
+                await asyncio.sleep(0.02)
+
+    nodes[0].run(scenario())
+    assert sorted(stored) == list(range(1, 601))
+    assert sorted(received) == sorted(stored.items())
 
 
 class Roamer:

@@ -198,5 +198,5 @@ class SharedAppender:
             size += len(append.encoded)
             if append.release_key:
                 block.releases[append.release_key] = offset
-        block.set_records(accepted, int(self._storage.wall() * 1000))
+        block.set_records(accepted)
         return bool(accepted)

@@ -35,17 +35,20 @@ class Block:
     releases: dict[bytes, int] = field(default_factory=dict)
     chunk: bytes = b""
 
-    def set_records(self, encoded: list[bytes], now_ms: int) -> None:
-        """Put the records at the end of the log, replacing their timestamps."""
+    def set_records(self, encoded: list[bytes]) -> None:
+        """Put the records at the end of the log. Timestamps are raised so that they never decrease."""
         offset, position, last_ms = self.end
-        now_ms = max(now_ms, last_ms)
-        stamp = TIMESTAMP.pack(now_ms)
-        records = b"".join(stamp + each[TIMESTAMP.size :] for each in encoded)
-        body = CHUNK_HEADER.pack(offset, position) + records
+        parts = [CHUNK_HEADER.pack(offset, position)]
+        for record in encoded:
+            last_ms = max(last_ms, TIMESTAMP.unpack_from(record)[0])
+            parts += (TIMESTAMP.pack(last_ms), record[TIMESTAMP.size :])
+            if offset == self.start.offset:
+                self.start = LogPoint(offset, position, last_ms)
+            offset += 1
+            position += len(record)
+        body = b"".join(parts)
         self.chunk = CHECKSUM.pack(zlib.crc32(body)) + body
-        if self.start.offset == offset:
-            self.start = LogPoint(offset, position, now_ms)
-        self.end = LogPoint(offset + len(encoded), position + len(records), now_ms)
+        self.end = LogPoint(offset, position, last_ms)
 
     def records(self, clock_offset: float) -> list[Record]:
         return decode_chunk(self.chunk, clock_offset) if self.chunk else []

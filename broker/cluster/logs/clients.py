@@ -21,6 +21,7 @@ from broker.log_limiter import LogLimiter
 from broker.logs import Cursor, Lease, Leases, Log, QueueClient, QueueClients
 from broker.logs.clients import CLIENT_OVERHEAD_BYTES
 from broker.logs.storage import LogStorage
+from broker.queues.feed import Feed
 from broker.queues.names import GROUP
 
 logger = logging.getLogger("broker.cluster")
@@ -238,7 +239,7 @@ class SharedClients(QueueClients):
         if persistent is not None:
             record.persistent = persistent
 
-    def activate(self, name: str, feed: object, logs: list[Log], deadline: float) -> None:
+    def activate(self, name: str, feed: Feed, logs: list[Log], deadline: float) -> None:
         """Open the cursors that `update` has just leased, and keep them for *feed* until *deadline*."""
         if name not in self.active:
             self.active[name] = ActiveClient(Leases(self._node.name, self._storage.wall).acquire(name))

@@ -5,15 +5,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from broker.cluster.logs.cursors import GroupCursor
+from broker.cluster.logs.cursors import GroupCursor, OpenCursor
 from broker.logs import Lease, Record
 from broker.packet.message import Message
 from broker.queues.backlog import Backlog
-from broker.queues.consumer import Assignment, Consumer
+from broker.queues.consumer import Assignment, Consumer, Member
 from broker.store.budget import ByteBudget
 
 
 class SharedConsumer(Consumer):
+    cursor: OpenCursor
+
+    def take(self, member: Member) -> Assignment | None:
+        reservations = self.cursor.reservations
+        if reservations and any(feed.wake == member.wake for feed in reservations):
+            return None  # it is subscribing again, and the records after a seek must follow the SUBACK
+        return super().take(member)
+
     def _new_backlog(self) -> Backlog:
         if isinstance(self.cursor, GroupCursor):
             return GroupBacklog(self.cursor, self.lease, self._core.budget, self.wake)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from broker.cluster.logs.client_record import CursorRecord, Outstanding
 from broker.logs import Cursor, Lease, Log
 from broker.queues.consumer import Consumer
+from broker.queues.feed import Feed
 
 TURN_SECONDS = 0.005  # the head start that each less recently served node gets for a claim
 IDLE_CLAIM_SECONDS = 0.1  # a claimed record that no member has taken by then goes back to the group
@@ -24,7 +25,7 @@ class OpenCursor(Cursor):
         super().__init__(0, client_name, log, 1, lambda cursor: save(None))
         self.generation = ""
         self.consumer: Consumer | None = None
-        self.reservations: dict[object, float] = {}  # the feeds that are about to join, with their deadlines
+        self.reservations: dict[Feed, float] = {}  # the feeds that are about to join, with their deadlines
         self._node_id = node_id
         self._save = save
 

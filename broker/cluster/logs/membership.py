@@ -131,8 +131,10 @@ class SharedMembership(Membership):
         for name, own in by_client.items():  # a trial run, so that a refusal defines no queue
             await self._clients.save(name)
             self._grant(feed, own[0][0], self._clients.record(name), may_take_over)
-        for member, _ in requests:
-            await self._logs.define(member.target.log_name)
+        log_names = [member.target.log_name for member, _ in requests]
+        self._logs.check_define(log_names)
+        for log_name in log_names:
+            await self._logs.define(log_name)
         for name, own in by_client.items():
             await self._lease(feed, name, own, may_take_over)
 
@@ -254,6 +256,8 @@ class SharedMembership(Membership):
                 cursor.reservations = {feed: due for feed, due in cursor.reservations.items() if due > now}
                 if cursor.reservations:
                     self._reserved.add(name)
+                if cursor.consumer is not None:
+                    cursor.consumer.wake()
                 elif not cursor.is_open:
                     self._clients.save_soon(name, 0)
 

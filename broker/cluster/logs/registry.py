@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
@@ -146,11 +147,17 @@ class SharedLogs(Logs):
             raise unavailable(f"{name!r:.100} is not defined")
         return self._logs[name]
 
+    def check_define(self, names: Sequence[str]) -> None:
+        """Raise QuotaExceeded unless there is room for all these logs."""
+        if new := [name for name in names if name not in self._logs]:
+            for policy, number in Counter(map(self._policy_for, new)).items():
+                policy.check_room(number, 0)
+            self._storage.check_memory(sum(LOG_OVERHEAD_BYTES + len(name) for name in new))
+
     async def define(self, name: str) -> Log:
         async with self._defining[name]:
             if name not in self._logs:
-                self._policy_for(name).check_room(1, 0)
-                self._storage.check_memory(LOG_OVERHEAD_BYTES + len(name))
+                self.check_define([name])
                 await self._writer.write(name, lambda block, log: log is None)
                 if not name.startswith(QUEUE):  # every node must now record the topic
                     with store_errors():
@@ -196,11 +203,12 @@ class SharedLogs(Logs):
         self._encode(list(dict.fromkeys(names)), message, expect, False)
 
     def _encode(self, names: Sequence[str], message: Message, expect: int | None, owned: bool) -> bytes:
-        encoded = encode_record(message, 0, self._storage.clock_offset)
+        encoded = encode_record(message, int(self._storage.wall() * 1000), self._storage.clock_offset)
         self.appender.check(names, len(encoded))
         if expect is not None:
+            # A higher index may be right by the time of the write, but a PUBREC cannot wait for that.
             log = self.get(names[0])
-            if len(names) > 1 or (log is not None and expect < log.newest):  # a higher one may yet be right
+            if len(names) > 1 or (message.qos == 2 and not owned) or (log and expect < log.newest):
                 self._check_head(names, expect)
         if not owned:
             self._check_room(names, len(encoded))
