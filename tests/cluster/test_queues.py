@@ -285,6 +285,46 @@ def test_broadcast_receiver_continues_on_another_node(cluster):
     assert seen == [(1, b"x"), (2, b"y"), (3, b"z")]
 
 
+def test_appends_that_wait_for_nats_stay_within_the_memory_limit(cluster):
+    proxy = cluster.proxy()
+    node = cluster.node({"capacity.maximum_bytes": "16MiB"}, servers=proxy.url)
+
+    async def scenario():
+        await asyncio.to_thread(proxy.stall)
+        calls = [
+            asyncio.create_task(node.broker.queues.publish("p", "q", bytes(100_000))) for _ in range(200)
+        ]
+        refused, waiting = await asyncio.wait(calls, timeout=0.2)
+        assert {type(each.exception()) for each in refused} == {QuotaExceeded}
+        assert 0 < len(waiting) * 100_000 <= 8 << 20
+        await asyncio.to_thread(proxy.heal)
+        results = await asyncio.gather(*waiting)
+        assert sorted(each["q"] for each in results) == list(range(1, len(waiting) + 1))
+
+    node.run(scenario())
+
+
+def test_repeated_pubrel_on_another_node_appends_nothing(cluster):
+    proxy = cluster.proxy()
+    a, b = cluster.node(servers=proxy.url, lease=3), cluster.node(lease=3)
+    client = a.connect("c", **KEPT)
+    client.send(wire.publish("$queue/q", b"x", qos=2, packet_id=1, version=5))
+    client.expect("PUBREC")
+    stream = a.broker._core.cluster.streams.logs
+    append = stream.append
+
+    async def append_and_lose_the_answer(*arguments):
+        await append(*arguments)
+        await asyncio.Future()
+
+    stream.append = append_and_lose_the_answer
+    client.send(wire.pubrel(1, version=5))
+    wait_for(lambda: b.run(b.broker.queues.describe("q")), "the append")
+    proxy.cut()
+    assert pairs(b.connect("c", **KEPT).release(1))["offset"] == "1"
+    assert b.run(b.broker.queues.describe("q")).newest == 1
+
+
 def test_fenced_node_acknowledges_nothing_and_loses_its_leases(cluster):
     proxy = cluster.proxy()
     a, b = cluster.node(servers=proxy.url, lease=3), cluster.node(lease=3)
