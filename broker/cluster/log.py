@@ -107,7 +107,6 @@ class ClusterLog:
         if missed > 0:
             log.error("%d batches left the log before this node had routed them (cluster.log_bytes)", missed)
             self._core.dropped("", None, "log_trimmed")
-        await self._congestion.wait_for_memory()
         async with self._routing:
             await self.route_batch(stored.data, stored.sequence)
             self.applied = end_of(stored.sequence)
@@ -116,6 +115,7 @@ class ClusterLog:
         """Deliver a batch to this node's subscribers. A batch of QoS 0 messages has no *sequence*."""
         node_id = self._lease.node_id
         self._lease.check(node_id)
+        budget = self._core.budget
         router = self._core.router
         overflowed = self._core.flow.overflowed
         entries = self._codec.decode_batch(data, sequence, router.tree)
@@ -129,6 +129,8 @@ class ClusterLog:
                 self.deliver_to_member(addressee, message)
             if sequence:
                 self.applied = position
+                if budget.used >= budget.maximum:
+                    await self._congestion.wait_for_memory()
             if monotonic() > yield_at:
                 await asyncio.sleep(0)
                 self._lease.check(node_id)

@@ -182,6 +182,27 @@ def test_slow_subscriber_slows_only_its_publishers_and_loses_nothing(cluster, to
         sent[-1].result()
 
 
+@pytest.mark.full
+def test_node_that_fell_behind_by_more_than_its_memory_loses_nothing(cluster):
+    cluster.settings["cluster.lease"] = 60
+    behind = cluster.daemon({"capacity.maximum_bytes": "8MiB"})
+    client = behind.connect("slow", receive_maximum=2)
+    client.subscribe("t", qos=1)
+    publisher = cluster.node().connect()
+    messages = [number.to_bytes(2) * 5000 for number in range(4000)]
+    behind.pause()
+    for start in range(0, len(messages), 100):
+        for number in range(start, start + 100):
+            publisher.send(wire.publish("t", messages[number], qos=1, packet_id=number + 1))
+        for _ in range(100):
+            publisher.expect("PUBACK", reason_code=0)
+    behind.resume()
+    time.sleep(1)
+    client.auto_ack = True
+    for payload in messages:
+        client.expect("PUBLISH", payload=payload)
+
+
 def test_stalled_subscriber_releases_the_publishers_of_other_nodes(cluster):
     second = cluster.node({"limits.maximum_queued_bytes": 20_000, "limits.stall_timeout": 0.3})
     second.connect("stalled", receive_maximum=1).subscribe("t", qos=1)
