@@ -145,6 +145,7 @@ class NatsProxy:
     def __init__(self, server: NatsServer, loss=0.0):
         self.loss = loss
         self.discarded = 0
+        self.stall_after = b""  # a pattern: stall once a node has sent it, and then clear it
         self._target = server.port
         self._random = random.Random(1)
         self._is_cut = False
@@ -202,6 +203,9 @@ class NatsProxy:
             while data := await read():
                 await self._flowing.wait()
                 writer.write(data)
+                if self.stall_after and re.search(self.stall_after, data):
+                    self._flowing.clear()
+                    self.stall_after = b""
                 await writer.drain()
 
     async def _read_operation(self, reader) -> bytes:

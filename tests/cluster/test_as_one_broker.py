@@ -1,0 +1,163 @@
+"""Run tests that were written for a single broker, with successive connections on different nodes."""
+
+import asyncio
+import dataclasses
+import importlib
+import itertools
+import time
+from collections import ChainMap
+from contextlib import ExitStack
+
+import pytest
+
+from broker import Broker, Config
+from tests.conformance.client import Raw
+from tests.conformance.server import Server, configure
+from tests.conformance.transports import Tcp, seeded
+from tests.end_to_end.conftest import certificates  # noqa: F401
+from tests.end_to_end.running import LISTEN, Running
+
+QUICK = ["end_to_end.test_paho", "conformance.test_mqtt5_qos"]
+FULL = [
+    f"conformance.test_{name}"
+    for name in (
+        "b05_takeover", "b06_session_lifetime", "b07_wills", "b10_reconnect", "b12_order", "b13_overlaps",
+        "b14_retained", "b15_shared", "b16_expiry", "b18_subscription_ids", "b27_between_versions",
+        "mqtt311_delivery", "mqtt5_publish_properties", "mqtt5_retain", "mqtt5_shared", "mqtt5_subscribe",
+        "mqtt5_unsubscribe", "mqtt5_will",
+    )
+]  # fmt: skip
+# These expect something that docs/cluster.md says is different in a cluster.
+SINGLE_BROKER_ONLY = {}
+
+
+class Pair:
+    """Two nodes behind the part of `Broker` that the tests use."""
+
+    def __init__(self, config, hooks, clock):
+        offset = time.time() - clock()
+        self.brokers = [Broker(config, hooks=hooks, clock=clock, wall=lambda: offset + clock()) for _ in "ab"]
+        self.clients = ChainMap(*(broker.clients for broker in self.brokers))
+        self.config = config
+        self.publish = self.brokers[1].publish
+        self.stats = Totals(self.brokers)
+        self._turns = itertools.cycle(self.brokers)
+
+    @property
+    def addresses(self):
+        return next(self._turns).addresses
+
+    async def start(self):
+        for broker in self.brokers:
+            await broker.start()
+        return self
+
+    async def stop(self):
+        await asyncio.gather(*(broker.stop() for broker in self.brokers))
+
+    async def sweep(self):
+        for broker in self.brokers:
+            await broker.sweep()
+
+    async def settle(self):
+        """Wait until each node has routed what the other has accepted."""
+        nodes = [broker._core.cluster for broker in self.brokers if broker._core.cluster.is_available]
+        for node in nodes:
+            await node.core.journal.drain(10)
+            await node.groups.settle()
+            await node.log.flush()
+            await node._forwarder.live.flush()
+            await asyncio.sleep(0)
+            await node.nats._sockets.traffic.flush()
+        for node in nodes:
+            await node.nats._sockets.traffic.flush()
+            await node.log.catch_up()
+            await node.core.journal.drain(10)
+
+
+class Totals:
+    def __init__(self, brokers):
+        self._brokers = brokers
+
+    def __getattr__(self, name):
+        first, second = (getattr(broker.stats, name) for broker in self._brokers)
+        return first + second
+
+
+class SettlingClient(Raw):
+    """A ping proves only that its own node has nothing more to send, so wait for the other node as well."""
+
+    def fence(self):
+        super().fence()
+        self._settle()
+        super().fence()
+
+    def expect_nothing(self):
+        self._settle()
+        super().expect_nothing()
+
+
+class PairServer(Server):
+    async def _start(self, config, hooks):
+        return await Pair(config, [*hooks, self.recorder], self.clock).start()
+
+    def client(self, version=5, *, transport=None):
+        self.clients.append(SettlingClient(Tcp(self.address()), version, self._gone, self.settle))
+        return self.clients[-1]
+
+    def settle(self):
+        super().settle()
+        self.run(self.broker.settle())
+
+
+class RunningPair(Running):
+    async def _start(self, config, hooks):
+        return await Pair(config, hooks, self.clock).start()
+
+
+@pytest.fixture
+def serve(request, cluster, certificates, tmp_path):  # noqa: F811
+    numbers = itertools.count()
+
+    def clustered(config):
+        return dataclasses.replace(config, cluster=cluster.config(prefix=f"mq{next(numbers)}").cluster)
+
+    def conformance(config=None, hooks=(), **settings):
+        config = clustered(configure(config, settings))
+        server = PairServer(cluster.thread, "tcp", seeded(request.node.nodeid), config, hooks)
+        cleanup.callback(server.close)
+        return server
+
+    def end_to_end(scheme="tcp", hooks=(), **settings):
+        config = Config(listen=(LISTEN[scheme],), tls=certificates.tls())
+        running = RunningPair(cluster.thread, clustered(configure(config, settings)), hooks)
+        cleanup.callback(running.close)
+        return running
+
+    with ExitStack() as cleanup:
+        yield conformance if "conformance" in request.function.__module__ else end_to_end
+
+
+@pytest.fixture
+def server(serve):
+    return serve()
+
+
+@pytest.fixture
+def broker(serve):
+    return serve()
+
+
+def collect(module_name):
+    """Return a class with the tests of a module. They get their fixtures from this file."""
+    members = vars(importlib.import_module(f"tests.{module_name}"))
+    tests = {
+        name: staticmethod(test)
+        for name, test in members.items()
+        if name.startswith("test_") and name not in SINGLE_BROKER_ONLY
+    }
+    marks = [] if module_name in QUICK else [pytest.mark.full]
+    return type("Tests", (), tests | {"pytestmark": marks})
+
+
+globals().update({f"Test_{name.partition('.test_')[2]}": collect(name) for name in QUICK + FULL})
