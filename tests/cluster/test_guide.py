@@ -1,0 +1,53 @@
+"""Run the three-host set-up of docs/cluster.md on loopback."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.harness import KEPT, ROOT
+from tests.project.test_docs import blocks
+from tests.support.nats import Process, find_server, free_port, wait_for
+
+GUIDE = ROOT / "docs" / "cluster.md"
+LOGIN = {"user_name": "ann", "password": b"secret"}
+
+
+@pytest.mark.full
+def test_three_hosts_survive_the_loss_of_one(cluster, tmp_path):
+    ports = {}
+
+    def write(language, host) -> Path:
+        text = re.sub(r"(listen.*)10\.0\.0\.1", rf"\g<1>10.0.0.{host}", blocks(GUIDE, language)[0])
+        text = re.sub(r"[\d.]+:\d+", lambda match: f"127.0.0.1:{ports.setdefault(match[0], free_port())}", text)
+        text = text.replace("host1", f"host{host}").replace("/var/lib/nats", f"{tmp_path}/data{host}")
+        path = tmp_path / f"host{host}.{language}"
+        path.write_text(text)
+        return path
+
+    command = [sys.executable, "-m", "broker", "passwd", tmp_path / "passwords", "ann"]
+    subprocess.run(command, input=b"secret\n", cwd=ROOT, check=True)
+    servers = []
+    for host in (1, 2, 3):
+        servers.append(Process([find_server((2, 10)), "-c", write("text", host)], tmp_path / f"{host}.log"))
+        cluster.cleanup.callback(servers[-1].kill)
+    first, second, third = [cluster.serve("-c", write("toml", host)) for host in (1, 2, 3)]
+
+    payload = bytes(2 << 20)  # above the default max_payload
+    first.connect("device", **LOGIN, **KEPT).subscribe("firmware", qos=1)
+    second.connect(**LOGIN).publish("firmware", payload, 1)
+    assert third.get("/ready")[0] == 200
+    first.kill()
+    servers[0].kill()
+
+    def reconnect():
+        device = third.client()
+        try:
+            device.connect("device", **LOGIN, **KEPT)
+        except AssertionError:  # refused while the servers elect leaders
+            return None
+        return device
+
+    wait_for(reconnect, "CONNACK").expect("PUBLISH", payload=payload)
