@@ -32,7 +32,7 @@ def test_unusable_servers_are_explained(make_cluster):
         (down.daemon(wait=False, join_timeout=3, token="hunter2"), f"127.0.0.1:{down.server.port}"),
         (frozen.daemon(wait=False, join_timeout=6), f"127.0.0.1:{frozen.server.port}"),
         (locked.daemon(wait=False, token="hunter2"), "(?i)authoriz|cluster.token"),
-        (plain.daemon(wait=False, join_timeout=6, servers=f"tls://127.0.0.1:{plain.server.port}"), "TLS"),
+        (plain.daemon(wait=False, join_timeout=6, servers=f"tls://127.0.0.1:{plain.server.port}"), "secure"),
         (make_cluster(jetstream=False).daemon(wait=False), "JetStream"),
         (make_cluster(program=find_server((2, 10))).daemon(wait=False, replicas=3), "replicas"),
         (plain.daemon(wait=False, log_bytes="100GiB"), "log_bytes|storage"),
