@@ -22,7 +22,16 @@ from tests.conformance.client import Raw
 from tests.conformance.server import LoopThread
 from tests.conformance.transports import Tcp
 from tests.end_to_end.process import ROOT
-from tests.support.nats import WAIT_SECONDS, NatsProxy, NatsServer, Process, find_server, free_port, wait_for
+from tests.support.nats import (
+    WAIT_SECONDS,
+    NatsProxy,
+    NatsServer,
+    Process,
+    find_server,
+    free_port,
+    wait_for,
+    wait_for_replication,
+)
 
 TCP = ("tcp://127.0.0.1:0",)
 KEPT = {"clean_start": False, "session_expiry_interval": 3600}
@@ -115,13 +124,16 @@ class Cluster:
         urls = json.dumps([f"nats://{route}" for route in routes])
         with ExitStack() as cleanup:
             for index, route in enumerate(routes):
-                config = nats_config
+                name = f"nats{index}"
+                config = f"server_name: {name}\nlisten: 127.0.0.1:{free_port()}\n{nats_config}"
+                if jetstream:
+                    config += f"\njetstream {{store_dir: '{folder / name}', max_file_store: 64GB}}"
                 if servers > 1:  # without no_advertise, a node would find its way around a proxy
                     config += f"\ncluster {{name: mq, listen: {route}, routes: {urls}, no_advertise: true}}"
-                self.servers.append(NatsServer(program, folder, f"nats{index}", config, jetstream))
+                self.servers.append(NatsServer(program, folder, name, config))
                 cleanup.callback(self.servers[-1].kill)
             if servers > 1:
-                wait_for(lambda: any("metadata leader" in one.log for one in self.servers), "an election")
+                wait_for_replication(self.servers)
             self.thread = LoopThread()
             cleanup.callback(self.thread.stop)
             self.cleanup = cleanup.pop_all()

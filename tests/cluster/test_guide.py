@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.harness import KEPT, ROOT
 from tests.project.test_docs import blocks
-from tests.support.nats import Process, find_server, free_port, wait_for
+from tests.support.nats import NatsServer, find_server, free_port, wait_for, wait_for_replication
 
 GUIDE = ROOT / "docs" / "cluster.md"
 LOGIN = {"user_name": "ann", "password": b"secret"}
@@ -21,7 +21,9 @@ def test_three_hosts_survive_the_loss_of_one(cluster, tmp_path):
 
     def write(language, host) -> Path:
         text = re.sub(r"(listen.*)10\.0\.0\.1", rf"\g<1>10.0.0.{host}", blocks(GUIDE, language)[0])
-        text = re.sub(r"[\d.]+:\d+", lambda match: f"127.0.0.1:{ports.setdefault(match[0], free_port())}", text)
+        text = re.sub(
+            r"[\d.]+:\d+", lambda match: f"127.0.0.1:{ports.setdefault(match[0], free_port())}", text
+        )
         text = text.replace("host1", f"host{host}").replace("/var/lib/nats", f"{tmp_path}/data{host}")
         path = tmp_path / f"host{host}.{language}"
         path.write_text(text)
@@ -31,8 +33,11 @@ def test_three_hosts_survive_the_loss_of_one(cluster, tmp_path):
     subprocess.run(command, input=b"secret\n", cwd=ROOT, check=True)
     servers = []
     for host in (1, 2, 3):
-        servers.append(Process([find_server((2, 10)), "-c", write("text", host)], tmp_path / f"{host}.log"))
+        servers.append(
+            NatsServer(find_server((2, 10)), tmp_path, f"host{host}", write("text", host).read_text())
+        )
         cluster.cleanup.callback(servers[-1].kill)
+    wait_for_replication(servers, **{"user": "pybroker", "pass": "node-secret"})
     first, second, third = [cluster.serve("-c", write("toml", host)) for host in (1, 2, 3)]
 
     payload = bytes(2 << 20)  # above the default max_payload

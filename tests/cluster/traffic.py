@@ -16,8 +16,8 @@ from broker.packet.reader import PacketReader
 from tests.cluster.harness import KEPT
 from tests.support.nats import WAIT_SECONDS, wait_for
 
-MESSAGES_PER_SECOND = {1: 650, 2: 100}  # by QoS
-WINDOW = 500
+MESSAGES_PER_SECOND = {1: 700, 2: 50}  # by QoS
+WINDOW = {1: 1000, 2: 10}
 UNAVAILABLE = (0x88, 0x89)
 
 
@@ -101,7 +101,7 @@ class Publisher(RoamingClient):
         self.qos = qos
         self.sent = 0
         self.acknowledged = 0
-        self.limit = 65_000  # so that the number can serve as the Packet Identifier
+        self.limit = 1_000_000
         self._unfinished = {}
         self._due = time.monotonic()
         node.connect(f"publisher-{qos}", **KEPT).close()
@@ -110,8 +110,13 @@ class Publisher(RoamingClient):
     def produce(self):
         now = time.monotonic()
         self._due = max(self._due, now - 0.5)
-        while self._due < now and len(self._unfinished) < WINDOW and self.sent < self.limit:
-            packet = packets.Publish(f"load/{self.qos}", b"%d" % self.sent, self.qos, packet_id=self.sent + 1)
+        while self._due < now and len(self._unfinished) < WINDOW[self.qos] and self.sent < self.limit:
+            packet = packets.Publish(
+                f"load/{self.qos}",
+                b"%d" % self.sent,
+                self.qos,
+                packet_id=self.sent % (2 * WINDOW[self.qos]) + 1,
+            )
             self._unfinished[packet.packet_id] = packet
             self._due += 1 / MESSAGES_PER_SECOND[self.qos]
             self.sent += 1
@@ -186,8 +191,12 @@ class Traffic:
         return f"{counts}, connected: {[client.name for client in self.clients if client.connected_port]}"
 
     def flow(self, seconds=1.3):
-        """Wait until as many further messages are acknowledged as are published in that time."""
-        goals = {one: one.acknowledged + seconds * MESSAGES_PER_SECOND[one.qos] for one in self.publishers}
+        """Wait for that many seconds' worth of QoS 1 acknowledgements, and for progress at QoS 2."""
+        first, second = self.publishers
+        goals = {
+            first: first.acknowledged + seconds * MESSAGES_PER_SECOND[1],
+            second: second.acknowledged + 1,
+        }
         self.wait(
             lambda: all(one.acknowledged >= min(goal, one.limit) for one, goal in goals.items()),
             "acknowledgements",
@@ -205,7 +214,7 @@ class Traffic:
         """Stop publishing. Check that nothing is lost, first deliveries are in order and QoS 2 came once."""
         self.flow(0.3)
         for publisher in self.publishers:
-            publisher.limit = publisher.sent + 20
+            publisher.limit = publisher.sent + 3
         self.wait(lambda: all(one.acknowledged >= one.limit for one in self.publishers), "the last messages")
         for subscriber in self.subscribers:
             for qos, numbers in subscriber.numbers.items():

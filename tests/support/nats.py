@@ -20,6 +20,7 @@ from tests.support.tools import require
 
 BUILD = Path(__file__).parents[2] / "build"
 WAIT_SECONDS = 60
+NO_SUITABLE_PEERS = 10005
 
 
 def wait_for(condition, what="the condition", timeout=WAIT_SECONDS):
@@ -106,15 +107,12 @@ class Process:
 class NatsServer(Process):
     """One server. After `kill`, `start` brings it back with the same port and data."""
 
-    def __init__(self, program, folder: Path, name="nats", config="", jetstream=True):
+    def __init__(self, program, folder: Path, name: str, config: str):
         self.name = name
-        self.port = free_port()
+        self.port = int(re.search(r"(?m)^listen: 127.0.0.1:(\d+)", config)[1])
         self.url = f"nats://127.0.0.1:{self.port}"
-        lines = [f"server_name: {name}", f"listen: 127.0.0.1:{self.port}", config]
-        if jetstream:
-            lines.append(f"jetstream {{store_dir: {json.dumps(str(folder / name))}, max_file_store: 64GB}}")
         path = folder / f"{name}.conf"
-        path.write_text("\n".join(lines) + "\n")
+        path.write_text(config + "\n")
         super().__init__([program, "-c", path], folder / f"{name}.log")
 
     def start(self):
@@ -125,18 +123,43 @@ class NatsServer(Process):
             self.kill()
             raise
 
-    def api(self, subject: str, **body) -> dict:
+    def api(self, subject: str, login=None, **body) -> dict:
         """Call `$JS.API.<subject>`. Return an empty result if nothing answers within two seconds."""
         payload = json.dumps(body) if body else ""
         inbox = f"_INBOX.{time.monotonic_ns()}"
         request = f"SUB {inbox} 1\r\nPUB $JS.API.{subject} {inbox} {len(payload)}\r\n{payload}\r\n"
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 2) as stream:
-            stream.sendall(b'CONNECT {"verbose":false}\r\n' + request.encode())
+            stream.sendall(f"CONNECT {json.dumps(login or {})}\r\n{request}".encode())
             with stream.makefile("rb") as lines:
                 for line in lines:
                     if line.startswith(b"MSG "):
                         return json.loads(lines.read(int(line.split()[-1])))
         return {}
+
+
+def wait_for_replication(servers: list[NatsServer], **login):
+    """Wait until new servers can place a stream on all of them.
+
+    A leader that is elected just as the last server starts can overlook it for good. A restart repairs that.
+    """
+    config = {"name": "PROBE", "storage": "memory", "num_replicas": len(servers)}
+    wait_for(lambda: any("metadata leader" in server.log for server in servers), "an election")
+    refusals = 0
+
+    def probe():
+        nonlocal refusals
+        answer = servers[0].api("STREAM.CREATE.PROBE", login, **config)
+        if answer.get("error", {}).get("err_code") == NO_SUITABLE_PEERS:
+            refusals += 1
+            time.sleep(0.2)
+            if refusals % 15 == 0:
+                for server in servers:
+                    server.kill()
+                for server in servers:
+                    server.start()
+        return "config" in answer
+
+    wait_for(probe, "a replicated stream")
 
 
 class NatsProxy:
