@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.cluster.harness import Cluster
+from tests.conformance.conftest import pytest_configure  # noqa: F401  (markers of test_as_one_broker.py)
 
 
 @pytest.fixture
