@@ -121,7 +121,7 @@ class Buggy:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pipeline, name)
 
-    async def publish_will(self, source: Any, message: Message) -> None:
+    async def publish_will(self, source: Any, message: Message, append_id: str) -> None:
         raise ZeroDivisionError("a bug of ours")
 
 
@@ -293,7 +293,7 @@ def lines(caplog: pytest.LogCaptureFixture, word: str) -> list[str]:
 ENDINGS = {
     "says_disconnect": "DISCONNECT by the client (0x00)",
     "cuts": "connection lost: the connection was aborted by its peer (0x80)",
-    "breaks_the_protocol": "packet type 0 (0x81)",
+    "breaks_the_protocol": "unknown packet type 0 (0x81)",
     "is_kicked": "disconnected by the broker's program (0x98)",
     "is_taken_over": "taken over by memory (0x8E)",
 }
