@@ -121,7 +121,7 @@ class Buggy:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pipeline, name)
 
-    async def publish_will(self, *arguments) -> None:
+    async def publish_will(self, source: Any, message: Message, append_id: str) -> None:
         raise ZeroDivisionError("a bug of ours")
 
 
