@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from itertools import takewhile
 from time import monotonic
 
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Stored
 from broker.cluster.entries import INDEX_BITS, Addressee, Codec, Entry, end_of
 from broker.cluster.errors import ClusterError
-from broker.cluster.follower import Follower
+from broker.cluster.follower import RECORD_OVERHEAD_BYTES, Follower
 from broker.cluster.outbox import Batch, Outbox
 from broker.cluster.streams import Stream
 from broker.core.state import Core
@@ -24,6 +26,7 @@ TIME_SLICE_SECONDS = 0.01
 POLL_SECONDS = 1.0
 MAX_LAG_SECONDS = 0.5  # a node that takes longer to catch up asks the others to wait
 MAX_UNPAUSED_REPLAY_ROUNDS = 3
+MAX_RECENT_BYTES = 16 << 20
 
 
 class ClusterLog:
@@ -35,6 +38,9 @@ class ClusterLog:
         self._congestion = congestion
         self._slice_seconds = TIME_SLICE_SECONDS  # what earlier batches have left of the time slice
         self._routing = asyncio.Lock()
+        self._recent: deque[Stored] = deque()  # lets a session that moves here be replayed without NATS
+        self._recent_bytes = 0
+        self._max_recent_bytes = min(MAX_RECENT_BYTES, core.budget.maximum // 16)
         self.outbox = Outbox(stream.nats, core.budget, self._append)
         self.follower = Follower(stream, self._apply)
         self.deliver_to_member: Callable[[Addressee, Message], None] = lambda addressee, message: None
@@ -43,6 +49,8 @@ class ClusterLog:
         self.append_seconds = 0.0  # a moving average
 
     def reset(self) -> None:
+        self._recent.clear()
+        self._recent_bytes = 0
         self.outbox.reset()
         self.follower.reset()
         self._routing = asyncio.Lock()
@@ -107,6 +115,7 @@ class ClusterLog:
         if missed > 0:
             log.error("%d batches left the log before this node had routed them (cluster.log_bytes)", missed)
             self._core.dropped("", None, "log_trimmed")
+        self._remember(stored)
         async with self._routing:
             await self.route_batch(stored.data, stored.sequence)
             self.applied = end_of(stored.sequence)
@@ -139,6 +148,21 @@ class ClusterLog:
 
     # ---- reading again
 
+    def _remember(self, stored: Stored) -> None:
+        self._recent.append(stored)
+        self._recent_bytes += len(stored.data) + RECORD_OVERHEAD_BYTES
+        while self._recent_bytes > self._max_recent_bytes:
+            self._recent_bytes -= len(self._recent.popleft().data) + RECORD_OVERHEAD_BYTES
+
+    async def _read(self, first: int, last: int) -> AsyncIterator[Stored]:
+        newest_first = takewhile(lambda stored: stored.sequence >= first, reversed(self._recent))
+        recent = [stored for stored in newest_first if stored.sequence <= last]
+        last_uncached = recent[-1].sequence - 1 if recent else last
+        async for stored in self._stream.read(self._stream.subjects, first, last_uncached):
+            yield stored
+        while recent:
+            yield recent.pop()
+
     async def replay(self, after: int, visit: Callable[[Entry], None]) -> bool:
         """Visit the routed entries after a position. Return False if some have left the log.
 
@@ -161,7 +185,7 @@ class ClusterLog:
         missing = last - first + 1
         yield_at = monotonic() + TIME_SLICE_SECONDS
         node_id = self._lease.node_id
-        async for stored in self._stream.read(self._stream.subjects, first, last):
+        async for stored in self._read(first, last):
             missing -= 1
             for entry in map(Entry._make, self._codec.decode_batch(stored.data, stored.sequence)):
                 if after < entry.position <= end:

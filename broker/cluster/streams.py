@@ -145,7 +145,8 @@ class Stream:
     async def read(self, subject: str, start: int = 1, end: int | None = None) -> AsyncIterator[Stored]:
         """Yield the records from *start* to *end* inclusive, or until there are no more."""
         node_id = self.nats.lease.node_id
-        for count in itertools.count(1):
+        is_dense = subject == self.subjects and end is not None  # so the range tells the number of records
+        for count in itertools.count(0 if is_dense else 1):
             self.nats.lease.check(node_id)
             if end is not None and start > end:
                 return
