@@ -26,6 +26,7 @@ from broker.testing.history import ConnectionEvent, RecordedMessage, Records, sh
 from broker.testing.matching import Expectation, PayloadPattern
 from broker.testing.settings import Settings, build_config
 from broker.testing.thread import BrokerThread
+from broker.topic.match import match
 from broker.threads import acquire_in_thread
 from broker.topic.name import check_topic_filter
 from broker.transport.listen import parse_address
@@ -260,6 +261,8 @@ class MqttBroker:
             message = await history.wait_for(history.messages.claimer(expectation.matches), seconds)
             if message is None:
                 nearest = expectation.describe_nearest(history.messages)
+                if any(match(topic_filter, topic) for topic in history.test_topics):
+                    nearest.append("expect() ignores the test's own publish() calls; publish with a client.")
                 raise self._driver.failure(
                     f"No message {expectation} arrived within {seconds:g} s.", *nearest
                 )

@@ -185,6 +185,7 @@ class Driver:
 
     async def publish(self, message: Message) -> None:
         self._check_online()
+        self.history.test_topics.add(message.topic_name)
         self.history.from_test.add(id(message))
         try:
             receipt = await self.broker._core.publishing.publish(PROGRAM, message)

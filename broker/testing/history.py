@@ -139,6 +139,7 @@ class History(HookBase):
         self.messages: Records[RecordedMessage] = Records()
         self.disconnections: Records[ConnectionEvent] = Records()
         self.refusals: Records[ConnectionEvent] = Records()
+        self.test_topics: set[str] = set()  # on which the test itself has published
         self._events: deque[str] = deque(maxlen=MAX_SHOWN_LINES)
 
     def note(self, event: str) -> None:

@@ -107,6 +107,7 @@ def test_hook_messages_count_but_own_and_refused_messages_do_not(kit, connect):
     text = failure(kit.expect, "#")
     assert "on 'secret' to or from 'app' was dropped: refused" in text
     assert "to 'own', which had no subscriber" in text
+    assert "ignores the test's own publish() calls" in text
 
 
 def test_waits_for_clients(kit, connect):
