@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
+from broker.cluster.lease import resolve
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
@@ -31,6 +32,7 @@ log = logging.getLogger("broker.cluster")
 CLOSE = "close_session"
 LOSE = "lose_session"
 POLL_SECONDS = 0.5
+CONCURRENT_CLAIMS = 128  # the renewal of the lease queues behind their requests
 CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to queue behind
 
 
@@ -43,6 +45,8 @@ class Claims:
         self._writer = writer
         self._loader = Loader(node, writer, restore_source)
         self._tasks: dict[str, asyncio.Task[Any]] = {}  # by ClientID
+        self._slots = asyncio.Semaphore(CONCURRENT_CLAIMS)
+        self._waiters: set[asyncio.Future[None]] = set()  # one for each client that waits for a claim
         node.on_command(CLOSE, self._on_close)
         node.on_command(LOSE, self._on_lose)
 
@@ -89,7 +93,20 @@ class Claims:
     async def _wait_for_claim(self, client_id: str) -> None:
         while task := self._tasks.get(client_id):
             self._node.check_available()
-            await asyncio.wait([task], timeout=POLL_SECONDS)
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiters.add(waiter)
+            try:
+                await asyncio.wait([task, waiter], return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                self._waiters.discard(waiter)
+
+    async def refuse_during_outages(self) -> None:
+        """Wake the waiting clients whenever the node is unavailable. Run until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            if not self._node.is_available:
+                for waiter in self._waiters:
+                    resolve(waiter)
 
     # ---- the claimant
 
@@ -100,20 +117,23 @@ class Claims:
         answered: dict[str, bool] = {}  # by the owners that were asked to close
         recorder = None
         while recorder is None:
-            head, sequence = await self._read(client_id)
-            if head.owner == node.id and client_id in self._writer.owned:
-                return
-            if head.owner and (head.expires_at is None or head.expires_at > self._core.wall()):
-                check_session_owner(self._core, head.user_name, user_name)
-            if not head.version:
-                head.user_name = user_name
-            else:
-                self._check_room()
-            is_in_use = head.connected and answered.get(head.owner, False)  # by an even newer client
-            if self._may_be_live(head.owner) and (head.owner not in answered or is_in_use):
-                answered[head.owner] = await self._ask(head.owner, CLOSE, client_id, sequence)
-            else:
-                recorder = await self._take(head, sequence)
+            async with self._slots:
+                if client_id not in self._writer.connecting:  # the client has given up
+                    return
+                head, sequence = await self._read(client_id)
+                if head.owner == node.id and client_id in self._writer.owned:
+                    return
+                if head.owner and (head.expires_at is None or head.expires_at > self._core.wall()):
+                    check_session_owner(self._core, head.user_name, user_name)
+                if not head.version:
+                    head.user_name = user_name
+                else:
+                    self._check_room()
+                is_in_use = head.connected and answered.get(head.owner, False)  # by an even newer client
+                if not self._may_be_live(head.owner) or (head.owner in answered and not is_in_use):
+                    recorder = await self._take(head, sequence)
+                    continue
+            answered[head.owner] = await self._ask(head.owner, CLOSE, client_id, sequence)
         node.counters["claims"] += 1
         await self._loader.load(recorder)
         await self._settle(recorder)

@@ -18,7 +18,7 @@ from broker.cluster.sessions.format import (
     decode_message,
     decode_subscription,
 )
-from broker.cluster.sessions.pages import read_changes
+from broker.cluster.sessions.pages import CONCURRENT_PAGES, read_changes
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.replay import Replay
 from broker.cluster.sessions.writer import RecordWriter
@@ -47,6 +47,7 @@ class Loader:
         self._node = node
         self._writer = writer
         self._restore_source = restore_source
+        self._page_slots = asyncio.Semaphore(CONCURRENT_PAGES)
         self._next_replay: Replay | None = None
         self._latest_task: asyncio.Task[None] | None = None
 
@@ -69,7 +70,7 @@ class Loader:
     async def _read(self, recorder: Recorder) -> None:
         head = recorder.head
         try:
-            items = apply_changes(await read_changes(self._node, head))
+            items = apply_changes(await read_changes(self._node, head, self._page_slots))
             session = self._build_session(recorder, items)
         except Fenced:
             raise

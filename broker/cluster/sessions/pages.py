@@ -13,10 +13,10 @@ from broker.cluster.streams import name_hash
 
 MAX_TAIL_BYTES = 8 * 1024
 MAX_PAGE_BYTES = 256 * 1024
-CONCURRENT_READS = 16
+CONCURRENT_PAGES = 16  # for each node and direction; NATS drops a client that has 64 MiB unread
 
 
-async def write_pages(node: Node, head: Head, token: int, sequence: int) -> None:
+async def write_pages(node: Node, head: Head, token: int, sequence: int, slots: asyncio.Semaphore) -> None:
     """Move a long tail into pages. *token* and *sequence* are those of the claim and of the stored head."""
     tail = head.tail
     if len(tail) <= MAX_TAIL_BYTES:
@@ -28,22 +28,27 @@ async def write_pages(node: Node, head: Head, token: int, sequence: int) -> None
     size = min(MAX_PAGE_BYTES, node.nats.max_bytes)
     for start in range(0, len(tail), size):
         subject = _subject(node, head, f"{series}.{head.pages[series]}")
-        await node.streams.state.append(subject, tail[start : start + size])
+        async with slots:
+            await node.streams.state.append(subject, tail[start : start + size])
         head.pages[series] += 1
     head.paged_bytes += len(tail)
     head.tail = b""
 
 
-async def read_changes(node: Node, head: Head) -> bytes:
+async def read_changes(node: Node, head: Head, slots: asyncio.Semaphore) -> bytes:
     """Return the pages and the tail. Raise LookupError if a page is missing."""
+
+    async def read_page(name: str) -> bytes:
+        async with slots:
+            page = await node.streams.state.last(_subject(node, head, name))
+        if page is None:
+            raise LookupError("a page of the record is missing")
+        return page.data
+
     names = [f"{series}.{index}" for series, count in head.pages.items() for index in range(count)]
     parts = []
-    for start in range(0, len(names), CONCURRENT_READS):
-        subjects = [_subject(node, head, name) for name in names[start : start + CONCURRENT_READS]]
-        for page in await asyncio.gather(*map(node.streams.state.last, subjects)):
-            if page is None:
-                raise LookupError("a page of the record is missing")
-            parts.append(page.data)
+    for start in range(0, len(names), CONCURRENT_PAGES):
+        parts += await asyncio.gather(*map(read_page, names[start : start + CONCURRENT_PAGES]))
     return b"".join([*parts, head.tail])
 
 

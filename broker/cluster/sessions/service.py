@@ -50,6 +50,7 @@ class ClusterSessions(Service):
         self._node_died = asyncio.Event()
         self._tasks = [
             node.spawn(self._run_checkpoints()),
+            node.spawn(self._claims.refuse_during_outages()),
             node.spawn(adopt_sessions(node, self._claims, self._node_died)),
         ]
 

@@ -11,7 +11,7 @@ from broker.cluster.errors import Fenced, WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.sessions.batches import Batches
 from broker.cluster.sessions.format import RECORD_KIND
-from broker.cluster.sessions.pages import delete_pages, write_pages
+from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_pages
 from broker.cluster.sessions.recorder import Recorder
 from broker.errors import MqttError, SessionTakenOver
 from broker.hook.validation import future_error
@@ -48,6 +48,7 @@ class RecordWriter:
         self._requested: dict[Recorder, Save] = {}
         self._running: dict[Recorder, Save] = {}
         self._slots = asyncio.Semaphore(CONCURRENT_SAVES)
+        self._page_slots = asyncio.Semaphore(CONCURRENT_PAGES)
         self._error_log = LogLimiter(log, core.clock)
 
     def owns(self, recorder: Recorder) -> bool:
@@ -145,7 +146,7 @@ class RecordWriter:
             await node.records.delete(RECORD_KIND, head.client_id, previous)
             self.forget(recorder, SessionTakenOver("the session has ended"))
         else:
-            await write_pages(node, head, recorder.token, previous)
+            await write_pages(node, head, recorder.token, previous, self._page_slots)
             recorder.sequence = await node.records.put(RECORD_KIND, head.client_id, head.encode(), previous)
         if replaces_pages:
             node.spawn(delete_pages(node, head, previous))
