@@ -45,6 +45,7 @@ MAX_UNSENT_BYTES = 1 << 20
 RETRY_SECONDS = 0.1
 CHANGE_SERVER_AFTER_SECONDS = 3.0  # a server that keeps failing may be gone, or cut off from the others
 MAX_REQUEST_TIMEOUT_SECONDS = 2.0
+STORE_FULL = (10002, 10023)  # JetStream's error codes for the account's limit and the server's
 
 Receiver = Callable[[Msg], Awaitable[None]]
 
@@ -263,7 +264,7 @@ class Connection:
                     answer["was_repeated"] = attempt > 0
                     self._failing_since = inf
                     break
-                self.report(f"JetStream at {self.url} reports: {answer['error'].get('description')}")
+                self.report(f"JetStream at {self.url} reports: {_describe(answer['error'])}")
             self.retries += 1
             self._failing_since = min(self._failing_since, monotonic())
             await asyncio.sleep(RETRY_SECONDS * min(1 + attempt, 3))
@@ -294,6 +295,12 @@ class Connection:
                         await subscription.unsubscribe()
         self.lease.check(node_id)
         return replies
+
+
+def _describe(error: dict[str, Any]) -> str:
+    if error.get("err_code") in STORE_FULL:
+        return f"{error.get('description')}; its store is full, so raise max_file_store or the account limit"
+    return str(error.get("description"))
 
 
 async def _subscribe(client: Client, subject: str, receiver: Receiver) -> None:

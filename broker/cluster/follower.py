@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from time import monotonic
 
 from broker.cluster.connection import Stored
-from broker.cluster.errors import ClusterError
+from broker.cluster.errors import Fenced
 from broker.cluster.lease import resolve
 from broker.cluster.streams import Bounds, Stream
 
@@ -93,9 +93,19 @@ class Follower:
     async def _ask(self) -> None:
         while (question := self._next_question) is not None:
             self._next_question = None
-            self.bounds = await self._stream.bounds()
+            self.bounds = await self._wait_for_bounds(self.sequence)
             self.notify_at(self.bounds.last, question)
         self._is_asking = False
+
+    async def _wait_for_bounds(self, sequence: int) -> Bounds:
+        """Return the bounds once they reach a known sequence. A newly elected leader may lack it at first."""
+        deadline = monotonic() + self._lease.seconds
+        while (bounds := await self._stream.bounds()).last < sequence:
+            if monotonic() > deadline:
+                self._lease.fence(f"NATS has lost the end of stream {self._stream.name}")
+                raise Fenced()
+            await asyncio.sleep(REPUBLISH_WAIT_SECONDS)
+        return bounds
 
     # ---- following
 
@@ -128,12 +138,7 @@ class Follower:
             self.gaps += 1
         await self._read_until(end)
         if self.sequence < end:
-            # A newly elected leader may lack records at first, and those must not be mistaken for holes.
-            deadline = monotonic() + self._lease.seconds
-            while (await self._stream.bounds()).last < end:
-                if monotonic() > deadline:
-                    raise ClusterError(f"NATS has lost the end of stream {self._stream.name}")
-                await asyncio.sleep(REPUBLISH_WAIT_SECONDS)
+            await self._wait_for_bounds(end)  # late records must not be mistaken for holes
             await self._read_until(end)
             self.sequence = end
         if self._replaces_records:

@@ -55,7 +55,8 @@ class Lease:
     def is_held(self) -> bool:
         """Return True if the node may act. This fences a process that was paused, before any timer runs."""
         if self._is_open and monotonic() - self.renewed_at > self._usable_seconds:
-            self.fence(f"no contact with NATS for {monotonic() - self.renewed_at:.1f} s (cluster.lease)")
+            seconds = monotonic() - self.renewed_at
+            self.fence(f"it could not renew its lease in NATS for {seconds:.1f} s (cluster.lease)")
         return self._is_open
 
     def check(self, node_id: str) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Any
 
-from broker.cluster.errors import WriteConflict
+from broker.cluster.errors import ClusterError, WriteConflict
 from broker.cluster.lease import Lease
 from broker.cluster.records import Record, SharedRecords
 
@@ -100,7 +100,10 @@ class Members:
             self._former_ids.pop()
         self._former_ids.append(self._lease.node_id)
         self.set_checkpoint(checkpoint)
+        loaded = self._shared.follower.sequence
         await self._renew()
+        if self._sequence <= loaded:
+            raise ClusterError("NATS lost its contents while this node was joining")
         self._lease.spawn(self._renew_forever(), is_vital=True)
         await self._shared.reach(self._sequence)
 

@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import logging
 from base64 import b64decode
-from collections.abc import AsyncIterator, Container
+from collections.abc import AsyncIterator, Sequence
 from hashlib import blake2b
+from math import inf
+from time import monotonic
 from typing import Any, NamedTuple
 
 from broker.cluster.connection import RETRY_SECONDS, Connection, Msg, Stored
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders, WriteConflict
 from broker.config.cluster import Cluster
+
+log = logging.getLogger("broker.cluster")
 
 # JetStream's error codes.
 NO_MESSAGE = 10037
@@ -55,17 +60,35 @@ class Stream:
         self.subjects = subjects
         self._config = {"name": name, "subjects": [subjects], **config}
         self._numbers = itertools.count()
+        self._has_existed = False
 
     def subject(self, suffix: str) -> str:
         return self.subjects.removesuffix(">") + suffix
 
-    async def _call(self, action: str, body: dict[str, Any], expected: Container[int] = ()) -> dict[str, Any]:
-        return await self.nats.call(f"$JS.API.{action}.{self.name}", json.dumps(body).encode(), expected)
+    async def _call(self, action: str, body: dict[str, Any], expected: Sequence[int] = ()) -> dict[str, Any]:
+        """Fence the node if the stream stays missing. Joining again then creates it."""
+        lease = self.nats.lease
+        node_id = lease.node_id
+        subject = f"$JS.API.{action}.{self.name}"
+        deadline = inf
+        while True:
+            answer = await self.nats.call(subject, json.dumps(body).encode(), [*expected, NO_STREAM])
+            if NO_STREAM in expected or answer.get("error", {}).get("err_code") != NO_STREAM:
+                return answer
+            problem = f"NATS stream {self.name} is missing"
+            self.nats.report(problem)
+            deadline = min(deadline, monotonic() + lease.seconds)  # a starting server may not know it yet
+            if monotonic() > deadline:
+                lease.fence(problem)
+            await asyncio.sleep(3 * RETRY_SECONDS)
+            lease.check(node_id)
 
     async def ensure(self) -> None:
         """Create the stream if it is missing. Raise ClusterError if it is configured differently."""
         answer = await self._call("STREAM.INFO", {}, [NO_STREAM])
         if "error" in answer:
+            if self._has_existed:
+                log.error("NATS has lost stream %s and its contents; creating an empty one", self.name)
             answer = await self._call("STREAM.CREATE", self._config, [STREAM_EXISTS, *CREATION_ADVICE])
         if error := answer.get("error"):
             await asyncio.sleep(RETRY_SECONDS)  # another node may be creating it
@@ -73,6 +96,7 @@ class Stream:
             if "error" in answer:
                 advice = CREATION_ADVICE.get(error["err_code"], "try again")
                 raise ClusterError(f"cannot create NATS stream {self.name}: {error['description']}; {advice}")
+        self._has_existed = True
         for key, wanted in self._config.items():
             found = answer["config"].get(key)
             if found != wanted:

@@ -1,0 +1,97 @@
+"""A full or emptied NATS store, deleted streams, and many sessions that move at once."""
+
+import shutil
+import socket
+from collections import Counter
+
+import pytest
+
+from tests.cluster.harness import KEPT
+from tests.conformance import wire
+from tests.support.nats import WAIT_SECONDS, wait_for
+
+
+def gauge(node, name):
+    return node.broker._core.cluster.gauges()[f"cluster/{name}"]
+
+
+def wait_rejoined(node):
+    wait_for(lambda: gauge(node, "fences") and gauge(node, "state") == "ready", "the node to rejoin")
+
+
+def check_delivery(source, target):
+    subscriber = target.connect("subscriber")
+    subscriber.subscribe("t", qos=1)
+    source.connect("publisher").publish("t", b"hello", 1)
+    subscriber.expect("PUBLISH", payload=b"hello")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_new_node", [False, True])
+def test_node_recovers_when_a_full_store_is_replaced_by_an_empty_one(cluster, has_new_node, caplog):
+    server = cluster.server
+    server.kill()
+    config = cluster.folder / f"{server.name}.conf"
+    config.write_text(config.read_text().replace("64GB", "2MB"))
+    server.start()
+    cluster.settings |= {"cluster.log_bytes": 1 << 20, "cluster.lease": 3}
+    node = cluster.node()
+    client = node.connect()
+    for _ in range(200):
+        client.publish("t", b"advances the log", 1, retain=True)
+    client.send(*(wire.publish(f"r/{number}", bytes(100), retain=True) for number in range(12_000)))
+    wait_for(lambda: gauge(node, "fences") and gauge(node, "state") == "joining")
+    retries = gauge(node, "retries")
+    wait_for(lambda: gauge(node, "retries") > retries, "a refused write")
+    assert "raise max_file_store" in caplog.text
+
+    server.kill()
+    shutil.rmtree(cluster.folder / server.name)
+    server.start()
+    source = cluster.node() if has_new_node else node
+
+    wait_rejoined(node)
+    check_delivery(source, node)
+
+
+@pytest.mark.full
+def test_nodes_recover_when_the_log_is_deleted(cluster):
+    a, b = cluster.node(lease=3), cluster.node(lease=5)
+    check_delivery(a, b)
+    assert cluster.server.api("STREAM.DELETE.MQ_LOG")["success"]
+    wait_rejoined(a)
+    wait_rejoined(b)
+    check_delivery(a, b)
+
+
+@pytest.mark.full
+def test_many_large_backlogs_move_at_once(cluster):
+    a, b = cluster.node(), cluster.node()
+    names = [f"device{number}" for number in range(50)]
+    for name in names:
+        client = a.connect(name, **KEPT)
+        client.subscribe("firmware", qos=1)
+        client.disconnect()
+    publisher = a.connect("publisher")
+    for _ in range(8):
+        publisher.publish("firmware", bytes(500_000), 1)
+    wait_for(lambda: cluster.server.api("STREAM.INFO.MQ_STATE").get("state", {}).get("bytes", 0) > 200e6)
+    a.stop()
+    wait_for(lambda: gauge(b, "adopted_sessions") >= len(names) or gauge(b, "fences"))
+    assert "Slow Consumer" not in cluster.server.log
+    assert not gauge(b, "fences")
+
+
+@pytest.mark.full
+def test_5000_simultaneous_connections_are_accepted(cluster):
+    resource = pytest.importorskip("resource")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 8192), limits[1]))
+    cluster.cleanup.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+    address = ("127.0.0.1", cluster.daemon({"limits.connect_timeout": WAIT_SECONDS}).port())
+    sockets = [
+        cluster.cleanup.enter_context(socket.create_connection(address, WAIT_SECONDS)) for _ in range(5000)
+    ]
+    for number, each in enumerate(sockets):
+        each.sendall(wire.connect(f"device{number}", version=4, clean_start=False))
+    assert Counter(each.recv(4) for each in sockets) == {b"\x20\x02\x00\x00": 5000}
