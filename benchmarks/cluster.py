@@ -24,6 +24,7 @@ from run import build
 
 from tests.cluster.flood import flood, memory_bytes
 from tests.cluster.harness import KEPT, ROOT, Cluster, DaemonNode
+from tests.cluster.traffic import Traffic
 from tests.support.nats import Process, find_server
 
 PIPELINED = "throughput --topics 50 --vary 200 --window 1000 --warmup 0.1"
@@ -151,14 +152,16 @@ def failures(options: argparse.Namespace) -> None:
     heading("Failure", "Result", "Goal")
     with new_cluster() as cluster:
         survivor, *nodes = cluster.start_daemons(4)
+        traffic = Traffic(survivor, survivor)  # gives the claim something to replay
         times = []
         for node in nodes:
             node.connect("device", **KEPT).subscribe("commands", qos=1)
+            traffic.flow()
             node.kill()
             started = time.perf_counter()
             survivor.connect("device", session_present=True, **KEPT)
             times.append((time.perf_counter() - started) * 1000)
-        row("CONNACK on another node after `kill -9`, worst of 3", f"{max(times):.0f} ms", "100 ms")
+        row("CONNACK after `kill -9` at 750 messages a second, worst of 3", f"{max(times):.0f} ms", "100 ms")
     for qos in (0, 1):
         with new_cluster() as cluster:
             node = cluster.daemon({"capacity.maximum_bytes": BUDGET_MIB << 20})

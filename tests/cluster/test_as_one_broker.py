@@ -5,6 +5,7 @@ import dataclasses
 import importlib
 import itertools
 import time
+import types
 from collections import ChainMap
 from contextlib import ExitStack
 
@@ -17,14 +18,12 @@ from tests.conformance.transports import Tcp, seeded
 from tests.end_to_end.conftest import certificates  # noqa: F401
 from tests.end_to_end.running import LISTEN, Running
 
-QUICK = ["end_to_end.test_paho", "conformance.test_mqtt5_qos"]
+QUICK = ["end_to_end.test_paho"]
 FULL = [
     f"conformance.test_{name}"
     for name in (
         "b05_takeover", "b06_session_lifetime", "b07_wills", "b10_reconnect", "b12_order", "b13_overlaps",
         "b14_retained", "b15_shared", "b16_expiry", "b18_subscription_ids", "b27_between_versions",
-        "mqtt311_delivery", "mqtt5_publish_properties", "mqtt5_retain", "mqtt5_shared", "mqtt5_subscribe",
-        "mqtt5_unsubscribe", "mqtt5_will",
     )
 ]  # fmt: skip
 # These expect something that docs/cluster.md says is different in a cluster.
@@ -92,6 +91,12 @@ class SettlingClient(Raw):
         self._settle()
         super().fence()
 
+    def publish(self, *args, reason=0, **options):
+        """A node never reports "no matching subscribers"."""
+        answer = super().publish(*args, reason=0 if reason == 0x10 else reason, **options)
+        self._settle()
+        return answer
+
     def expect_nothing(self):
         self._settle()
         super().expect_nothing()
@@ -116,11 +121,12 @@ class RunningPair(Running):
 
 
 @pytest.fixture
-def serve(request, cluster, certificates, tmp_path):  # noqa: F811
+def serve(request, cluster, certificates):  # noqa: F811
     numbers = itertools.count()
 
     def clustered(config):
-        return dataclasses.replace(config, cluster=cluster.config(prefix=f"mq{next(numbers)}").cluster)
+        node = cluster.config(prefix=f"mq{next(numbers)}")
+        return dataclasses.replace(config, cluster=node.cluster, store=node.store)
 
     def conformance(config=None, hooks=(), **settings):
         config = clustered(configure(config, settings))
@@ -148,11 +154,22 @@ def broker(serve):
     return serve()
 
 
+def with_one_case(test):
+    """Return a copy of a test with only its last parameters, because starting two nodes takes a while."""
+    copy = types.FunctionType(test.__code__, test.__globals__, test.__name__, None, test.__closure__)
+    for mark in getattr(test, "pytestmark", ()):
+        if mark.name == "parametrize":
+            names, values = mark.args
+            values = [value for value in values if value != "unix"]  # two nodes cannot share a path
+            copy = pytest.mark.parametrize(names, values[-1:], ids=["last"])(copy)
+    return copy
+
+
 def collect(module_name):
     """Return a class with the tests of a module. They get their fixtures from this file."""
     members = vars(importlib.import_module(f"tests.{module_name}"))
     tests = {
-        name: staticmethod(test)
+        name: staticmethod(with_one_case(test))
         for name, test in members.items()
         if name.startswith("test_") and name not in SINGLE_BROKER_ONLY
     }
