@@ -27,7 +27,20 @@ FULL = [
     )
 ]  # fmt: skip
 # These expect something that docs/cluster.md says is different in a cluster.
-SINGLE_BROKER_ONLY = {}
+SINGLE_BROKER_ONLY = {
+    "test_refusals_carry_their_reason_code",  # 0x10
+    "test_b05__connections_that_fight_over_one_client_id_are_slowed",  # counted per node
+    "test_b12__answers_in_the_order_of_the_requests",  # PINGRESP does not wait for NATS
+    "test_b12__routed_in_the_order_received",  # QoS 0 relative to QoS 1
+    # A retained message that races with SUBSCRIBE can come both live and retained.
+    "test_b14__snapshot_and_subscription_are_one_step",
+    "test_b14__many_arrive_once_and_in_time",
+    # Each node chooses members by itself, and does not see their windows.
+    "test_b15__sticky_by_setting",
+    "test_b15__a_member_with_a_free_slot_comes_first",
+    "test_b15__then_one_that_is_away",
+    "test_b15__order_holds_for_each_member",
+}
 
 
 class Pair:
@@ -39,6 +52,7 @@ class Pair:
         self.clients = ChainMap(*(broker.clients for broker in self.brokers))
         self.config = config
         self.publish = self.brokers[1].publish
+        self.subscribe = self.brokers[0].subscribe
         self.stats = Totals(self.brokers)
         self._turns = itertools.cycle(self.brokers)
 
@@ -53,6 +67,12 @@ class Pair:
 
     async def stop(self):
         await asyncio.gather(*(broker.stop() for broker in self.brokers))
+
+    async def disconnect(self, *args, **options):
+        return any([await broker.disconnect(*args, **options) for broker in self.brokers])
+
+    async def delete_session(self, client_id):
+        return any([await broker.delete_session(client_id) for broker in self.brokers])
 
     async def sweep(self):
         for broker in self.brokers:
@@ -96,6 +116,11 @@ class SettlingClient(Raw):
         answer = super().publish(*args, reason=0 if reason == 0x10 else reason, **options)
         self._settle()
         return answer
+
+    def expect(self, kind, **fields):
+        if fields.get("reason_code") == 0x10:
+            fields["reason_code"] = 0
+        return super().expect(kind, **fields)
 
     def expect_nothing(self):
         self._settle()
