@@ -64,6 +64,10 @@ class QueueClients:
     def get(self, name: str) -> QueueClient | None:
         return self._clients.get(name)
 
+    def has_other_owner(self, name: str, user_name: str | None) -> bool:
+        client = self._clients.get(name)
+        return client is not None and client.user_name != user_name
+
     def register(self, name: str, persistent: bool, user_name: str | None = None) -> QueueClient:
         """Create a client, or set `persistent` on an existing one, which keeps its User Name.
 
@@ -152,6 +156,13 @@ class QueueClients:
         self._storage.budget.release(CURSOR_OVERHEAD_BYTES)
         self._delete(Table.CURSOR, cursor.row_id)
         return True
+
+    def get_cursor(self, name: str, log_name: str) -> Cursor | None:
+        client = self._clients.get(name)
+        return None if client is None else client.cursors.get(log_name)
+
+    def with_cursor_on(self, log_name: str) -> list[QueueClient]:
+        return [client for client in self if log_name in client.cursors]
 
     def has_cursor_on(self, log_name: str) -> bool:
         return log_name in self._cursors

@@ -129,7 +129,7 @@ class Logs:
         return log
 
     async def define(self, name: str) -> Log:
-        """Like `open`, which in a cluster can only return a log that is already defined."""
+        """Return the log, defining it if necessary. Unlike `open`, this can define one in a cluster."""
         return self.open(name)
 
     async def remove(self, name: str, restart: bool) -> None:

@@ -237,7 +237,7 @@ class Queues(LogAdministration):
         self._check()
         await self._logs.refresh()
         log_name = None if queue is None else self._log_name(queue)
-        clients = (client for client in self._logs.clients if log_name is None or log_name in client.cursors)
+        clients = self._logs.clients if log_name is None else self._logs.clients.with_cursor_on(log_name)
         return sorted(map(self._describe, clients), key=lambda client: client.name)
 
 

@@ -133,9 +133,8 @@ class Membership:
             return
         if feed.client_id.startswith(GROUP):
             raise refusal(NotAuthorized, f"client names that start with {GROUP} are reserved for groups")
-        client = self._logs.clients.get(feed.client_id)
         wanted = feed.registration()
-        if client is not None and wanted.check_owner and client.user_name != wanted.user_name:
+        if wanted.check_owner and self._logs.clients.has_other_owner(feed.client_id, wanted.user_name):
             raise refusal(NotAuthorized, "the queue client belongs to another user")
         self._check_lease(feed)
 
@@ -158,8 +157,7 @@ class Membership:
 
     def registered_cursor(self, member: Member) -> Cursor | None:
         """Return the cursor that a queue subscription would continue with."""
-        client = self._logs.clients.get(client_name(member))
-        cursor = client.cursors.get(member.target.log_name) if client else None
+        cursor = self._logs.clients.get_cursor(client_name(member), member.target.log_name)
         return None if cursor is None or cursor.log.deleted else cursor
 
     def _open_cursor(self, feed: Feed, member: Member, options: ReadOptions, undo: ExitStack) -> Cursor:

@@ -4,12 +4,14 @@ import asyncio
 import json
 import subprocess
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import paho.mqtt.client as mqtt
 import pytest
 
 from broker import Conflict, LeaseLost, QuotaExceeded, SessionActive, StoreUnavailable
 from broker.broadcast import ReceiverActive
+from broker.cluster.logs import clients
 from tests.cluster.harness import KEPT
 from tests.conformance import wire
 from tests.queues.helpers import fill, offsets, pairs, progress, take
@@ -323,6 +325,105 @@ def test_repeated_pubrel_on_another_node_appends_nothing(cluster):
     proxy.cut()
     assert pairs(b.connect("c", **KEPT).release(1))["offset"] == "1"
     assert b.run(b.broker.queues.describe("q")).newest == 1
+
+
+def test_node_that_was_briefly_cut_off_does_not_repeat_a_qos_2_append(cluster):
+    proxy = cluster.proxy()
+    a, b = cluster.node(servers=proxy.url), cluster.node()
+    client = a.connect("c", **KEPT)
+    client.send(wire.publish("$queue/q", b"x", qos=2, packet_id=1, version=5))
+    client.expect("PUBREC")
+    proxy.stall()
+    client.send(wire.pubrel(1, version=5))
+    assert pairs(b.connect("c", **KEPT).release(1))["offset"] == "1"
+    proxy.heal()
+    assert a.run(a.broker.queues.publish("p", "q", "next")) == {"q": 2}
+
+
+@pytest.mark.parametrize("group", ["", "g"])
+def test_dead_letter_is_not_repeated_when_the_session_ends_at_once(cluster, group):
+    a, b = cluster.node(), cluster.node()
+
+    async def scenario():
+        await fill(a.broker, "q", 2)
+        async with a.broker.queues.subscribe("c", "q", group=group) as session:
+            (delivery,) = await take(session, 1)
+            results = [await delivery.reject(requeue=False) for _ in range(2)]
+        async with b.broker.queues.subscribe("c", "q", group=group) as session:
+            assert indexes(await take(session, 1)) == [2]
+        assert results == [True, False]
+        assert await a.broker.queues.publish("p", "q.dead", "next") == {"q.dead": 2}
+
+    a.run(scenario())
+
+
+@pytest.mark.full
+def test_calls_that_time_out_leave_no_lease_or_append_stuck(cluster):
+    proxy = cluster.proxy()
+    a, b = cluster.node(servers=proxy.url), cluster.node()
+    queues = a.broker.queues
+
+    async def scenario():
+        await fill(a.broker, "q", 2)
+        async with queues.subscribe("c", "q"):
+            await asyncio.sleep(1.1)  # the first sweep after subscribing would also free the lease
+            await asyncio.to_thread(proxy.stall)
+        for call in (queues.describe("q"), queues.publish("p", "q", "x")):
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.1):
+                    await call
+        await asyncio.to_thread(proxy.cut)
+        await asyncio.to_thread(proxy.heal)
+        assert await queues.publish("p", "q", "x") == {"q": 4}
+
+    a.run(scenario())
+    wait_for(lambda: not b.run(b.broker.queues.describe_client("c")).active, "the end of the lease")
+
+
+def test_burst_of_publishes_stays_within_the_queue_limit(cluster):
+    node = cluster.node({"queues.maximum_queues": 2})
+
+    async def scenario():
+        calls = (node.broker.queues.publish("p", name, "x") for name in "abcab")
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    assert list(map(type, node.run(scenario()))) == [dict, dict, QuotaExceeded, dict, dict]
+
+
+@pytest.mark.full
+def test_clients_count_against_the_memory_limit(cluster):
+    node = cluster.node({"capacity.maximum_bytes": "16MiB"})
+    names = [f"{number:060000}" for number in range(300)]
+    with pytest.raises(QuotaExceeded, match="maximum_bytes"):
+        for name in names:
+            node.run(node.broker.queues.register(name))
+    node.run(node.broker.queues.unregister(names[0]))
+    node.run(node.broker.queues.register(names[-1]))
+
+
+def test_subscribing_to_many_queues_does_not_decode_the_client_for_each(cluster):
+    node = cluster.node()
+    names = [f"q{number}" for number in range(40)]
+    with patch.object(clients, "decode_client", wraps=clients.decode_client) as decode:
+        node.run(node.broker.queues.subscribe("c", names).__aenter__())
+    assert 0 < decode.call_count < len(names) / 2
+
+
+@pytest.mark.full
+def test_node_forgets_its_logs_when_nats_comes_back_empty(cluster):
+    proxy = cluster.proxy()
+    a = cluster.node({"http.listen": "127.0.0.1:0"}, servers=proxy.url, lease=3)
+    for _ in range(3):
+        a.run(fill(a.broker, "q", 1))
+    proxy.cut()
+    wait_for(lambda: "fenced" in a.get("/ready")[1], "the fence")
+    for stream in ("LOG", "SHARED", "STATE", "STREAMS"):
+        cluster.server.api(f"STREAM.DELETE.MQ_{stream}")
+    b = cluster.node()
+    b.run(fill(b.broker, "q", 1))
+    proxy.heal()
+    wait_for(lambda: a.get("/ready")[0] == 200, "the node")
+    assert a.run(a.broker.queues.publish("p", "q", "x")) == {"q": 2}
 
 
 def test_fenced_node_acknowledges_nothing_and_loses_its_leases(cluster):

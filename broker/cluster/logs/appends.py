@@ -38,6 +38,7 @@ class SharedAppend(Append):
         self.expect = expect
         self.release_key = b""  # identifies a QoS 2 message of a kept session
         self.may_be_stored = False  # by the node that had that session before
+        self.found_at: dict[str, int] = {}  # the offsets at which another node has stored it, by log name
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._results: dict[str, tuple[SharedLog, int]] = {}
 
@@ -114,6 +115,12 @@ class SharedAppender:
             self._waiting_bytes += append.memory_cost
             self._storage.reserve(append.memory_cost)
 
+    def note_releases(self, name: str, releases: dict[bytes, int]) -> None:
+        """Skip the waiting QoS 2 messages that another node has stored, because their session has moved."""
+        for append in self._waiting.get(name, ()):
+            if append.release_key in releases:
+                append.found_at[name] = releases[append.release_key]
+
     async def flush(self) -> None:
         """Wait until the appends made so far are stored or refused."""
         if last := [waiting[-1].done for waiting in self._waiting.values() if waiting]:
@@ -166,14 +173,12 @@ class SharedAppender:
 
     async def _write(self, name: str, batch: list[SharedAppend]) -> Outcomes:
         outcomes: Outcomes = {}
-        repeated = {append.release_key: append for append in batch if append.may_be_stored}
+        repeated = {append.release_key for append in batch if append.may_be_stored}
         if repeated or any(append.expect is not None for append in batch):
-            await self._mirror.catch_up()  # no write would reveal that a decision used an outdated mirror
+            await self._mirror.catch_up()  # these may end without a write, which would detect a stale mirror
         if repeated and (log := self._mirror.get(name)):
-            found = await self._storage.find_releases(log, repeated.keys())
-            outcomes = {repeated[key]: offset for key, offset in found.items()}
-        new = [append for append in batch if append not in outcomes]
-        await self._writer.write(name, partial(self._fill, new, outcomes))
+            self.note_releases(name, await self._storage.find_releases(log, repeated))
+        await self._writer.write(name, partial(self._fill, batch, outcomes))
         return outcomes
 
     def _fill(
@@ -183,6 +188,9 @@ class SharedAppender:
         size = block.end.position - block.start.position
         accepted: list[bytes] = []
         for append in batch:
+            if block.name in append.found_at:
+                outcomes[append] = append.found_at[block.name]
+                continue
             offset = block.end.offset + len(accepted)
             try:
                 if append.expect not in (None, offset - 1):

@@ -8,18 +8,18 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 
 from broker.cluster.errors import WriteConflict
 from broker.cluster.logs.access import NamedLocks, store_errors
-from broker.cluster.logs.client_record import ClientRecord, Outstanding, decode_client
+from broker.cluster.logs.client_record import ClientRecord, CursorRecord, Outstanding, decode_client
 from broker.cluster.logs.cursors import GroupCursor, OpenCursor
 from broker.cluster.node import Node
 from broker.cluster.records import Record
 from broker.errors import QuotaExceeded, StoreUnavailable
 from broker.log_limiter import LogLimiter
 from broker.logs import Cursor, Lease, Leases, Log, QueueClient, QueueClients
-from broker.logs.clients import CLIENT_OVERHEAD_BYTES
+from broker.logs.clients import CLIENT_OVERHEAD_BYTES, CURSOR_OVERHEAD_BYTES
 from broker.logs.storage import LogStorage
 from broker.queues.feed import Feed
 from broker.queues.names import GROUP
@@ -70,6 +70,8 @@ class SharedClients(QueueClients):
         self._writing: set[str] = set()
         self._log_names: dict[str, tuple[str, ...]] = {}  # of each client's cursors
         self._cursor_counts: Counter[str] = Counter()
+        self._memory_costs: dict[str, int] = {}
+        self._decode_cached = lru_cache(maxsize=1)(decode_client)
         node.shared.watch(KIND, self._on_record)
         node.members.on_dead.append(self._on_node_dead)
         node.on_fence.append(self.abandon)
@@ -92,12 +94,34 @@ class SharedClients(QueueClients):
     def snapshot(self, name: str, record: ClientRecord) -> QueueClient:
         client = QueueClient(0, name, record.user_name, record.persistent, record.defined_at or 0)
         for log_name, stored in record.cursors.items():
-            log = self._logs.get(log_name)
-            if log is not None and log.epoch == stored.epoch:
-                cursor = client.cursors[log_name] = Cursor(0, name, log, stored.next_offset, lambda _: None)
-                cursor.acked = stored.acked
-                cursor.outstanding = stored.deliveries()
+            if cursor := self._cursor_snapshot(name, log_name, stored):
+                client.cursors[log_name] = cursor
         return client
+
+    def _cursor_snapshot(self, name: str, log_name: str, stored: CursorRecord | None) -> Cursor | None:
+        log = self._logs.get(log_name)
+        if log is None or stored is None or log.epoch != stored.epoch:
+            return None
+        cursor = Cursor(0, name, log, stored.next_offset, lambda _: None)
+        cursor.acked = stored.acked
+        cursor.outstanding = stored.deliveries()
+        return cursor
+
+    def _peek(self, name: str) -> ClientRecord:
+        """Return a record that must not be modified. Subscribing asks for it once for each queue."""
+        stored = self._node.shared.copy(KIND).get(name)
+        return self._decode_cached(b"" if stored is None else stored.value)
+
+    def get_cursor(self, name: str, log_name: str) -> Cursor | None:
+        return self._cursor_snapshot(name, log_name, self._peek(name).cursors.get(log_name))
+
+    def has_other_owner(self, name: str, user_name: str | None) -> bool:
+        record = self._peek(name)
+        return record.defined_at is not None and record.user_name != user_name
+
+    def with_cursor_on(self, log_name: str) -> list[QueueClient]:
+        clients = (self.get(name) for name, log_names in self._log_names.items() if log_name in log_names)
+        return [client for client in clients if client is not None and log_name in client.cursors]
 
     def has_cursor_on(self, log_name: str) -> bool:
         return log_name in self._cursor_counts
@@ -124,6 +148,11 @@ class SharedClients(QueueClients):
         name = stored.name
         record = decode_client(stored.value)
         self._count_cursors(name, tuple(record.cursors))
+        self._storage.budget.release(self._memory_costs.pop(name, 0))
+        if stored.value:
+            cost = CLIENT_OVERHEAD_BYTES + len(name) + len(record.user_name or "")
+            self._memory_costs[name] = cost + len(record.cursors) * CURSOR_OVERHEAD_BYTES
+            self._storage.budget.reserve(self._memory_costs[name])
         if name not in self.active:
             if self._node.id in record.holders:  # frees the lease if the subscriber was cancelled
                 self.save_soon(name, None)
@@ -178,8 +207,9 @@ class SharedClients(QueueClients):
             try:
                 with store_errors():
                     return await self._write(name, change)
-            except BaseException:
-                if change is not None and name in self.active:  # the progress has yet to be stored
+            except BaseException as error:
+                may_retry = change is not None or isinstance(error, asyncio.CancelledError)
+                if may_retry and name in self.active:  # the progress has yet to be stored
                     self.save_soon(name, 0)
                 raise
             finally:
@@ -190,6 +220,8 @@ class SharedClients(QueueClients):
         stored = shared.copy(KIND).get(name) or await shared.get(KIND, name)
         while True:
             await shared.reach(stored.sequence)  # so that every node in the record is known
+            while copies := self._last_dead_letters(name):
+                await asyncio.wait(copies)
             record = self._without_dead(decode_client(stored.value))
             self._read(name, record)
             if timer := self._timers.pop(name, None):
@@ -211,6 +243,11 @@ class SharedClients(QueueClients):
                 del active.cursors[log_name]
             self._read(name, self.record(name))
         return record
+
+    def _last_dead_letters(self, name: str) -> list[asyncio.Future[None]]:
+        """Return the copies that closed cursors must still acknowledge before their last write."""
+        cursors = self.active[name].cursors.values() if name in self.active else ()
+        return [copy for cursor in cursors if not cursor.is_open for copy in cursor.dead_letters.values()]
 
     async def _put(self, name: str, value: bytes, expect: int) -> int:
         shared = self._node.shared

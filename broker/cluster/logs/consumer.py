@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 
 from broker.cluster.logs.cursors import GroupCursor, OpenCursor
@@ -27,20 +28,36 @@ class SharedConsumer(Consumer):
             return GroupBacklog(self.cursor, self.lease, self._core.budget, self.wake)
         return super()._new_backlog()
 
+    def reject(self, assignment: Assignment, requeue: bool) -> bool:
+        is_moving = assignment.record.offset in self.cursor.dead_letters
+        return not is_moving and super().reject(assignment, requeue)
+
     def _move(self, assignment: Assignment, dead_log: str, message: Message) -> None:
         """Acknowledge the record only after its copy is stored, since the two cannot commit together."""
+        cursor = self.cursor
+        offset = assignment.record.offset
 
         def finish(stored: asyncio.Future[None]) -> None:
+            if cursor.dead_letters.get(offset) is not stored:  # outdated by a seek
+                return
+            del cursor.dead_letters[offset]
+            if not self.lease.is_held:
+                return
             error = stored.exception()
             if error is None:
-                self.ack(assignment)
+                self._unassign(offset)
+                cursor.ack(self.lease, offset)  # even if this consumer has closed meanwhile
                 self._context.logs.clients.flush()
             elif assignment.is_current:
                 self._retry_dead_letter(assignment, dead_log, error)
+            elif isinstance(cursor, GroupCursor):
+                cursor.put_back(offset)
+                self.wake()
 
-        self._context.deadlines.pop(assignment, None)
+        self._context.deadlines[assignment] = math.inf  # counts as rejected, and never times out
         stored = self._context.logs.append([dead_log], message).future
         assert stored is not None
+        cursor.dead_letters[offset] = stored
         stored.add_done_callback(finish)
 
 

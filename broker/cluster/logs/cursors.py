@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
+from bisect import insort
 from collections.abc import Callable
 
 from broker.cluster.logs.client_record import CursorRecord, Outstanding
@@ -26,6 +28,7 @@ class OpenCursor(Cursor):
         self.generation = ""
         self.consumer: Consumer | None = None
         self.reservations: dict[Feed, float] = {}  # the feeds that are about to join, with their deadlines
+        self.dead_letters: dict[int, asyncio.Future[None]] = {}  # the copies being stored, by offset
         self._node_id = node_id
         self._save = save
 
@@ -38,9 +41,10 @@ class OpenCursor(Cursor):
         return super().deliver(lease, offset)
 
     def read(self, stored: CursorRecord) -> None:
-        """Take over what the stored record says about this node."""
+        """Update this cursor from the stored record."""
         if stored.generation != self.generation:
             self.generation = stored.generation
+            self.dead_letters.clear()
             self._reset(stored)
             if self.consumer is not None:
                 self.consumer.restart()
@@ -73,7 +77,7 @@ class GroupCursor(OpenCursor):
         self.is_loading = False  # a member is waiting for the next ready record to be read
         self._acknowledged: set[int] = set()  # but still claimed in the stored record
         self._returned: dict[int, int] = {}  # likewise, with their numbers of deliveries
-        self._is_hungry = False
+        self._wants_records = False
         self._first_unclaimed = 1
         self._rank = 0
         self._claim_size = 1
@@ -96,20 +100,20 @@ class GroupCursor(OpenCursor):
         super()._forget_below(limit)
 
     def put_back(self, offset: int) -> None:
-        self.ready.append(offset)
-        self.ready.sort(reverse=True)
-        self._save(IDLE_CLAIM_SECONDS)
+        if offset not in self.dead_letters:
+            insort(self.ready, offset, key=lambda each: -each)
+            self._save(IDLE_CLAIM_SECONDS)
 
     def ask_for_more(self) -> None:
-        if not self._is_hungry:
-            self._is_hungry = True
+        if not self._wants_records:
+            self._wants_records = True
             is_fast = time.monotonic() - self._claimed_at < IDLE_CLAIM_SECONDS / 2
             wanted = 2 * self._claim_size if is_fast else self._claim_size // 2
             self._claim_size = max(1, min(wanted, MAX_CLAIM_RECORDS))
         self._schedule_claim()
 
     def _schedule_claim(self) -> None:
-        if self._is_hungry and max(self._first_unclaimed, self.log.oldest) <= self.log.newest:
+        if self._wants_records and max(self._first_unclaimed, self.log.oldest) <= self.log.newest:
             self._save(self._rank * TURN_SECONDS)
 
     def _reset(self, stored: CursorRecord) -> None:
@@ -128,7 +132,7 @@ class GroupCursor(OpenCursor):
         if new:
             self.outstanding = dict(sorted([*self.outstanding.items(), *((each, own[each]) for each in new)]))
             self.ready = sorted([*self.ready, *new], reverse=True)
-            self._is_hungry = False
+            self._wants_records = False
             self._claim_size = len(new)
             self._claimed_at = time.monotonic()
             if self.consumer is not None:
@@ -159,14 +163,14 @@ class GroupCursor(OpenCursor):
                 stored.outstanding[offset] = Outstanding(self._returned[offset])
             elif offset in self.outstanding:
                 stored.outstanding[offset] = Outstanding(self.outstanding[offset], self._node_id)
-        if self._is_hungry:
+        if self._wants_records:
             self._claim(stored)
 
     def _claim(self, stored: CursorRecord) -> None:
         members = () if self.consumer is None else self.consumer.members
         room = sum(max(0, member.window - len(member.assigned)) for member in members)
         if not room:
-            self._is_hungry = False
+            self._wants_records = False
             return
         log = self.log
         returned = [offset for offset in self._unclaimed(stored) if offset <= log.newest]

@@ -38,7 +38,9 @@ class BlockFollower(Follower):
                 return subjects
             offset += (len(page) + 1) // 2  # pages overlap, because a purge shifts the later subjects
 
-    async def load(self, on_listed: Callable[[set[str]], None]) -> None:
+    async def load(
+        self, on_listed: Callable[[set[str]], None], apply_head: Callable[[Stored], Awaitable[None]]
+    ) -> None:
         """Apply the last block of every log, and follow the stream until the lease ends."""
         last = (await self._stream.bounds()).last
         subjects = await self.list_subjects()
@@ -47,7 +49,7 @@ class BlockFollower(Follower):
         async def read_heads() -> None:
             while subjects:
                 if stored := await self._stream.last(subjects.pop()):
-                    await self._apply(stored)
+                    await apply_head(stored)
 
         await asyncio.gather(*(read_heads() for _ in range(CONCURRENT_READS)))
         self.start(last)

@@ -153,6 +153,7 @@ class SharedMembership(Membership):
         logs = [self._logs.open(member.target.log_name) for member, _ in requests]
 
         def change(record: ClientRecord) -> None:
+            self._check_client(feed, requests[0][0])  # another user may have registered the name meanwhile
             for log, (member, options) in zip(logs, requests, strict=True):
                 self._grant(feed, member, record, may_take_over)
                 cursor = _place_cursor(record, log, options)
@@ -188,7 +189,7 @@ class SharedMembership(Membership):
     # ---- joining
 
     def _check_lease(self, feed: Feed) -> None:
-        """`_grant` has decided this."""
+        """Do nothing, because `_grant` checks the lease in the stored record."""
 
     def _open_cursor(self, feed: Feed, member: Member, options: ReadOptions, undo: ExitStack) -> Cursor:
         if member.target.is_stream:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
@@ -21,7 +21,7 @@ from broker.cluster.logs.storage import SharedStorage
 from broker.cluster.logs.writer import BlockWriter
 from broker.cluster.node import Node
 from broker.errors import StoreUnavailable
-from broker.logs import Append, Log, Logs
+from broker.logs import Append, Log, LogPolicy, Logs
 from broker.logs.registry import LOG_OVERHEAD_BYTES, LOGS_PER_STEP
 from broker.packet.message import Message
 from broker.queues.names import QUEUE
@@ -59,6 +59,7 @@ class SharedLogs(Logs):
         self.appender = SharedAppender(node, self._storage, self._writer, mirror)
         self._row_ids = count(1)
         self._defining = NamedLocks()
+        self._pending_names: defaultdict[LogPolicy, set[str]] = defaultdict(set)  # appends will define these
         self._compacting: set[SharedLog] = set()
         self._tombstones: dict[str, tuple[int, float]] = {}  # by subject: its sequence, and when to purge it
         node.on_rejoin.append(self.start)
@@ -66,7 +67,17 @@ class SharedLogs(Logs):
         node.on_command(EXPIRED_COMMAND, self._answer_expired)
 
     async def start(self) -> None:
-        await self._follower.load(self._forget_unlisted)
+        self._tombstones.clear()
+        await self._follower.load(self._forget_unlisted, self._apply_head)
+
+    async def _apply_head(self, stored: Stored) -> None:
+        """Apply a log's last block. The mirror is ahead of it if NATS was emptied or restored."""
+        with suppress(ValueError):  # `_apply` reports it
+            block = decode_block(stored.data)
+            log = self.get(block.name)
+            if log is not None and (stored.sequence < log.sequence or block.epoch != log.epoch):
+                self._forget(log)
+        await self._apply(stored)
 
     def _forget_unlisted(self, subjects: set[str]) -> None:
         """Forget the logs whose tombstones were purged while this node was away."""
@@ -125,6 +136,8 @@ class SharedLogs(Logs):
             self._tombstones[stored.subject] = (stored.sequence, self._node.core.clock() + TOMBSTONE_SECONDS)
         else:
             (log or self._add_mirror(block)).apply(block, records, stored.sequence)
+            if block.releases and block.writer != self._node.id:
+                self.appender.note_releases(block.name, block.releases)
 
     def _add_mirror(self, block: Block) -> SharedLog:
         log = SharedLog(
@@ -132,6 +145,7 @@ class SharedLogs(Logs):
         )
         self._logs[log.name] = self._storage.logs[log.row_id] = log
         log.policy.count += 1
+        self._pending_names[log.policy].discard(log.name)
         self._storage.reserve(LOG_OVERHEAD_BYTES + len(log.name))
         self._report_change(log.name)
         return log
@@ -150,8 +164,9 @@ class SharedLogs(Logs):
     def check_define(self, names: Sequence[str]) -> None:
         """Raise QuotaExceeded unless there is room for all these logs."""
         if new := [name for name in names if name not in self._logs]:
-            for policy, number in Counter(map(self._policy_for, new)).items():
-                policy.check_room(number, 0)
+            uncounted = (name for name in new if name not in self._pending_names[self._policy_for(name)])
+            for policy, number in Counter(map(self._policy_for, uncounted)).items():
+                policy.check_room(number + len(self._pending_names[policy]), 0)
             self._storage.check_memory(sum(LOG_OVERHEAD_BYTES + len(name) for name in new))
 
     async def define(self, name: str) -> Log:
@@ -197,7 +212,15 @@ class SharedLogs(Logs):
         append = SharedAppend(names, message, self._encode(names, message, expect, owned), expect, owned)
         append.on_commit = on_commit
         self.appender.add(append)
+        for name in names:
+            if name not in self._logs:
+                self._count_pending(name, append)
         return append
+
+    def _count_pending(self, name: str, append: SharedAppend) -> None:
+        pending = self._pending_names[self._policy_for(name)]
+        pending.add(name)
+        append.done.add_done_callback(lambda _: pending.discard(name))
 
     def check_append(self, names: Sequence[str], message: Message, expect: int | None = None) -> None:
         self._encode(list(dict.fromkeys(names)), message, expect, False)
@@ -212,6 +235,7 @@ class SharedLogs(Logs):
                 self._check_head(names, expect)
         if not owned:
             self._check_room(names, len(encoded))
+            self.check_define(names)
         return encoded
 
     # ---- retention
