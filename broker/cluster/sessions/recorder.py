@@ -18,8 +18,8 @@ from broker.cluster.sessions.format import (
     encode_subscription,
 )
 from broker.core.source import Sender
-from broker.core.state import Core
 from broker.hook.base import ClientInfo
+from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
@@ -37,7 +37,7 @@ class Saver(Protocol):
     dirty: set[Recorder]  # to be compared with their records at the next checkpoint
 
     @property
-    def core(self) -> Core: ...
+    def core(self) -> MqttState: ...
 
     def save_now(self, recorder: Recorder) -> int: ...
 
@@ -170,7 +170,11 @@ class Recorder:
             return 0
         self._deliveries[delivery.row_id] = None
         self._saver.dirty.add(self)
-        return 0 if delivery.qos else self._saver.save_now(self)
+        if not delivery.qos:  # it must neither be repeated after a crash nor overtaken while it waits
+            batch = self._saver.save_now(self)
+            if client := self._saver.core.clients.get(self.head.client_id):
+                client.output.cork(batch)
+        return 0
 
     def revoke_delivery(self, delivery: Delivery) -> None:
         raise AssertionError("a cluster routes only messages that are already stored")
