@@ -16,14 +16,18 @@ from typing import Any, NamedTuple
 
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Connection
+from broker.cluster.departures import Departure, Departures
 from broker.cluster.entries import Addressee, Codec
 from broker.cluster.errors import WriteConflict
 from broker.cluster.lease import resolve
 from broker.cluster.log import ClusterLog
 from broker.cluster.members import Members
 from broker.cluster.records import Record, SharedRecords
+from broker.cluster.streams import name_hash
 from broker.core.state import Core
-from broker.packet.message import Message
+from broker.mqtt.client import Client
+from broker.packet.enums import Version
+from broker.packet.message import Message, encode_publish
 from broker.session.session import Session
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscriber, Subscription
@@ -45,6 +49,17 @@ class MemberState(NamedTuple):
     kind: str  # "session", "program" or "client", for a client of another front end
     qos: int
     connected: bool
+    maximum_packet_size: int | None
+    identifiers: list[int]
+
+    def fits(self, message: Message) -> bool:
+        if self.maximum_packet_size is None:
+            return True
+        qos = min(self.qos, message.qos)
+        packet = encode_publish(
+            message, Version.MQTT_5, qos, False, packet_id=qos, subscription_identifiers=self.identifiers
+        )
+        return len(packet) <= self.maximum_packet_size
 
 
 @dataclass(eq=False, slots=True)
@@ -85,7 +100,9 @@ class Groups:
         self._sync = sync
         self._process_id = secrets.token_hex(8)
         self._local: dict[Key, Subscription] = {}
+        self._departures = Departures(shared, nodes, log, sync, self._pass_on_once)
         self.reset()
+        nodes.on_dead.append(self._on_node_dead)
         shared.watch(KIND, self._on_record, keep_copy=False)
         log.deliver_to_member = self.deliver
         core.on_session_attached.append(lambda session, connect: self._update_session(session))
@@ -99,6 +116,9 @@ class Groups:
         self._changed: set[Key] = set()
         # Former members, whose messages this node passes on until the future is done.
         self._leaving: dict[Key, asyncio.Future[None]] = {}
+        self._left_at: dict[Key, int] = {}  # the positions of the departures that are or will be recorded
+        self._next_recorded: asyncio.Future[None] | None = None  # for the departures in `_changed`
+        self._recorded: asyncio.Future[None] | None = None
         self._next_sync: asyncio.Future[None] | None = None  # for the changes in `_changed`
         self._last_sync: asyncio.Future[None] | None = None
         self._is_writing = False
@@ -110,6 +130,9 @@ class Groups:
             self.join(subscription.subscriber, subscription)
         self._lease.spawn(self._delete_orphans_forever(), is_vital=True)
 
+    def _on_node_dead(self, node_id: str) -> None:
+        self._lease.spawn(self._departures.recover())
+
     # ---- the members on this node
 
     def _key(self, subscriber: Subscriber, shared_filter: str) -> Key:
@@ -120,6 +143,7 @@ class Groups:
     def join(self, subscriber: Subscriber, subscription: Subscription) -> None:
         key = self._key(subscriber, subscription.topic_filter)
         self._local[key] = subscription
+        self._leaving.pop(key, None)
         if self._is_started:
             if key not in self.members:  # `Broker.subscribe` takes effect on this node at once
                 self._add_member(key, self._state_of(subscription), 0)
@@ -129,6 +153,8 @@ class Groups:
         key = self._key(subscriber, shared_filter)
         if self._local.pop(key, None) is not None and self._is_started:
             self._leaving[key] = self._write_and_sync(key)
+            self._left_at[key] = self._log.applied
+            self._recorded = self._next_recorded = self._next_recorded or self._lease.future()
 
     def release(self, session: Session) -> None:
         for topic_filter in session.subscriptions:
@@ -139,6 +165,11 @@ class Groups:
         for subscription in tuple(self._local.values()):
             if not isinstance(subscription.subscriber, Session):
                 self.leave(subscription.subscriber, subscription.topic_filter)
+
+    async def wait_for_departures(self) -> None:
+        """Wait until the departures so far are recorded. A session is saved without a group only then."""
+        if self._recorded is not None:
+            await asyncio.shield(self._recorded)
 
     async def settle(self) -> None:
         """Wait until every live node acts on the joins and leaves so far."""
@@ -155,6 +186,7 @@ class Groups:
         subscriber = subscription.subscriber
         is_session = isinstance(subscriber, Session)
         user = subscriber if is_session else self._core.access.find(subscriber.client_id)
+        client = subscriber.client if is_session else None
         return MemberState(
             self._lease.node_id,
             subscriber.client_id,
@@ -162,6 +194,8 @@ class Groups:
             _kind(subscriber),
             subscription.qos,
             not is_session or subscriber.connected,
+            client.options.maximum_packet_size if isinstance(client, Client) else None,
+            list(subscription.identifiers),
         )
 
     # ---- records
@@ -183,8 +217,10 @@ class Groups:
             keys = list(self._changed)
             self._changed.clear()
             synced, self._next_sync = self._next_sync, None
+            recorded, self._next_recorded = self._next_recorded, None
             for start in range(0, len(keys), PARALLEL_WRITES):
                 await asyncio.gather(*map(self._write_record, keys[start : start + PARALLEL_WRITES]))
+            resolve(recorded)
             if synced is not None:
                 self._lease.spawn(self._finish_changes(keys, synced), is_vital=True)
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
@@ -192,17 +228,21 @@ class Groups:
 
     async def _write_record(self, key: Key) -> None:
         name = "\0".join(key)
-        if key in self._local:
-            await self._shared.put(KIND, name, json.dumps(self._state_of(self._local[key])).encode())
-        elif key in self._leaving:
+        if key in self._leaving and key not in self._local:
+            departure = Departure(self._lease.node_id, *key, self._left_at[key])
             # If the client has joined again on another node, that node keeps or restores the record.
             record = await self._shared.get(KIND, name)
             with contextlib.suppress(WriteConflict):
-                if not self._belongs_elsewhere(record):
+                if not record.value or not self._is_other_live_node(_decode(record).node_id):
                     await self._shared.delete(KIND, name, record.sequence)
+            await self._departures.begin(departure)
+            return
+        if key in self._left_at:
+            await self._departures.end(Departure(self._lease.node_id, *key, self._left_at.pop(key)))
+        if key in self._local:
+            await self._shared.put(KIND, name, json.dumps(self._state_of(self._local[key])).encode())
 
-    def _belongs_elsewhere(self, record: Record) -> bool:
-        node_id = _decode(record).node_id if record.value else ""
+    def _is_other_live_node(self, node_id: str) -> bool:
         return node_id != self._lease.node_id and self._nodes.is_live(node_id)
 
     async def _finish_changes(self, keys: list[Key], synced: asyncio.Future[None]) -> None:
@@ -213,6 +253,7 @@ class Groups:
         for key in keys:
             if self._leaving.get(key) is synced:
                 del self._leaving[key]
+                self._write(key)
         resolve(synced)
 
     def _on_record(self, record: Record) -> None:
@@ -239,6 +280,7 @@ class Groups:
         while True:
             orphans = [(each, each.sequence) for each in self.members.values() if self._is_orphan(each)]
             await asyncio.sleep(self._lease.seconds)
+            await self._departures.recover()  # in case the nodes that saw a death have died too
             for member, sequence in orphans:
                 if member.sequence == sequence and self._is_orphan(member):
                     with contextlib.suppress(WriteConflict):
@@ -254,7 +296,7 @@ class Groups:
     def _readiness(self, member: Member, message: Message) -> MemberReadiness:
         state = member.state
         local = self._local.get(member.key)
-        if local is None and member.key in self._leaving and state.node_id == self._lease.node_id:
+        if member.key in self._leaving and not self._is_other_live_node(state.node_id):
             return MemberReadiness.REFUSES
         permissions = self._core.router.read_permissions
         if (
@@ -270,6 +312,8 @@ class Groups:
         if not is_connected:
             can_queue = state.kind == "session" and message.qos and state.qos
             return MemberReadiness.OFFLINE if can_queue else MemberReadiness.REFUSES
+        if not state.fits(message):
+            return MemberReadiness.REFUSES
         if (state.node_id, state.client_id) in self._congestion.reported:
             return MemberReadiness.CONGESTED
         return MemberReadiness.READY
@@ -296,7 +340,7 @@ class Groups:
                 self._congestion.charge(backlog, message)
         return tuple(addressees)
 
-    def deliver(self, addressee: Addressee, message: Message) -> None:
+    def deliver(self, addressee: Addressee, message: Message, position: int = 0) -> None:
         """Deliver a message if its member is on this node, or pass it on if the member has just left."""
         shared_filter, member_id, node_id = addressee
         key = (shared_filter, member_id)
@@ -313,15 +357,22 @@ class Groups:
             has_rejoined = member is not None and member.state.node_id == node_id != self._lease.node_id
             if has_rejoined and self._nodes.is_live(node_id):
                 return
-            if not self._append_for_other(key, message, MemberReadiness.CONGESTED):
-                self._core.dropped(member_id, message, "no_shared_member")
+            self._pass_on_once(shared_filter, member_id, message, position)
+
+    def _pass_on_once(self, shared_filter: str, member_id: str, message: Message, position: int) -> None:
+        """Give a former member's message to any member, which may be the same client on another node."""
+        append_id = f"pass-{position}-{name_hash(shared_filter)}" if message.qos else ""
+        if not self._append_for_other((shared_filter, ""), message, MemberReadiness.CONGESTED, append_id):
+            self._core.dropped(member_id, message, "no_shared_member")
 
     def pass_on(self, client_id: str, shared_filter: str, message: Message) -> bool:
         if not self._is_started:
             return True  # the session's next owner has the message
         return self._append_for_other((shared_filter, client_id), message, MemberReadiness.CONGESTED)
 
-    def _append_for_other(self, key: Key, message: Message, worst: MemberReadiness) -> bool:
+    def _append_for_other(
+        self, key: Key, message: Message, worst: MemberReadiness, append_id: str = ""
+    ) -> bool:
         group = self._tree.group(key[0])
         chosen = None if group is None else group.choose(message, self.members.get(key))
         if chosen is None or self._readiness(chosen[0], message) > worst:
@@ -330,7 +381,7 @@ class Groups:
         entry = self._codec.encode(message, 0, ((*member.key, member.state.node_id),))
         if len(entry) >= self._nats.max_bytes:
             return False
-        self._log.add(entry)
+        self._log.add(entry, append_id)
         return True
 
 

@@ -43,7 +43,7 @@ class ClusterLog:
         self._max_recent_bytes = min(MAX_RECENT_BYTES, core.budget.maximum // 16)
         self.outbox = Outbox(stream.nats, core.budget, self._append)
         self.follower = Follower(stream, self._apply)
-        self.deliver_to_member: Callable[[Addressee, Message], None] = lambda addressee, message: None
+        self.deliver_to_member: Callable[[Addressee, Message, int], None] = lambda *_: None
         self.applied = 0  # the entries up to this position have been routed, and no others
         self.appends = 0
         self.append_seconds = 0.0  # a moving average
@@ -135,7 +135,7 @@ class ClusterLog:
                 if overflowed:
                     self._congestion.note_overflow(message)
             for addressee in members:
-                self.deliver_to_member(addressee, message)
+                self.deliver_to_member(addressee, message, position)
             if sequence:
                 self.applied = position
                 if budget.used >= budget.maximum:

@@ -6,6 +6,7 @@ import pytest
 
 from broker import HookBase
 from tests.cluster.harness import KEPT
+from tests.conformance import wire
 from tests.support.nats import wait_for
 
 GROUP = "$share/workers/jobs/#"
@@ -97,6 +98,30 @@ def test_nothing_is_lost_or_repeated_while_a_member_comes_and_goes(cluster):
         publishing.result()
     one, other = collect([steady, fickle], 300)
     assert sorted(one + other) == list(range(300))
+
+
+@pytest.mark.full
+def test_messages_for_a_member_that_left_survive_the_death_of_its_node(cluster):
+    """The publisher's node is cut off, so it addresses the member until after that member's node has died."""
+    proxy = cluster.proxy()
+    first, second = cluster.node(servers=proxy.url), cluster.daemon(lease=3)
+    leaver, other = member(second, "leaver"), member(cluster.node(), "other")
+    publisher = first.connect()
+    proxy.stall()
+    publisher.send(*(wire.publish("jobs/new", b"%d" % each, qos=1, packet_id=each + 1) for each in range(6)))
+    leaver.disconnect()
+    second.connect("leaver")  # CONNACK shows that the end of the former session is stored
+    second.kill()
+    proxy.heal()
+    assert sorted(collect([other], 6)[0]) == list(range(6))
+
+
+def test_member_that_cannot_take_the_size_is_not_chosen(cluster):
+    first, second = cluster.node(), cluster.node()
+    workers = [member(second, "small", maximum_packet_size=100), member(second, "large")]
+    numbers = [10**100, 10**101]
+    publish(first, numbers)
+    assert collect(workers, 2) == [[], numbers]
 
 
 def test_member_that_may_not_read_the_topic_is_not_chosen(cluster):
