@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -76,6 +77,8 @@ def local(options: argparse.Namespace) -> None:
     heading("Local engine, messages per CPU second", "Ratio to --before (goal 0.98)", "Range")
     with new_cluster() as cluster:
         nodes = [single_broker(cluster), single_broker(cluster, root=options.before.resolve())]
+        for node in nodes:
+            os.sched_setaffinity(node.process.pid, {min(os.sched_getaffinity(0))})
         for qos in (0, 1):
             ratios = []
             for index in range(9):
@@ -156,7 +159,7 @@ def failures(options: argparse.Namespace) -> None:
         times = []
         for node in nodes:
             node.connect("device", **KEPT).subscribe("commands", qos=1)
-            traffic.flow()
+            traffic.flow(1)
             node.kill()
             started = time.perf_counter()
             survivor.connect("device", session_present=True, **KEPT)

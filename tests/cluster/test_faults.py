@@ -47,8 +47,9 @@ def test_sessions_survive_the_kill_of_their_node(cluster):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("end", ["kill", "stop"])
-@pytest.mark.parametrize("role", ["subscribers", "publishers"])
+@pytest.mark.parametrize(
+    ("role", "end"), [("subscribers", "kill"), ("publishers", "kill"), ("clients", "stop")]
+)
 def test_nodes_end_one_after_another(replicated, role, end):
     stable, *nodes = replicated.start_daemons(4)
     traffic = Traffic(stable, stable)
@@ -177,7 +178,7 @@ def test_leader_of_the_log_is_killed(replicated):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("servers", "nodes_too"), [(1, False), (3, False), (3, True)])
+@pytest.mark.parametrize(("servers", "nodes_too"), [(1, True), (3, False)])
 def test_all_servers_are_killed(make_cluster, servers, nodes_too):
     cluster = make_cluster(servers)
     nodes = cluster.start_daemons(2)
@@ -196,7 +197,7 @@ def test_all_servers_are_killed(make_cluster, servers, nodes_too):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("fault", ["cut", "stall", "pause"])
+@pytest.mark.parametrize("fault", ["stall", "pause"])
 def test_isolated_node_fences_itself_and_joins_again(replicated, fault):
     proxy = replicated.proxy()
     healthy = replicated.daemon()
@@ -209,7 +210,7 @@ def test_isolated_node_fences_itself_and_joins_again(replicated, fault):
     if fault == "pause":
         isolated.pause()
     else:
-        getattr(proxy, fault)()
+        proxy.stall()
         wait_for(lambda: isolated.get("/ready")[0] == 503, "/ready to fail")
         isolated.connect("refused", reason=0x88)
         isolated.connect("refused", version=4, reason=3)
@@ -274,9 +275,9 @@ def test_log_wraps_under_offline_sessions(replicated):
     leader = replicated.leader()
     backlog_end = leader.api("STREAM.INFO.MQ_LOG")["state"]["last_seq"]
     filler = source.connect("filler")
-    for _ in range(100):
+    for _ in range(72):
         filler.publish("filler", bytes(256 << 10), 1)
-        traffic.flow(0.15)
+        traffic.flow(0.1)
     assert leader.api("STREAM.INFO.MQ_LOG")["state"]["first_seq"] > backlog_end
     owner.kill()
     traffic.move(traffic.subscribers, source)

@@ -140,7 +140,7 @@ class NatsServer(Process):
 def wait_for_replication(servers: list[NatsServer], **login):
     """Wait until new servers can place a stream on all of them.
 
-    A leader that is elected just as the last server starts can overlook it for good. A restart repairs that.
+    Servers that start together on a busy machine sometimes keep refusing that. They are then restarted.
     """
     config = {"name": "PROBE", "storage": "memory", "num_replicas": len(servers)}
     wait_for(lambda: any("metadata leader" in server.log for server in servers), "an election")
