@@ -317,14 +317,15 @@ class PublishPipeline:
                 forwarder is None
                 or sinks
                 or self._has_commit_hooks
-                or acknowledged
+                or (acknowledged and needs_check(self._context, message))
                 or message.retain
                 or source.origin != "client"
             ):
                 return self._commit_in_steps(source, message, dup, acknowledged, sinks)
-            forwarder.check(message, None)  # plain QoS 0 in a cluster needs no other step
+            forwarder.check(message, source.session)  # a plain message in a cluster needs no other step
             hold = forwarder.submit(message, False)
-            return MATCHED if hold is None else Receipt(True, 0, hold)
+            receipt = MATCHED if hold is None else Receipt(True, 0, hold, NO_PROPERTIES, message)
+            return self._slow_down(source, receipt) if self._overflowed else receipt
         # Nothing records this message, so only the last three steps remain.
         if message.retain:
             try:

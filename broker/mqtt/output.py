@@ -40,6 +40,7 @@ MAX_UNREAD_CONTROL_BYTES: Final = 64 * 1024
 LOW_MEMORY_UNREAD_CONTROL_BYTES: Final = 1024
 MAX_GATED_ACKS: Final = 4096
 
+MAX_HELD_RUN_LENGTH: Final = 256  # a run is copied whenever it grows
 MAX_WITHHELD_BYTES: Final = 5 * 65535  # one acknowledgement for every Packet Identifier
 MAX_JOINED_BYTES: Final = 2048  # small waiting packets are joined into chunks of up to this size
 
@@ -66,6 +67,7 @@ class HeldAck(NamedTuple):
     future: asyncio.Future[None]  # if it fails, a negative acknowledgement is sent instead
     message: Message | None
     encode: Callable[[], bytes | None] | None = None  # returns the final packet once the future is done
+    later_messages: list[Message | None] | None = None  # if the entry has grown into a run of PUBACK packets
 
 
 # What an acknowledgement is for. It is revoked if the disk write fails.
@@ -369,6 +371,32 @@ class OutputQueue:
             self._watch()
             self._open_gate(self._context.journal.committed_batch)
 
+    def join_held_puback(self, data: bytes, future: asyncio.Future[None], message: Message | None) -> bool:
+        """Add a plain PUBACK to the last gate entry. Return False unless that is one for the same future."""
+        state = self.backpressure
+        if not state.gate:
+            return False
+        last = state.gate[-1]
+        held = last.subject
+        if (
+            not isinstance(held, HeldAck)
+            or held.future is not future
+            or last.run_length >= MAX_HELD_RUN_LENGTH
+        ):
+            return False
+        if held.later_messages is not None:
+            held.later_messages.append(message)
+            last.run_length += 1
+        elif last.batch <= 0 and held.encode is None and last.data[:2] == data[:2]:
+            last.subject = HeldAck(future, held.message, None, [message])
+            last.run_length = 2
+        else:
+            return False
+        last.data += data
+        state.gated_bytes += len(data)
+        self._context.budget.used += len(data)
+        return True
+
     def cork(self, batch: int) -> None:
         """Hold back all further output until *batch* commits. If it fails, the connection is aborted."""
         if batch > self.backpressure.cork_batch:
@@ -420,7 +448,7 @@ class OutputQueue:
         if isinstance(subject, StoredRun):
             messages = subject.revoke()
         elif isinstance(subject, HeldAck):
-            messages = [subject.message]
+            messages = [subject.message, *(subject.later_messages or ())]
         elif isinstance(subject, list):
             messages = subject
         else:
@@ -464,7 +492,7 @@ class OutputQueue:
             if failure is None:
                 self._send_entry(entry)
             else:
-                gate.extendleft(self._refuse_entry(self.owner, entry, failure))
+                gate.extendleft(reversed(self._refuse_entry(self.owner, entry, failure)))
         if gate is not None and not gate and self.gate is gate:
             self.backpressure.gate = None  # an empty deque is nearly as large as an idle connection
         _wake(self.backpressure.read_waker)

@@ -9,6 +9,7 @@ import pytest
 
 from broker import HookBase
 from broker.errors import MqttError
+from broker.hook.base import Hold
 from tests.conformance import wire
 from tests.support.nats import wait_for
 from tests.support.tools import require_tool
@@ -89,6 +90,30 @@ def test_hooks_run_on_the_node_of_their_client(cluster):
     client = subscriber(cluster.node(hooks=[Sign(b"B")]), "t")
     cluster.node(hooks=[Sign(b"A")]).connect().publish("t", "sent", 1)
     client.expect("PUBLISH", payload="sent from A to B")
+
+
+@pytest.mark.parametrize(("error", "reason"), [(None, 0), (MqttError("full", 0x97), 0x97)])
+def test_each_message_of_a_shared_hold_is_acknowledged_or_refused_in_order(cluster, error, reason):
+    """A hook's hold stands in for a batch, which only fails when the node closes its clients."""
+
+    class Holder(HookBase):
+        hold = None
+
+        def on_taken(self, client, message, dup, origin):
+            self.hold = self.hold or Hold(asyncio.get_running_loop().create_future())
+            if message.payload == b"last":
+                future = self.hold.acknowledgement
+                future.set_exception(error) if error else future.set_result(None)
+            return self.hold
+
+    node = cluster.node(hooks=[Holder()], engine="local")
+    subscriber(node, "t", qos=0)
+    client = node.connect()
+    client.send(*(wire.publish("t", b"", qos=1, packet_id=each) for each in range(1, 600)))
+    client.expect_nothing()
+    client.send(wire.publish("t", b"last", qos=1, packet_id=600))
+    for packet_id in range(1, 601):
+        client.expect("PUBACK", packet_id=packet_id, reason_code=reason)
 
 
 @pytest.mark.parametrize("loss", [0.2, 1])

@@ -20,7 +20,7 @@ from broker.errors import (
     RetainNotSupported,
     TopicAliasInvalid,
 )
-from broker.mqtt.client import Client
+from broker.mqtt.client import SUCCESS_ACK, Client
 from broker.mqtt.output import HeldAck
 from broker.mqtt.state import MqttState
 from broker.packet.codec import fit
@@ -224,6 +224,10 @@ def acknowledge(client: Client, first_byte: int, packet_id: int, receipt: Receip
     subject: Message | HeldAck | None = receipt.message
     hold = receipt.hold
     if hold is not None and hold.acknowledgement is not None:
+        if first_byte == PUBACK and receipt.matched and not batch and receipt.properties is NO_PROPERTIES:
+            data = SUCCESS_ACK.pack(PUBACK, 2, packet_id)
+            if client.output.join_held_puback(data, hold.acknowledgement, receipt.message):
+                return
         batch = batch or NO_BATCH
         subject = HeldAck(hold.acknowledgement, receipt.message)
     is_success = receipt.matched or first_byte == PUBCOMP
