@@ -92,7 +92,7 @@ class Forwarder:
             return self._submit_live(message, retain, entry, members)
         batch = self._log.add(entry, append_id)
         if retain:
-            batch.retained = self._retained.write(message)
+            batch.retained = self._retained.write(message, append_id)
         if self._congestion.reported:
             for backlog in self._congestion.matching(message.topic_name):
                 self._congestion.charge(backlog, message)

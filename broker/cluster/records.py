@@ -55,11 +55,14 @@ class Records:
         stored = await self._stream.last(self._subject(kind, name))
         return Record(name, b"", 0) if stored is None else _decode(stored)
 
-    async def put(self, kind: str, name: str, value: bytes, expect: int | None = None) -> int:
+    async def put(
+        self, kind: str, name: str, value: bytes, expect: int | None = None, append_id: str = ""
+    ) -> int:
         """Return the new sequence. Raise WriteConflict if *expect* is given and is not the current one."""
         encoded_name = name.encode()
         header = HEADER.pack(FORMAT_VERSION, os.urandom(8), len(encoded_name))
-        return await self._stream.append(self._subject(kind, name), header + encoded_name + value, expect)
+        data = header + encoded_name + value
+        return await self._stream.append(self._subject(kind, name), data, expect, append_id)
 
     async def delete(self, kind: str, name: str, expect: int | None = None) -> int:
         return await self.put(kind, name, b"", expect)

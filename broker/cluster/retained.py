@@ -36,17 +36,22 @@ class RetainedMessages:
         """Forget the cluster's messages. They are loaded again when the node joins."""
         while self._topics:
             self._core.retained.delete(self._topics.pop())
-        self._unwritten: dict[str, Message] = {}
-        self._writing: dict[str, Message] = {}
+        self._unwritten: dict[str, tuple[Message, str]] = {}  # with their append IDs
+        self._writing: dict[str, tuple[Message, str]] = {}
         self._written: asyncio.Future[None] | None = None  # for the messages in `_unwritten`
         self._put_aside: dict[str, Record] = {}
         self._expiring: dict[str, tuple[float, int]] = {}  # deadline and sequence by topic
 
-    def write(self, message: Message) -> asyncio.Future[None]:
-        """Retain a message. The future is done when NATS has it or a later one, and all earlier ones."""
+    def write(self, message: Message, append_id: str = "") -> asyncio.Future[None]:
+        """Retain a message. The future is done when NATS has it or a later one, and all earlier ones.
+
+        NATS ignores the write if another node has already made one with the same *append_id*.
+        """
+        if message.topic_name in self._unwritten:  # this write replaces that one, so it must not be ignored
+            append_id = ""
         self._topics.add(message.topic_name)
         self._core.router.retain_builtin(message)
-        self._unwritten[message.topic_name] = message
+        self._unwritten[message.topic_name] = (message, append_id)
         if self._written is None:
             self._written = self._lease.future()
             if not self._writing:
@@ -67,12 +72,18 @@ class RetainedMessages:
             for record in records.values():
                 self._on_record(record)
 
-    async def _write_each(self, messages: Iterator[Message]) -> int:
-        sequence = 0
-        for message in messages:
+    async def _write_each(self, messages: Iterator[tuple[Message, str]]) -> int:
+        newest = 0
+        for message, append_id in messages:
+            topic_name = message.topic_name
             value = self._codec.encode(message.with_(topic_name="")) if message.payload else b""
-            sequence = await self._shared.put(KIND, message.topic_name, value)
-        return sequence
+            applied = self._shared.follower.sequence
+            sequence = await self._shared.put(KIND, topic_name, value, append_id=append_id)
+            if sequence <= applied:  # the write was ignored, so this node's store must be corrected
+                record = await self._shared.get(KIND, topic_name)
+                self._put_aside.setdefault(topic_name, record)
+            newest = max(newest, sequence)
+        return newest
 
     def _on_record(self, record: Record) -> None:
         topic_name = record.name

@@ -217,13 +217,15 @@ async def _finish_ended_session(core: MqttState, session: Session) -> None:
 
 async def publish_will(core: MqttState, session: Session) -> None:
     """Publish and remove the session's will, if it has one [MQTT-3.1.2-8]."""
+    directory = core.sessions.directory
+    if directory is not None and session.will is not None:
+        await directory.confirm_owner(session)
     info = session.will_client_info
     will = session.set_will(None)
     session.will_due = NEVER
     if will is None:
         return
     source = Sender("will", session.client_id, info if isinstance(info, ClientInfo) else None)
-    directory = core.sessions.directory
     append_id = "" if directory is None else directory.will_id(session)
     await core.publishing.publish_will(source, will.message.with_(), append_id)
     save_will_permission(core, session)

@@ -46,6 +46,9 @@ class SessionDirectory(Protocol):
     async def sync_groups(self) -> None:
         """Wait until all nodes know of this node's changes to shared subscriptions."""
 
+    async def confirm_owner(self, session: Session) -> None:
+        """Save the session. If another node has claimed it, it is discarded here along with its will."""
+
     def will_id(self, session: Session) -> str:
         """Return the ID that keeps two nodes from both publishing the session's will."""
 

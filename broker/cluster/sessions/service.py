@@ -128,6 +128,13 @@ class ClusterSessions(Service):
 
     # ---- publishing once
 
+    async def confirm_owner(self, session: Session) -> None:
+        recorder = session.recorder
+        is_just_claimed = session.client_id in self._writer.connecting
+        if isinstance(recorder, Recorder) and not is_just_claimed:
+            self._writer.save_now(recorder)
+            await self._writer.wait_saved(recorder)
+
     def will_id(self, session: Session) -> str:
         recorder = session.recorder
         return f"will-{recorder.head.will_id}" if isinstance(recorder, Recorder) else ""
