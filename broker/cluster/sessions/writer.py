@@ -134,6 +134,7 @@ class RecordWriter:
         recorder.update_head(node.log.applied)
         replaces_pages = had_pages and not head.pages
         prerequisites, recorder.prerequisites = recorder.prerequisites, []
+        await node.groups.wait_for_departures()
         if recorder.needs_flush or node.groups.members:  # a shared message may have gone to another member
             recorder.needs_flush = False
             await node.log.flush()
