@@ -37,6 +37,9 @@ class SessionDirectory(Protocol):
     def attach_recorder(self, session: Session) -> None:
         """Begin storing a session, within `claim`. Call this after setting its expiry interval."""
 
+    async def route_earlier_messages(self) -> None:
+        """Route the messages that this node has received, and those that any node has acknowledged."""
+
     async def before_subscribe(self, session: Session, is_shared: bool) -> None:
         """Route the messages that were acknowledged earlier, so that a new filter does not match them."""
 

@@ -112,9 +112,13 @@ class ClusterSessions(Service):
 
     # ---- SUBSCRIBE
 
-    async def before_subscribe(self, session: Session, is_shared: bool) -> None:
+    async def route_earlier_messages(self) -> None:
         await asyncio.sleep(0)  # makes the caller create a task, which timeouts need
+        await self._node.log.flush()
         await self._node.log.catch_up()
+
+    async def before_subscribe(self, session: Session, is_shared: bool) -> None:
+        await self.route_earlier_messages()
         if is_shared:  # other members get its messages if this node dies, even if it is not kept
             session.state_recorder = session.recorder
 

@@ -270,6 +270,8 @@ async def handle_unsubscribe(core: MqttState, client: Client, packet: Unsubscrib
     packet_refusal = _packet_refusal(core, client, session, packet.packet_id, len(packet.topic_filters))
     first_refusal = None
     codes: list[int] = []
+    if core.sessions.directory is not None:
+        await core.sessions.directory.route_earlier_messages()
     changes = core.journal.change_count
     for topic_filter in packet.topic_filters:
         refusal = packet_refusal or await _unsubscribe_refusal(core, client, session, topic_filter)
