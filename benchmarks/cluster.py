@@ -108,10 +108,10 @@ def throughput(options: argparse.Namespace) -> None:
 def fleet(options: argparse.Namespace) -> None:
     heading(f"Fleet, {options.rate:,}/s", "Each node, CPU µs per message", "NATS", "p99 latency, ms", "Lost")
     for count in range(4):
-        for qos in (0, 1):
-            with new_cluster() as cluster:
-                nodes = cluster.start_daemons(count) or [single_broker(cluster)]
-                measured = [*nodes, cluster.server]
+        with new_cluster() as cluster:
+            nodes = cluster.start_daemons(count) or [single_broker(cluster)]
+            measured = [*nodes, cluster.server]
+            for qos in (0, 1):
                 load = f"{FLEET} --rate {options.rate} --qos {qos} --secs {options.secs}"
                 result = run_load(load, nodes, measured)
                 costs = [result[f"cpu_us_{each.process.pid}"] for each in measured]
