@@ -6,8 +6,8 @@ trickle of messages would keep the writer busy all the time. Under sustained loa
 - No packet waits for it, as with retained QoS 0 messages.
 - Subscribers have been acknowledging messages sooner than the disk stored them. A message that is
   acknowledged while its batch is open is never written, so its publisher usually gets PUBACK earlier.
-- Many clients publish, each only now and then. None is waiting to send its next message, so a slightly
-  later PUBACK costs no throughput.
+- Many clients publish, each only now and then. The disk is not what limits their rate, so a slightly
+  later PUBACK costs them little.
 
 Pacing changes only when a batch closes. Nothing is acknowledged before its batch has committed.
 """

@@ -26,8 +26,8 @@ from broker.testing.history import ConnectionEvent, RecordedMessage, Records, sh
 from broker.testing.matching import Expectation, PayloadPattern
 from broker.testing.settings import Settings, build_config
 from broker.testing.thread import BrokerThread
-from broker.topic.match import match
 from broker.threads import acquire_in_thread
+from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 from broker.transport.listen import parse_address
 
