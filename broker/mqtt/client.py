@@ -514,8 +514,11 @@ class Client:
         if context.on_delivered is not None:
             context.on_delivered(self.client_id, message, qos)
         batch = after or context.journal.delivery_gate_batch
-        if batch or (qos and output.backpressure.gate and context.journal.failure is None):
+        state = output.backpressure
+        if batch or (state.gate and (qos or state.gates_qos_0) and context.journal.failure is None):
             output.put_after_commit(batch, data)
+            if after and not qos and output.gate:
+                output.backpressure.gates_qos_0 = True
         else:
             output.put(data)
         return True
@@ -524,7 +527,7 @@ class Client:
         """Drop a QoS 0 message that has no room to wait for the socket. Return True if it was dropped."""
         if self.output.full:
             reason = "outbound_full"
-        elif self.output.blocked and self.memory_is_low:
+        elif (self.output.blocked or self.output.backpressure.gates_qos_0) and self.memory_is_low:
             reason = "memory"
         else:
             return False

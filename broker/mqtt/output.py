@@ -91,9 +91,9 @@ class Backpressure:
 
     __slots__ = (
         "blocked", "blocked_bytes", "blocked_since", "control_bytes", "cork_batch", "full", "gate",
-        "gated_bytes", "hold_future", "joined_count", "last_completed_count", "last_pending_bytes",
-        "pending_reserved_bytes", "read_waker", "retained_feeds", "withheld", "write_loop_running",
-        "write_waker",
+        "gated_bytes", "gates_qos_0", "hold_future", "joined_count", "last_completed_count",
+        "last_pending_bytes", "pending_reserved_bytes", "read_waker", "retained_feeds", "withheld",
+        "write_loop_running", "write_waker",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -103,6 +103,7 @@ class Backpressure:
         self.joined_count = 0  # waiting packets that were joined to the one before them
         self.cork_batch = 0
         self.gate: deque[GateEntry] | None = None
+        self.gates_qos_0 = False  # a stored QoS 0 message has entered the gate, so later ones must follow it
         self.hold_future: asyncio.Future[None] | None = None  # the first gate entry waits for it
         self.withheld: bytearray | None = None
         self.retained_feeds: RetainedFeeds | None = None
@@ -495,6 +496,7 @@ class OutputQueue:
                 gate.extendleft(reversed(self._refuse_entry(self.owner, entry, failure)))
         if gate is not None and not gate and self.gate is gate:
             self.backpressure.gate = None  # an empty deque is nearly as large as an idle connection
+            self.backpressure.gates_qos_0 = False
         _wake(self.backpressure.read_waker)
 
     def _watch_hold(self, future: asyncio.Future[None]) -> None:

@@ -49,7 +49,7 @@ class Recipient:
         if self.session.client is not self.client or self.session.optional.queued_qos_0:
             return False
         backpressure = self.output.backpressure
-        return not (backpressure.blocked or backpressure.cork_batch)
+        return not (backpressure.blocked or backpressure.cork_batch or backpressure.gates_qos_0)
 
     def flush(self) -> None:
         """Move the collected QoS 0 packets to the output queue. The caller updates the statistics."""
