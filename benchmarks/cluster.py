@@ -137,7 +137,7 @@ def roles(options: argparse.Namespace) -> None:
 
 
 def sessions(options: argparse.Namespace) -> None:
-    heading("For each connected, kept session", "Node", "NATS")
+    heading("For each connected, persistent session", "Node", "NATS")
     count = options.sessions
     with new_cluster() as cluster:
         node = cluster.daemon()

@@ -16,7 +16,9 @@ from tests.conformance.client import Raw
 from tests.conformance.server import Server, configure
 from tests.conformance.transports import Tcp, seeded
 from tests.end_to_end.conftest import certificates  # noqa: F401
+from tests.end_to_end.paho import Paho
 from tests.end_to_end.running import LISTEN, Running
+from tests.support.wire import turns
 
 QUICK = ["end_to_end.test_paho"]
 FULL = [
@@ -81,6 +83,7 @@ class Pair:
     async def settle(self):
         """Wait until each node has routed what the other has accepted."""
         nodes = [broker._core.cluster for broker in self.brokers if broker._core.cluster.is_available]
+        await turns(20)
         for node in nodes:
             await node.core.journal.drain(10)
             await node.groups.settle()
@@ -146,7 +149,7 @@ class RunningPair(Running):
 
 
 @pytest.fixture
-def serve(request, cluster, certificates):  # noqa: F811
+def serve(request, cluster, certificates, monkeypatch):  # noqa: F811
     numbers = itertools.count()
 
     def clustered(config):
@@ -163,6 +166,14 @@ def serve(request, cluster, certificates):  # noqa: F811
         config = Config(listen=(LISTEN[scheme],), tls=certificates.tls())
         running = RunningPair(cluster.thread, clustered(configure(config, settings)), hooks)
         cleanup.callback(running.close)
+        publish = Paho.publish
+
+        def publish_and_settle(*args, **options):  # the tests expect one order across QoS levels
+            code = publish(*args, **options)
+            running.run(running.broker.settle())
+            return code
+
+        monkeypatch.setattr(Paho, "publish", publish_and_settle)
         return running
 
     with ExitStack() as cleanup:

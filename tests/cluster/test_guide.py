@@ -1,4 +1,4 @@
-"""Run the three-host set-up of docs/cluster.md on loopback."""
+"""Run the benchmark and the three-host set-up of docs/cluster.md on loopback."""
 
 import re
 import subprocess
@@ -10,9 +10,20 @@ import pytest
 from tests.cluster.harness import KEPT, ROOT
 from tests.project.test_docs import blocks
 from tests.support.nats import NatsServer, find_server, free_port, wait_for, wait_for_replication
+from tests.support.tools import require_tool
 
 GUIDE = ROOT / "docs" / "cluster.md"
 LOGIN = {"user_name": "ann", "password": b"secret"}
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_benchmark_loses_no_message_between_nodes():
+    require_tool("cc", install="gcc libc6-dev")
+    find_server((2, 10))
+    command = [sys.executable, "benchmarks/cluster.py", "--only=throughput", "--secs=0.2"]
+    table = subprocess.check_output(command, cwd=ROOT, text=True)  # the load generator fails on a loss
+    assert "| QoS 1 |" in table
 
 
 @pytest.mark.full
