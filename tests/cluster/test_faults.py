@@ -42,7 +42,9 @@ def test_sessions_survive_the_kill_of_their_node(cluster):
     doomed, survivor = cluster.start_daemons(2)
     traffic = Traffic(doomed, doomed)
     doomed.kill()
-    traffic.move(traffic.clients, survivor)
+    traffic.move(traffic.publishers, survivor)
+    traffic.flow(0.3)  # only a replay of the log can bring these messages to the subscribers
+    traffic.move(traffic.subscribers, survivor)
     traffic.verify()
 
 
