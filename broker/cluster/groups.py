@@ -318,13 +318,6 @@ class Groups:
             return MemberReadiness.CONGESTED
         return MemberReadiness.READY
 
-    def addressee_bytes(self, topic_name: str) -> int:
-        """Return the most that the result of `choose` can add to an entry."""
-        return sum(
-            max(len("\0".join((*member.key, member.state.node_id)).encode()) + 1 for member, _ in group)
-            for group in self._tree.match(topic_name).groups
-        )
-
     def choose(self, message: Message) -> tuple[Addressee, ...]:
         """Return one member of each group that matches a new message."""
         addressees = []

@@ -7,6 +7,8 @@ the other nodes without being stored.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from itertools import chain
 
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Connection
@@ -25,6 +27,7 @@ from broker.session.session import Session
 
 FRAMING_BYTES = 64  # the headers of an entry, and of the batch or record around it
 MAX_NAMES_BYTES = 2 * 65535 + FRAMING_BYTES  # the longest topic and ClientID
+MAX_ENTRIES_PER_MESSAGE = 16  # each holds a copy of the payload
 
 
 class Forwarder:
@@ -63,7 +66,7 @@ class Forwarder:
             size += len(encode_properties(message))
         if size + MAX_NAMES_BYTES > self._nats.max_bytes:
             names = message.topic_name + message.client_id
-            size += len(names.encode()) + self._groups.addressee_bytes(message.topic_name)
+            size += len(names.encode())
             self._nats.check_size(size + FRAMING_BYTES)
         outbox = self._log.outbox if message.qos else self.live
         if outbox.room is not None and not self._core.budget.has_room(size):
@@ -84,15 +87,26 @@ class Forwarder:
             return None
         members = self._groups.choose(message) if self._groups.members else ()
         entry = self._codec.encode(message, DIRECT, members)
+        further: Sequence[bytes] = ()
         if len(entry) + FRAMING_BYTES // 2 > self._nats.max_bytes:
-            if append_id or not message.qos:  # no negative acknowledgement reports it
-                self._core.dropped(message.client_id, message, "store_failed")
-            return _failed(self._nats.size_error(len(entry)))
+            size = len(self._codec.encode(message))
+            spare_bytes = self._nats.max_bytes - FRAMING_BYTES // 2 - size
+            if spare_bytes < 0:
+                if append_id or not message.qos:  # no negative acknowledgement reports it
+                    self._core.dropped(message.client_id, message, "store_failed")
+                return _failed(self._nats.size_error(size))
+            parts = self._divide(message, members, spare_bytes)
+            members = tuple(chain.from_iterable(parts))
+            entry = self._codec.encode(message, DIRECT, tuple(parts[0]))
+            further = [self._codec.encode(message, 0, tuple(part)) for part in parts[1:]]
         if not message.qos and not append_id:
-            return self._submit_live(message, retain, entry, members)
+            return self._submit_live(message, retain, entry, further, members)
         batch = self._log.add(entry, append_id)
         if retain:
             batch.retained = self._retained.write(message, append_id)
+        if further:
+            for number, entry in enumerate(further):
+                batch = self._log.add(entry, append_id and f"{append_id}+{number}")
         if self._congestion.reported:
             for backlog in self._congestion.matching(message.topic_name):
                 self._congestion.charge(backlog, message)
@@ -101,17 +115,39 @@ class Forwarder:
             return batch.hold
         return Hold(batch.hold.acknowledgement, room)
 
+    def _divide(self, message: Message, members: Sequence[Addressee], limit: int) -> list[list[Addressee]]:
+        """Divide members into parts of at most *limit* bytes. Drop the longest names if not all fit."""
+        parts: list[list[Addressee]] = [[]]
+        used = 0
+        for size, member in sorted((len("\0".join(each).encode()) + 1, each) for each in members):
+            if used + size > limit:
+                if size > limit or len(parts) == MAX_ENTRIES_PER_MESSAGE:
+                    self._core.dropped(member[1], message, "store_failed")
+                    continue
+                parts.append([])
+                used = 0
+            parts[-1].append(member)
+            used += size
+        return parts
+
     def pending(self) -> asyncio.Future[None] | None:
         return self._log.outbox.pending()
 
     def _submit_live(
-        self, message: Message, retain: bool, entry: bytes, members: tuple[Addressee, ...]
+        self,
+        message: Message,
+        retain: bool,
+        entry: bytes,
+        further: Sequence[bytes],
+        members: tuple[Addressee, ...],
     ) -> Hold | None:
         hold = None
         if self.is_available or retain:
             batch = self.live.add(entry)
             if retain:
                 batch.retained = self._retained.write(message)
+            for each in further:
+                self.live.add(each)
             if self.live.room is not None:
                 hold = Hold(reading=self.live.room)
         else:
