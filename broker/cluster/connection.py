@@ -45,6 +45,7 @@ MAX_UNSENT_BYTES = 1 << 20
 RETRY_SECONDS = 0.1
 CHANGE_SERVER_AFTER_SECONDS = 3.0  # a server that keeps failing may be gone, or cut off from the others
 MAX_REQUEST_TIMEOUT_SECONDS = 2.0
+STUCK_AFTER_SECONDS = 5.0  # between the first and the latest failure of one call
 STORE_FULL = (10002, 10023)  # JetStream's error codes for the account's limit and the server's
 
 Receiver = Callable[[Msg], Awaitable[None]]
@@ -85,6 +86,7 @@ class Connection:
         self._failing_since = inf  # the first failed call since the last successful one
         self._numbers = itertools.count()
         self._requests: dict[str, asyncio.Future[Msg]] = {}  # by reply subject
+        self._stuck_calls: dict[int, str] = {}  # the latest problem of each
         self._log = LogLimiter(log, monotonic)
 
     @property
@@ -95,6 +97,11 @@ class Connection:
     def is_connected(self) -> bool:
         sockets = self._sockets
         return sockets is not None and sockets.control.is_connected and sockets.traffic.is_connected
+
+    @property
+    def lasting_problem(self) -> str | None:
+        """The reason why a JetStream request keeps failing, even if others succeed."""
+        return next(iter(self._stuck_calls.values()), None)
 
     # ---- connecting
 
@@ -250,21 +257,36 @@ class Connection:
         self, subject: str, data: bytes, expected: Container[int] = (), headers: dict[str, str] | None = None
     ) -> dict[str, Any]:
         """Repeat a JetStream request until it succeeds or fails with an *expected* code. Raise Fenced."""
+        number = next(self._numbers)
+        try:
+            return await self._repeat(number, subject, data, expected, headers)
+        finally:
+            self._stuck_calls.pop(number, None)
+
+    async def _repeat(
+        self, number: int, subject: str, data: bytes, expected: Container[int], headers: dict[str, str] | None
+    ) -> dict[str, Any]:
         node_id = self.lease.node_id
+        first_failed_at = inf
         timeout = 1.0
         for attempt in itertools.count():
             try:
                 answer: dict[str, Any] = json.loads(await self.request(subject, data, timeout, headers))
             except NoAnswer as error:
                 timeout = min(1.5 * timeout, MAX_REQUEST_TIMEOUT_SECONDS)
+                problem = str(error)
                 if self.is_connected:
-                    self.last_problem = str(error)
+                    self.last_problem = problem
             else:
                 if "error" not in answer or answer["error"].get("err_code") in expected:
                     answer["was_repeated"] = attempt > 0
                     self._failing_since = inf
                     break
-                self.report(f"JetStream at {self.url} reports: {_describe(answer['error'])}")
+                problem = _describe(answer["error"])
+                self.report(f"JetStream at {self.url} reports: {problem}")
+            first_failed_at = min(first_failed_at, monotonic())
+            if monotonic() - first_failed_at > STUCK_AFTER_SECONDS:
+                self._stuck_calls[number] = problem
             self.retries += 1
             self._failing_since = min(self._failing_since, monotonic())
             await asyncio.sleep(RETRY_SECONDS * min(1 + attempt, 3))

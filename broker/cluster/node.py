@@ -101,7 +101,8 @@ class Node(ClusterNode):
 
     def problem(self) -> str | None:
         if self.state == "ready":
-            return None
+            problem = self.nats.lasting_problem
+            return problem and f"a request to NATS keeps failing: {problem}"
         if self.state == "unavailable":
             return "NATS is not answering (cluster.servers)"
         return f"this node is not connected to its NATS cluster: it is {self.state} (cluster.servers)"
