@@ -45,6 +45,8 @@ MAX_UNSENT_BYTES = 1 << 20
 RETRY_SECONDS = 0.1
 CHANGE_SERVER_AFTER_SECONDS = 3.0  # a server that keeps failing may be gone, or cut off from the others
 MAX_REQUEST_TIMEOUT_SECONDS = 2.0
+LARGE_WRITE_BYTES = 16 << 10  # smaller requests, such as lease renewals, are cheap to repeat
+SLOW_LINK_BYTES_PER_SECOND = 128 << 10
 STUCK_AFTER_SECONDS = 5.0  # between the first and the latest failure of one call
 STORE_FULL = (10002, 10023)  # JetStream's error codes for the account's limit and the server's
 
@@ -87,6 +89,7 @@ class Connection:
         self._numbers = itertools.count()
         self._requests: dict[str, asyncio.Future[Msg]] = {}  # by reply subject
         self._stuck_calls: dict[int, str] = {}  # the latest problem of each
+        self._unconfirmed_bytes = 0  # of the calls under way
         self._log = LogLimiter(log, monotonic)
 
     @property
@@ -114,7 +117,8 @@ class Connection:
     async def _reconnect_forever(self) -> None:
         while True:
             await asyncio.sleep(RETRY_SECONDS)
-            if not self.is_connected or monotonic() - self._failing_since > CHANGE_SERVER_AFTER_SECONDS:
+            patience = CHANGE_SERVER_AFTER_SECONDS + self._transfer_seconds()
+            if not self.is_connected or monotonic() - self._failing_since > patience:
                 self.disconnect()
                 try:
                     if await self._connect_to_next():
@@ -193,6 +197,10 @@ class Connection:
 
     # ---- sending
 
+    def _transfer_seconds(self) -> float:
+        """Return the time allowed for sending the current calls. It leaves time to try another server."""
+        return min(self._unconfirmed_bytes / SLOW_LINK_BYTES_PER_SECOND, self.lease.seconds / 3)
+
     def check_size(self, size: int) -> None:
         """Raise QuotaExceeded if a write is too large. The server would close the connection."""
         if size > self.max_bytes:
@@ -258,9 +266,11 @@ class Connection:
     ) -> dict[str, Any]:
         """Repeat a JetStream request until it succeeds or fails with an *expected* code. Raise Fenced."""
         number = next(self._numbers)
+        self._unconfirmed_bytes += len(data)
         try:
             return await self._repeat(number, subject, data, expected, headers)
         finally:
+            self._unconfirmed_bytes -= len(data)
             self._stuck_calls.pop(number, None)
 
     async def _repeat(
@@ -270,8 +280,9 @@ class Connection:
         first_failed_at = inf
         timeout = 1.0
         for attempt in itertools.count():
+            seconds = timeout + (self._transfer_seconds() if len(data) > LARGE_WRITE_BYTES else 0)
             try:
-                answer: dict[str, Any] = json.loads(await self.request(subject, data, timeout, headers))
+                answer: dict[str, Any] = json.loads(await self.request(subject, data, seconds, headers))
             except NoAnswer as error:
                 timeout = min(1.5 * timeout, MAX_REQUEST_TIMEOUT_SECONDS)
                 problem = str(error)
