@@ -28,7 +28,7 @@ from broker.errors import ConfigError, QuotaExceeded
 from broker.log_limiter import LogLimiter
 
 try:
-    from nats.aio.client import Client
+    from nats.aio.client import Client, RawCredentials
     from nats.aio.msg import Msg as Msg
     from nats.errors import Error as NatsError
 except ImportError:
@@ -80,6 +80,7 @@ class Connection:
         self._prefix = settings.prefix
         self._urls = deque(random.sample(settings.servers, len(settings.servers)))  # the current one is first
         self._options = _client_options(settings, name)
+        self._credentials_path = settings.credentials
         self._on_traffic = on_traffic
         self._on_command = on_command
         self._sockets: Sockets | None = None
@@ -139,6 +140,8 @@ class Connection:
                 self.report(f"NATS at {self.url}: {error}")
 
         try:
+            if self._credentials_path:  # the file may have been renewed
+                self._options["user_credentials"] = _read_credentials(self._credentials_path)
             for client in sockets:
                 await client.connect([self.url], error_cb=on_error, **self._options)
             await _subscribe(sockets.traffic, f"{self._prefix}.all.>", self._on_traffic)
@@ -356,7 +359,7 @@ def _client_options(settings: Cluster, name: str) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(f"cluster.tls_ca: cannot load {settings.tls_ca}: {error.strerror}") from None
     if settings.credentials:
-        _check_credentials(settings.credentials)
+        _read_credentials(settings.credentials)
     return {
         "name": f"pybroker {name}",
         "no_echo": True,
@@ -367,13 +370,13 @@ def _client_options(settings: Cluster, name: str) -> dict[str, Any]:
         "user": settings.user or None,
         "password": settings.password or None,
         "token": settings.token or None,
-        "user_credentials": settings.credentials or None,
         "tls": tls,
         "ping_interval": 5,
     }
 
 
-def _check_credentials(path: str) -> None:
+def _read_credentials(path: str) -> RawCredentials:
+    """Return a `.creds` file without the spaces and carriage returns that nats-py cannot parse."""
     try:
         with open(path, "rb") as file:
             content = file.read(1 << 20)
@@ -381,3 +384,5 @@ def _check_credentials(path: str) -> None:
         raise ConfigError(f"cluster.credentials: cannot read {path}: {error.strerror}") from None
     if b"BEGIN NATS USER JWT" not in content or b"BEGIN USER NKEY SEED" not in content:
         raise ConfigError(f"cluster.credentials: {path} must contain a NATS user JWT and its NKEY seed")
+    lines = content.decode(errors="replace").splitlines()
+    return RawCredentials("".join(f"{line.strip()}\n" for line in lines))
