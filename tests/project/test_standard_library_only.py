@@ -16,6 +16,7 @@ OPTIONAL = {
     "cable/rpc.py": {"aiohttp"},
     "cable/tokens.py": {"jwt"},
     "cli/serve.py": {"uvloop"},
+    "cluster/connection.py": {"nats"},
     "bridge/client.py": {"paho"},
     "broadcast/consul/client.py": {"aiohttp", "consul"},
 }
