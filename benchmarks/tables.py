@@ -63,7 +63,9 @@ class Results:
         ratio = self.ratio(scenario, figure, broker)
         goal = self.goal(figure, broker)
         words = [short(value)]
-        if ratio is not None and broker != self.brokers[0]:
+        if ratio is not None and broker not in (self.brokers[0], SOURCE, COMPILED, FLOOR):
+            words = [f"{short(ratio)}x"]  # keeps the table narrow
+        elif ratio is not None and broker != self.brokers[0]:
             words.append(f"({short(ratio)}x)")
         words.append(fault)
         if goal is not None and (fault or ratio is not None):

@@ -34,6 +34,7 @@ BASELINE = [
         ("pybroker", [{"cpu_us": 10}, {"cpu_us": 40}, {"cpu_us": 900}], "40.0 (0.50x) ✗"),
         ("compiled", [{"cpu_us": 20}], "20.0 (1.00x) ✗"),
         ("epoll floor", [{"cpu_us": 10}], "10.0 (2.00x)"),
+        ("FlashMQ", [{"cpu_us": 10}], "2.00x"),
         ("pybroker", [{"cpu_us": 10, "lost": 1}], "10.0 (2.00x) lost or reordered ✗"),
         ("pybroker", [{"cpu_us": 10, "rate": 8000, "delivered_per_s": 5000}], "10.0 (2.00x) behind ✗"),
         ("pybroker", [{"cpu_us": 10}, {"_error": "stalled"}], "10.0 (2.00x) failed ✗"),
