@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from broker.config import (
@@ -336,11 +336,21 @@ def test_every_key_has_a_variable_of_its_own() -> None:
     assert "config" not in names
 
 
+# A valid value of these settings needs another setting, which the error then names.
+REQUIRED_WITH = {
+    "auth.jwt.audience": "auth.jwt.key_file",
+    "auth.jwt.issuer": "auth.jwt.key_file",
+    "proxy.protocol": "proxy.networks",
+}
+
+
+@example("auth.jwt.audience", "0")
+@example("proxy.protocol", "1")
 @given(st.sampled_from(sorted(every_setting())), st.text(max_size=20))
 def test_any_text_loads_or_raises_config_error(key: str, text: str) -> None:
     try:
         config = load(None, {}, [f"{key}={text}"])
     except ConfigError as error:
-        assert str(error).startswith(f"--set: {key}")
+        assert str(error).startswith((f"--set: {key}", f"default: {REQUIRED_WITH.get(key)} "))
     else:
         assert changed_settings(config).keys() <= {key}
