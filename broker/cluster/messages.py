@@ -71,6 +71,8 @@ class Forwarder:
         outbox = self._log.outbox if message.qos else self.live
         if outbox.room is not None and not self._core.budget.has_room(size):
             raise self._core.budget.limit_error()
+        if message.qos == 2 and publisher is not None and self._core.budget.is_low:
+            raise self._core.budget.limit_error()  # saving and releasing the held messages needs the rest
         if self._congestion.reported and message.qos and publisher is not None:
             for backlog in self._congestion.matching(message.topic_name):
                 self._core.flow.check_relay(publisher, backlog)

@@ -83,7 +83,7 @@ def test_stream_that_would_lose_sessions_is_refused(cluster, change):
     ],
 )
 def test_outage_acknowledges_nothing_and_stays_within_the_budget(cluster, fault, qos, size, retain):
-    # Unreleased QoS 2 messages fill the whole budget, as in a single broker, which adds its reserve.
+    # Unreleased QoS 2 messages fill most of the budget, so the documented reserve applies.
     budget = 4 * BUDGET_BYTES if qos == 2 else BUDGET_BYTES
     node = cluster.daemon({"capacity.maximum_bytes": budget}, lease=60)
     growth, publishers = flood(node, getattr(cluster.server, fault), qos, size, retain)

@@ -126,13 +126,21 @@ class RecordWriter:
 
     async def _write(self, recorder: Recorder) -> bool:
         """Store the current state. Return False if a message that it no longer includes was not stored."""
+        head = recorder.head
+        had_pages = bool(head.pages)
+        recorder.update_head(self._node.log.applied)
+        encoded_bytes = len(head.tail)  # a second copy of the messages, held for as long as NATS is away
+        self.core.budget.reserve(encoded_bytes)
+        try:
+            return await self._write_head(recorder, replaces_pages=had_pages and not head.pages)
+        finally:
+            self.core.budget.release(encoded_bytes)
+
+    async def _write_head(self, recorder: Recorder, replaces_pages: bool) -> bool:
         node = self._node
         head = recorder.head
         previous = recorder.sequence
         is_deletion = recorder.has_ended and head.client_id not in self.connecting
-        had_pages = bool(head.pages)
-        recorder.update_head(node.log.applied)
-        replaces_pages = had_pages and not head.pages
         prerequisites, recorder.prerequisites = recorder.prerequisites, []
         await node.groups.wait_for_departures()
         if recorder.needs_flush or node.groups.members:  # a shared message may have gone to another member
