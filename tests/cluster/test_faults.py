@@ -183,7 +183,7 @@ def test_leader_of_the_log_is_killed(replicated):
 @pytest.mark.parametrize(("servers", "nodes_too"), [(1, True), (3, False)])
 def test_all_servers_are_killed(make_cluster, servers, nodes_too):
     cluster = make_cluster(servers)
-    nodes = cluster.start_daemons(2)
+    nodes = cluster.start_daemons(2, HTTP)
     nodes[0].connect().publish("state", b"kept", 1, retain=True)
     traffic = Traffic(*nodes)
     processes = cluster.servers + (nodes if nodes_too else [])
@@ -195,6 +195,8 @@ def test_all_servers_are_killed(make_cluster, servers, nodes_too):
     traffic.move(traffic.subscribers, nodes[1])
     traffic.flow()
     traffic.verify()
+    # Each stream elects its own leader, so messages can flow before the node has renewed its lease.
+    wait_for(lambda: nodes[1].get("/ready")[0] == 200, "the node to accept clients")
     assert receive(watch(nodes[1], "state")) == b"kept"
 
 
