@@ -61,7 +61,8 @@ BOUNDED: dict[str, int] = {
     **dict.fromkeys(("Peers._last", "all Peer"), 3 * PEERS),  # listeners
     "Peer": 3 * PEERS * len(Peer._fields),  # as tuples they are tables
     "Poll._connections": 20_000,  # the highest descriptor that there was
-    "Poll._wakers": SAMPLED_WAKEUPS,
+    "Poll._wakers": 2 * SAMPLED_WAKEUPS,  # for each of the two listeners
+    "CommitPacer.waits": 1000,  # the waiters of the last tenth of a second
     "SubscriptionTree._common_routes": MAX_COMMON_ROUTES,
     "rows of meta": 10,
 }
