@@ -61,7 +61,8 @@ async def test_answers_are_cached_and_failures_are_not(tmp_path):
         await publish_together(publisher, MIXED)
         assert await received(ann) == ["a"] + ["a", "b"] * 10
         assert asked == ["a", "a", "secret", "b"]
-        assert broker._mqtt_server._context.fast_lane.__self__.enabled
+        if broker.config.capacity.fast_lane:  # `make test-readable` turns it off
+            assert broker._mqtt_server._context.fast_lane.__self__.enabled
 
 
 @run_async
