@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import sqlite3
@@ -130,6 +131,7 @@ def test_a_first_start_that_was_cut_off(path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_nothing_is_left_open_when_it_cannot_be_opened(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite, "create_statements", lambda: ["NO STATEMENT"])
+    gc.collect()  # garbage of earlier tests may hold descriptors
     before = set(os.listdir("/proc/self/fd"))
     for _ in range(3):
         with pytest.raises(StoreError, match=re.escape(f"{path}: ")):

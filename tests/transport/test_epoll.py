@@ -583,6 +583,7 @@ async def test_the_end_of_the_peer_that_is_here_already_needs_no_linger_time() -
 
 @run
 async def test_the_poll_ends_with_its_last_connection() -> None:
+    gc.collect()  # garbage of earlier tests may hold descriptors
     before = descriptors()
     for kept in (0, 1, 3):
         async with serving(engine="epoll") as server:
@@ -617,6 +618,7 @@ def test_a_loop_that_ends_before_its_connections_leaves_no_descriptor_open() -> 
 @run
 async def test_a_descriptor_that_cannot_be_watched_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     poll = Poll(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
+    gc.collect()  # garbage of earlier tests may hold descriptors
     before = descriptors()
     descriptor = os.open(os.devnull, os.O_RDONLY)  # no epoll takes that
     with caplog.at_level(logging.ERROR), pytest.raises(PermissionError):
