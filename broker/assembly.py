@@ -46,7 +46,7 @@ from broker.session.restore import Restore
 from broker.session.session import Session
 from broker.stats import Stats
 from broker.store.base import DurableStore, parse_fsync_policy
-from broker.store.budget import ByteBudget
+from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
@@ -143,6 +143,7 @@ def build_core(
     access = Access(config, hooks, stats, clock, clients, wall)
     tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, came_before=Seen().add)
     journal = make_journal(config, clock)
+    shortage = Shortage(budget, journal.disk if journal.has_store else None)
     retained = MemoryRetainedStore(
         capacity.maximum_retained_messages,
         capacity.maximum_retained_bytes,
@@ -200,6 +201,7 @@ def build_core(
         hooks=hooks,
         stats=stats,
         budget=budget,
+        shortage=shortage,
         journal=journal,
         tree=tree,
         retained=retained,

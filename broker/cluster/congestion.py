@@ -19,7 +19,7 @@ from broker.cluster.commands import Commands
 from broker.cluster.lease import Lease
 from broker.core.state import Core
 from broker.packet.message import Message
-from broker.session.flow_control import Backlog
+from broker.session.flow_control import Backlog, FlowControl
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 
@@ -36,6 +36,7 @@ class ReportedBacklog:
     """A congested subscriber on any node. Implements Backlog."""
 
     client_id: str
+    flow: FlowControl
     filters: set[str] = field(default_factory=set)
     expires_at: float = 0.0
     drained_bytes: int = 0
@@ -43,6 +44,10 @@ class ReportedBacklog:
     completed_count: int = 0  # counts the reports, because the subscriber's own node detects a stall
     connected: bool = True
     waits_for_broker: bool = False
+
+    @property
+    def limit_bytes(self) -> int:
+        return self.flow.limit_bytes
 
 
 class Congestion:
@@ -129,7 +134,7 @@ class Congestion:
         if excess <= 0:
             self._remove(key)
             return
-        backlog = self.reported.setdefault(key, ReportedBacklog(client_id))
+        backlog = self.reported.setdefault(key, ReportedBacklog(client_id, self._flow))
         for topic_filter in set(filters) - backlog.filters:
             backlog.filters.add(topic_filter)
             self._tree.subscribe(backlog, Subscription(topic_filter))

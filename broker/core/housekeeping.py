@@ -52,6 +52,7 @@ def begin_sweep(core: Core) -> list[asyncio.Task[None]]:
     now = core.clock()
     core.access.end_expired_logins()
     core.flow.sweep()
+    core.shortage.sweep()
     core.retained.clean_expired(now)
     core.sessions.drop_expired_messages(now)
     core.journal.record_clock_jump()

@@ -22,7 +22,7 @@ from broker.session.flow_control import FlowControl
 from broker.session.manager import SessionManager
 from broker.session.session import Session
 from broker.stats import Stats
-from broker.store.budget import ByteBudget
+from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
@@ -45,6 +45,7 @@ class Core:
     hooks: Hooks
     stats: Stats
     budget: ByteBudget
+    shortage: Shortage
     journal: Journal
     tree: SubscriptionTree[Any]  # changed only through `subscriptions`
     retained: MemoryRetainedStore

@@ -66,6 +66,11 @@ class LocalSubscription:
         """True from the first read until the end. Publishers never wait for an unread subscription."""
         return self._has_read and not self._closed
 
+    @property
+    def limit_bytes(self) -> int:
+        """The backlog above which publishers are slowed."""
+        return 0 if self._flow is None else self._flow.limit_bytes
+
     def deliver(self, message: Message, subscription: Subscription) -> None:
         """Queue a message for the program."""
         qos = min(message.qos, subscription.qos)  # [MQTT-3.8.4-8]

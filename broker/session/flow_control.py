@@ -50,6 +50,10 @@ class Backlog(Protocol):
     def backlog_bytes(self) -> int: ...
 
     @property
+    def limit_bytes(self) -> int:
+        """The backlog above which the subscriber is congested. It shrinks when memory or disk is short."""
+
+    @property
     def completed_count(self) -> int:
         """A counter that changes whenever the subscriber acknowledges a message."""
 
@@ -104,7 +108,7 @@ class FlowControl:
 
     @property
     def limit_bytes(self) -> int:
-        """The backlog above which a subscriber is congested. It shrinks when memory is short."""
+        """The `Backlog.limit_bytes` of a subscriber whose messages wait in memory."""
         if self._budget.used > self._budget.pressure_from:
             return min(CLIENT_RESERVE_BYTES, self._maximum_bytes)
         return self._maximum_bytes
@@ -182,7 +186,7 @@ class FlowControl:
         if congestion is None:
             return
         congestion.drained_bytes += size
-        has_room = subscriber.backlog_bytes <= self.limit_bytes
+        has_room = subscriber.backlog_bytes <= subscriber.limit_bytes
         congestion.release(has_room)
         if has_room:
             # Room that came from dropped or expired messages must not restart the stall timeout.
@@ -230,7 +234,7 @@ class FlowControl:
     # ---- called for publishers
 
     def _is_relay(self, publisher: Backlog) -> bool:
-        return publisher in self.congested or publisher.backlog_bytes > RELAY_LEVEL * self.limit_bytes
+        return publisher in self.congested or publisher.backlog_bytes > RELAY_LEVEL * publisher.limit_bytes
 
     @property
     def relay_ceiling_bytes(self) -> int:
@@ -282,7 +286,7 @@ class FlowControl:
         """Wait for the present excess only, so that later publishers cannot starve this one."""
         futures: list[asyncio.Future[None]] = []
         for subscriber in subscribers:
-            excess = subscriber.backlog_bytes - int(level * self.limit_bytes)
+            excess = subscriber.backlog_bytes - int(level * subscriber.limit_bytes)
             if excess > 0:
                 congestion = self.congested[subscriber]
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

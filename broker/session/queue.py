@@ -187,6 +187,10 @@ class SessionQueue:
         return self.message_bytes
 
     @property
+    def limit_bytes(self) -> int:
+        return self.context.flow.limit_bytes
+
+    @property
     def completed_count(self) -> int:
         qos2_runs = self.inflight.qos2_runs
         return self.inflight.ack_count + (0 if qos2_runs is None else qos2_runs.pubrec_count)

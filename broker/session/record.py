@@ -200,6 +200,7 @@ class StoredRun:
         self.id = row_id or journal.new_id()
         if not row_id:
             journal.put(Table.RUN, self.id, run_row, self, new=True)
+            journal.disk.unwritten_bytes += len(run.packets)
 
     def revoke(self) -> list[Message]:
         """Cancel the unsent deliveries after a failed write. Return all messages of the run."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, NamedTuple, Protocol
@@ -138,6 +138,9 @@ class DurableStore(Protocol):
 
     def find_chunk(self, log_id: int, point: LogPoint, newest: int) -> bytes | None:
         """Return the first chunk with a record at or after *point*. *newest* is the log's last offset."""
+
+    def select(self, sql: str, parameters: Sequence[Any]) -> list[Any]:
+        """Return the rows of a query."""
 
     def write(self, batch: Batch) -> None:
         """Commit *batch* atomically at its fsync level. Raise StoreError if that is not confirmed."""

@@ -1,20 +1,27 @@
-"""The memory budget: how many bytes the broker may hold for all its clients (`capacity.maximum_bytes`).
+"""How full memory and disk are, and the order in which the broker gives way when either runs short.
 
-Connections, sessions, queues, retained messages and socket buffers reserve bytes here and release them
-later. A message counts once for each place where it waits, so the total is an upper bound.
+Stored data never stops live service. It may fill five eighths of the memory budget (`capacity.maximum_bytes`)
+and all of the disk except a reserve. Within that share, `Shortage` applies one order to both:
 
-As the budget fills, the broker gives up the least important work first. docs/overload.md lists the stages.
+1. Stream history is deleted once three quarters of the share are used.
+2. A backlog stops growing at four times the room that is left, so the largest ones stop first.
+3. When no room is left, queues and retained messages are refused.
+
+The rest is for connections, live traffic and sessions that keep up. If they fill the memory too, the
+thresholds of `ByteBudget` apply. docs/overload.md describes what clients see at each stage.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Protocol
 
 from broker.errors import QuotaExceeded
 
 CLIENT_RESERVE_BYTES: Final = 1 << 16  # a client with at most this backlog may overdraw the budget
 SMALL_MESSAGE_BYTES: Final = 4096  # a client without a backlog always gets a message of up to this size
 MAX_INTERNED_INTS: Final = 4096
+MAX_LIVE_DISK_BYTES: Final = 256 << 20  # an eighth of the disk is kept from stored data, up to this much
+BACKLOG_ROOM_FACTOR: Final = 4
 
 _interned_ints: dict[int, int] = {}
 
@@ -87,3 +94,77 @@ class ByteBudget:
     def limit_error(self) -> QuotaExceeded:
         """Return the error to raise when something does not fit."""
         return QuotaExceeded(f"memory limit reached (capacity.maximum_bytes = {self.maximum})")
+
+
+class DiskSpace:
+    """The store's use of its volume. The journal keeps these figures up to date."""
+
+    __slots__ = ("free_bytes", "unwritten_bytes", "used_bytes")
+
+    def __init__(self) -> None:
+        self.used_bytes = 0  # stored data, without the free pages of the file
+        self.free_bytes = 1 << 60  # how much more can be stored without using the store's headroom
+        self.unwritten_bytes = 0  # payloads in batches that have not been committed yet
+
+
+class History(Protocol):
+    """Recorded messages that nobody was promised, and that may therefore be deleted at any time."""
+
+    @property
+    def history_bytes(self) -> int: ...
+
+    def evict(self, size: int) -> None:
+        """Begin deleting about *size* bytes. This is called during routing, so it must only schedule work."""
+
+
+class Shortage:
+    """Decides how much stored data may grow. Pass *on_disk* for data that is not kept in memory."""
+
+    __slots__ = ("_budget", "_stored_memory_bytes", "disk", "history")
+
+    def __init__(self, budget: ByteBudget, disk: DiskSpace | None = None) -> None:
+        """*disk* is None without a store."""
+        self._budget = budget
+        self._stored_memory_bytes = budget.maximum * 5 // 8
+        self.disk = disk
+        self.history: History | None = None  # it is on the disk if there is one
+
+    def usage(self, on_disk: bool) -> tuple[int, int]:
+        """Return the bytes in use, and the level up to which stored data may grow."""
+        disk = self.disk
+        if disk is None or not on_disk:
+            return self._budget.used, self._stored_memory_bytes
+        capacity = disk.used_bytes + disk.free_bytes
+        return disk.used_bytes + disk.unwritten_bytes, capacity - min(capacity // 8, MAX_LIVE_DISK_BYTES)
+
+    def room(self, on_disk: bool) -> int:
+        """Return how many more bytes of stored data fit. Begin evicting history if that is due."""
+        used, ceiling = self.usage(on_disk)
+        excess = used - ceiling * 3 // 4
+        history = self.history
+        if excess > 0 and history is not None and on_disk == (self.disk is not None):
+            evictable = min(excess, history.history_bytes)
+            if evictable:
+                history.evict(evictable)
+                used -= min(evictable, ceiling // 16)  # borrowed from the reserve until it has been freed
+        return max(0, ceiling - used)
+
+    def sweep(self) -> None:
+        """Evict history if something other than stored data has taken the room."""
+        self.room(on_disk=self.disk is not None)
+
+    def backlog_limit(self, on_disk: bool) -> int:
+        """Return the size at which a backlog must stop growing now."""
+        return BACKLOG_ROOM_FACTOR * self.room(on_disk)
+
+    def check_room(self, size: int, on_disk: bool) -> None:
+        """Raise QuotaExceeded unless *size* more bytes of stored data fit."""
+        if size > self.room(on_disk):
+            raise self.limit_error(on_disk)
+
+    def limit_error(self, on_disk: bool) -> QuotaExceeded:
+        """Return the error to raise when stored data does not fit."""
+        if on_disk and self.disk is not None:
+            reason = "the disk is nearly full"
+            return QuotaExceeded(f"{reason} (store.path)", reason_string=reason)
+        return self._budget.limit_error()

@@ -23,6 +23,7 @@ from broker.store.base import (
     StoreClock,
     Table,
 )
+from broker.store.budget import DiskSpace
 from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread
@@ -90,6 +91,11 @@ class Journal:
         self.still_held: Callable[[], asyncio.Future[None] | None] = lambda: None  # hooks' pending writes
         self.commits = self.rows = self.failures = 0
         self.participant: Participant | None = None
+        self.disk = DiskSpace()
+        # The messages and runs that something in memory refers to, by row ID. A row that is read again
+        # must share the object, so that it keeps one reference count.
+        self.referenced: dict[int, Any] = {}
+        self._in_progress_bytes = 0  # the part of `disk.unwritten_bytes` in the batch that is being written
         self._trims: dict[int, int] = {}  # see `Batch.trims`
         self._queries = 0  # that the writer thread has not answered yet
         self._last_id = 0
@@ -237,8 +243,14 @@ class Journal:
             number = self._last_id = self._last_id + 1
             record = message.record = MessageRecord(self, number)
             self.put(MESSAGE, number, self._message_row, message, new=True)
+            self.referenced[number] = message
+            self.disk.unwritten_bytes += message.size
         elif record.references == 0:  # released and referenced again, as at PUBREL
-            self._put_again(record, message)
+            loaded = self.referenced.setdefault(record.id, message)
+            if loaded.record is record:
+                self._put_again(record, message)
+            else:
+                record = message.record = loaded.record
         record.references += 1
         return record.id  # type: ignore[no-any-return]
 
@@ -250,12 +262,17 @@ class Journal:
             new = record.id not in pending
             self.put(Table.MESSAGE, record.id, self._message_row, message, new=new)
 
-    def remove_reference(self, message: Message) -> None:
-        """Drop a reference to *message*. The last one deletes its row."""
+    def remove_reference(self, message: Message, keep_row: bool = False) -> None:
+        """Drop a reference to *message*. The last one deletes its row, unless a `backlog` row refers to it.
+
+        Pass *keep_row* if the reference has just become such a row.
+        """
         record = message.record
         record.references -= 1
         if record.references == 0:
-            self.delete(MESSAGE, record.id)
+            self.referenced.pop(record.id, None)
+            if not keep_row:
+                self.delete(MESSAGE, record.id)
 
     # ---- waiting for commits
 
@@ -390,6 +407,7 @@ class Journal:
         if not (any(self._open.values()) or self._clock_record_due or self.failure):  # nothing to write
             self.open_batch += 1
             self._fsync = Fsync.NEVER
+            self.disk.unwritten_bytes = 0
             self._update_pacer(None)
             self.mark_committed(self.open_batch - 1)
             return
@@ -435,6 +453,7 @@ class Journal:
             self._clock_record_due = False
             self._wall_offset = batch.clock.wall - now
         self._in_progress = (self._open, self._fsync)
+        self._in_progress_bytes = self.disk.unwritten_bytes
         self._open = {table: {} for table in TABLES}
         self._unwritten = {table: set() for table in TABLES}
         self._fsync = Fsync.NEVER
@@ -462,6 +481,7 @@ class Journal:
             self._trims = batch.trims | self._trims
             self._fail(batch.number, failure, changes)
             return
+        self.disk.unwritten_bytes -= self._in_progress_bytes
         self.commits += 1
         self.rows += len(batch)
         recovered = self.failure is not None

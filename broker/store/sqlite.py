@@ -8,7 +8,7 @@ import math
 import os
 import sqlite3
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from broker import system
@@ -195,6 +195,11 @@ class SqliteStore:
         """See DurableStore."""
         with translate_errors(self.path):
             return chunk_queries.find_chunk(self._connection, log_id, point, newest)
+
+    def select(self, sql: str, parameters: Sequence[Any]) -> list[Any]:
+        """See DurableStore."""
+        with translate_errors(self.path):
+            return self._connection.execute(sql, parameters).fetchall()
 
     # ---- writing
 
