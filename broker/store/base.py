@@ -8,6 +8,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple, Protocol
 
 from broker.packet.message import Message, Retained
+from broker.store.budget import DiskSpace
 from broker.topic.match import match
 from broker.topic.name import split_share
 
@@ -120,6 +121,7 @@ class DurableStore(Protocol):
     """Keeps rows across restarts. Calls block and must come from one thread at a time."""
 
     path: str
+    disk: DiskSpace
 
     def open(self) -> StoreClock | None:
         """Lock, check and migrate the store. Return the last recorded clock. Raise StoreError."""
@@ -144,6 +146,9 @@ class DurableStore(Protocol):
 
     def write(self, batch: Batch) -> None:
         """Commit *batch* atomically at its fsync level. Raise StoreError if that is not confirmed."""
+
+    def maintain(self, is_idle: bool) -> float:
+        """Do a short step of upkeep if one is due. Return the seconds after which to call again if idle."""
 
     def close(self) -> None:
         """Record a clean stop and release the lock."""

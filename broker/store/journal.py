@@ -91,7 +91,7 @@ class Journal:
         self.still_held: Callable[[], asyncio.Future[None] | None] = lambda: None  # hooks' pending writes
         self.commits = self.rows = self.failures = 0
         self.participant: Participant | None = None
-        self.disk = DiskSpace()
+        self.disk = DiskSpace() if store is None else store.disk
         # The messages and runs that something in memory refers to, by row ID. A row that is read again
         # must share the object, so that it keeps one reference count.
         self.referenced: dict[int, Any] = {}
@@ -188,6 +188,9 @@ class Journal:
             "store/rows": self.rows,
             "store/failures": self.failures,
             "store/waiting": len(self._waiting),
+            "store/disk/used_bytes": self.disk.used_bytes,
+            "store/disk/free_bytes": self.disk.free_bytes,
+            "store/disk/file_bytes": self.disk.file_bytes,
         }
 
     # ---- changes

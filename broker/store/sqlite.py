@@ -13,8 +13,9 @@ from typing import Any
 
 from broker import system
 from broker.errors import StoreError
-from broker.store import chunk_queries
+from broker.store import chunk_queries, space
 from broker.store.base import Batch, Fsync, LogPoint, Row, StoreClock, Table
+from broker.store.budget import DiskSpace
 from broker.store.database import (
     check_format,
     connect,
@@ -39,6 +40,7 @@ TABLE_CHECK_VERSION = (3, 33)  # the first that can check a single table
 MAX_FULL_CHECK_BYTES = 64 << 20  # files up to this size are checked completely at every start
 CHECKPOINT_PAGES = 1000  # estimated WAL growth between checkpoints
 MAX_REUSED_WAL_BYTES = 32 << 20  # a WAL that grew larger, during a long read, is cut back to this
+MEASURE_SECONDS = 0.5
 PAGE_BYTES = 4096
 ROWS_PER_PAGE = 32  # an estimate, for rows with neighbouring IDs
 
@@ -49,6 +51,8 @@ class SqliteStore:
     def __init__(self, path: str, lowest: Fsync = Fsync.NORMAL, program: str = "") -> None:
         """*lowest* is the minimum fsync level of any commit. *program* is recorded in the file."""
         self.path = os.path.realpath(path)  # SQLite also puts its WAL beside the target of a link
+        self.disk = DiskSpace()
+        self._measure_at = 0.0
         self._program = program
         self._lowest = lowest
         self._fsync: Fsync | None = None
@@ -95,6 +99,7 @@ class SqliteStore:
         self._rewrite_wal()
         db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         sync_folder(self.path)
+        self.maintain(is_idle=True)
         meta = read_meta(db)
         clock = StoreClock(meta.get("time", math.nan), meta.get("wall", math.nan))
         return clock if all(type(value) in (int, float) and math.isfinite(value) for value in clock) else None
@@ -225,6 +230,8 @@ class SqliteStore:
         statements = list(batch_statements(batch, self._failing))
         row_pages = sum(len({number // ROWS_PER_PAGE for number in rows}) for rows in batch.rows.values())
         self._wal_pages += 4 + row_pages + sum(each.size for each in statements) // PAGE_BYTES
+        self.disk.used_bytes += (size := sum(each.size for each in statements))
+        self.disk.free_bytes = max(0, self.disk.free_bytes - size)
         if len(statements) == 1:
             db.execute(statements[0].sql, statements[0].cells)
             return
@@ -282,6 +289,15 @@ class SqliteStore:
                 system.write_at(file.fileno(), data, at)
                 at += len(data)
         self._needs_wal_rewrite = False
+
+    def maintain(self, is_idle: bool) -> float:
+        """See DurableStore."""
+        now = time.monotonic()
+        if now >= self._measure_at:
+            self._measure_at = now + MEASURE_SECONDS
+            with contextlib.suppress(StoreError), translate_errors(self.path):  # the next write reports it
+                space.measure(self.path, self._connection, self.disk)
+        return self._measure_at - now
 
     # ---- files removed while in use
 

@@ -74,13 +74,22 @@ class WriterThread(threading.Thread):
     # ---- in the thread
 
     def run(self) -> None:
-        while (job := self._jobs.get()) is not None:
+        while (job := self._next_job()) is not None:
             job()
             del job  # free the batch before waiting for the next one
         try:
             self._store.close()
         except StoreError as error:
             log.error("%s", error)
+
+    def _next_job(self) -> Callable[[], None] | None:
+        """Wait for a job, and let the store do its upkeep meanwhile."""
+        is_idle = False
+        while True:
+            try:
+                return self._jobs.get(timeout=self._store.maintain(is_idle))
+            except queue.Empty:
+                is_idle = True
 
     def _write(self, batch: Batch, working: threading.Lock) -> None:
         failure = None

@@ -13,6 +13,7 @@ from broker.errors import StoreError
 from broker.packet.message import Message
 from broker.store import journal as journals
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table, parse_fsync_policy
+from broker.store.budget import DiskSpace
 from broker.store.journal import Journal
 from tests.support.peer import Clock
 
@@ -30,6 +31,7 @@ class FakeStore:
         self.noted: StoreClock | None = None
         self.failure: Exception | None = None
         self.opened = self.closed = 0
+        self.disk = DiskSpace()
 
     def open(self) -> StoreClock | None:
         self.opened += 1
@@ -52,6 +54,9 @@ class FakeStore:
                     self.rows[table][number] = row
         self.noted = batch.clock or self.noted
         self.batches.append(batch)
+
+    def maintain(self, is_idle: bool) -> float:
+        return 60.0
 
     def close(self) -> None:
         self.closed += 1
