@@ -9,6 +9,7 @@ from broker.core.source import Source
 from broker.core.subscriptions import FilterProvider
 from broker.errors import MqttError, TopicFilterInvalid
 from broker.log_limiter import quote
+from broker.logs.session_states import RestoredState
 from broker.packet.packets import Connect, Properties
 from broker.queues.consumer import ConsumerContext
 from broker.queues.membership import Membership
@@ -106,7 +107,7 @@ class QueueProvider(FilterProvider):
             else:
                 await self.restore_feed(session, stored)
 
-    async def restore_feed(self, session: Session, stored: bytes) -> None:
+    async def restore_feed(self, session: Session, stored: RestoredState) -> None:
         feed = self._feed(session)
         try:
             await restore_feed(feed, stored, self._context.logs, self._membership)
@@ -118,4 +119,12 @@ class QueueProvider(FilterProvider):
                 feed.unsubscribe(topic_filter)
 
     def restored(self, session: Session, subscription: Subscription) -> None:
-        self._feed(session).member_for(subscription, parse_filter(subscription.topic_filter)[0])
+        feed = self._feed(session)
+        if subscription.topic_filter in feed.members:
+            return
+        member = feed.member_for(subscription, parse_filter(subscription.topic_filter)[0])
+        if member.target.is_stream:
+            feed.save_member(member)
+            feed.save()
+        else:
+            member.cursor = self._membership.registered_cursor(member)

@@ -7,6 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 from broker.logs import Cursor, Logs, Reader
+from broker.logs.session_states import RestoredState
 from broker.packet.message import Message
 from broker.packet.raw import MAX_PACKET_ID
 from broker.queues.membership import Membership, stream_cursor
@@ -15,9 +16,12 @@ from broker.queues.session_feed import SessionFeed, SessionMember, Unacknowledge
 from broker.session.delivery import WAIT_PUBACK, WAIT_PUBREC, Delivery
 
 
-async def restore_feed(feed: SessionFeed, stored: bytes, logs: Logs, membership: Membership) -> None:
-    """Apply what `SessionFeed.save` stored. Deliveries get their messages back from the logs."""
-    state = json.loads(stored)
+async def restore_feed(feed: SessionFeed, stored: RestoredState, logs: Logs, membership: Membership) -> None:
+    """Apply what `SessionFeed` stored. Deliveries get their messages back from the logs."""
+    for topic_filter, part in stored.parts.items():
+        if _restore_member(feed, json.loads(part), logs, membership) is None:
+            logs.session_states.save_part(feed.client_id, topic_filter, None)
+    state = json.loads(stored.value)
     for packet_id in state["releasing"]:
         _restore_delivery(feed, packet_id, 2, None)
     offsets = defaultdict(list)
@@ -25,7 +29,7 @@ async def restore_feed(feed: SessionFeed, stored: bytes, logs: Logs, membership:
         offsets[number].append(offset)
     found = {}
     for number, entry in enumerate(state["subscriptions"]):
-        member = _restore_member(feed, entry, logs, membership)
+        member = feed.members.get(entry["filter"]) or _restore_member(feed, entry, logs, membership)
         if member is None or member.cursor is None or member.cursor.log.epoch != entry.get("epoch"):
             continue
         log = member.cursor.log
@@ -55,6 +59,7 @@ def _restore_member(
             member.cursor.outstanding.update((int(offset), 1) for offset in entry["outstanding"])
         else:
             member.cursor = stream_cursor(log, log.oldest)
+    feed.save_member(member)
     return member
 
 

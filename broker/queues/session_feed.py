@@ -56,6 +56,8 @@ class SessionFeed(Feed):
         self._membership = membership
         self._scheduler = scheduler
         self.members: dict[str, SessionMember] = {}  # by Topic Filter
+        # The members that their subscriptions alone cannot restore: streams, and those with `in-flight`.
+        self._stateful: dict[SessionMember, None] = {}
         self.in_flight: dict[Delivery, Unacknowledged | None] = {}  # None: only PUBCOMP is missing
         self.persistent_option: str | None = None  # `queue-persistent` of the current connection
         self._is_blocked = False  # sending stopped because the session had no room
@@ -88,6 +90,7 @@ class SessionFeed(Feed):
         member.subscription = subscription
         member.qos = subscription.qos
         member.is_draining = False
+        self.save_member(member)
         self.save()
 
     def member_for(self, subscription: Subscription, target: Target) -> SessionMember:
@@ -123,6 +126,7 @@ class SessionFeed(Feed):
             del self.members[member.subscription.topic_filter]
             self._membership.leave(member)
             self._ready.pop(member, None)
+            self._delete_member_state(member)
             _unpin(member)
             self.session.reserve_fixed_bytes(-MEMBER_OVERHEAD_BYTES)
 
@@ -144,7 +148,7 @@ class SessionFeed(Feed):
                 self.session.replace_message(delivery, sent.assignment.message)
         if self.session.state_recorder is None:
             self._context.logs.session_states.delete(self.client_id)
-        self.save()
+        self._save_all()
 
     def detached(self) -> None:
         self.persistent_option = None
@@ -159,7 +163,7 @@ class SessionFeed(Feed):
                 self._remove(member)
             elif member.target.is_stream and member.cursor is not None:
                 member.pin = Reader(member.cursor.log, 1)
-        self.save()
+        self._save_all()
 
     def withdraw(self, delivery: Delivery) -> None:
         """Do not resend a message. At QoS 2 the client may remember its packet ID, so PUBREL is sent."""
@@ -208,6 +212,8 @@ class SessionFeed(Feed):
         message = assignment.message
         options = member.subscription.options
         qos = options.qos
+        if member.target.is_stream:
+            self.save_member(member)
         if options.no_local and message.client_id == self.client_id:
             consumer.ack(assignment)
         elif qos:
@@ -223,8 +229,6 @@ class SessionFeed(Feed):
             message.forget_frames()
         elif client.publish(message, 0, False, options.identifiers):
             consumer.ack(assignment)
-            if member.target.is_stream:
-                self.save()
         elif client.fits_packet_size(message, 0, options.identifiers):
             consumer.requeue(assignment, LOW_MEMORY_RETRY_SECONDS)
         else:
@@ -244,6 +248,8 @@ class SessionFeed(Feed):
         if sent is None or sent.assignment is None:
             return
         assignment = sent.assignment
+        if sent.member.target.is_stream and sent.member in self._stateful:
+            self.save_member(sent.member)
         if reason_code < 0x80:
             assignment.consumer.ack(assignment)
         elif reason_code != ReasonCode.PACKET_TOO_LARGE:
@@ -258,35 +264,62 @@ class SessionFeed(Feed):
     # ---- the store (read by `restore.py`)
 
     def save(self, urgent: bool = False) -> bool:
-        """Store the state with the journal's open batch. Return False if the session is not stored."""
+        """Store the deliveries with the journal's open batch. Return False if the session is not stored."""
         if self.session.state_recorder is None:
             return False
         self._context.logs.session_states.save(self.client_id, self._encode, urgent)
         return True
 
+    def save_member(self, member: SessionMember) -> None:
+        """Store one subscription by itself, so that a message costs the same however many there are."""
+        if not member.target.is_stream and member.in_flight is None:
+            self._delete_member_state(member)
+            return
+        self._stateful[member] = None
+        states = self._context.logs.session_states
+        if not states.has_parts:
+            self.save()
+        elif self.session.state_recorder is not None:
+            topic_filter = member.subscription.topic_filter
+            states.save_part(self.client_id, topic_filter, lambda: _to_json(_describe(member)))
+
+    def _delete_member_state(self, member: SessionMember) -> None:
+        self._stateful.pop(member, None)
+        self._context.logs.session_states.save_part(self.client_id, member.subscription.topic_filter, None)
+
+    def _save_all(self) -> None:
+        for member in tuple(self._stateful):
+            self.save_member(member)
+        self.save()
+
     def _encode(self) -> bytes:
-        numbers = {}
-        subscriptions = []
-        for number, (topic_filter, member) in enumerate(self.members.items()):
-            numbers[member] = number
-            entry: dict[str, object] = {"filter": topic_filter, "in_flight": member.in_flight}
-            if member.cursor is not None:
-                entry["epoch"] = member.cursor.log.epoch
-                if member.target.is_stream:
-                    entry["next"] = member.cursor.next_offset
-                    entry["outstanding"] = list(member.cursor.outstanding)
-            subscriptions.append(entry)
+        numbers: dict[SessionMember, int] = {}
+        if not self._context.logs.session_states.has_parts:
+            numbers = {member: number for number, member in enumerate(self._stateful)}
         deliveries = []
         releasing = []
         for delivery, sent in self.in_flight.items():
             if sent is not None and _is_resumable(sent):
-                deliveries.append(
-                    (numbers[sent.member], sent.record.offset, delivery.packet_id, delivery.qos)
-                )
+                number = numbers.setdefault(sent.member, len(numbers))
+                deliveries.append((number, sent.record.offset, delivery.packet_id, delivery.qos))
             elif delivery.qos == 2:
                 releasing.append(delivery.packet_id)
-        state = {"subscriptions": subscriptions, "deliveries": deliveries, "releasing": releasing}
-        return json.dumps(state, separators=(",", ":")).encode()
+        subscriptions = [_describe(member) for member in numbers]
+        return _to_json({"subscriptions": subscriptions, "deliveries": deliveries, "releasing": releasing})
+
+
+def _describe(member: SessionMember) -> dict[str, object]:
+    entry: dict[str, object] = {"filter": member.subscription.topic_filter, "in_flight": member.in_flight}
+    if member.cursor is not None:
+        entry["epoch"] = member.cursor.log.epoch
+        if member.target.is_stream:
+            entry["next"] = member.cursor.next_offset
+            entry["outstanding"] = list(member.cursor.outstanding)
+    return entry
+
+
+def _to_json(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
 
 
 def _is_resumable(sent: Unacknowledged) -> bool:

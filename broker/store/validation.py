@@ -45,7 +45,7 @@ RANGES: dict[str, tuple[int, int]] = {
     **dict.fromkeys(("log", "oldest", "first_offset", "last_offset"), ID),
     **dict.fromkeys(("newest", "acked", "oldest_ms", "last_ms"), (0, LAST_ID)),
     **dict.fromkeys(("start_position", "end_position", "last_position"), (0, LAST_ID)),
-    "encoding": (1, 1),
+    "encoding": (1, 2),
 }
 DELIVERY_STATES = {(0, 0), (1, 0), (2, 0), (1, 1), (2, 2), (2, 3)}  # (QoS, state)
 

@@ -3,6 +3,7 @@
 import pytest
 
 from broker.errors import LeaseLost, QuotaExceeded, SessionActive
+from broker.logs.session_states import RestoredState
 from tests.logs.host import Host
 from tests.support.durable import until
 from tests.support.peer import run_async
@@ -89,8 +90,12 @@ async def test_session_state_keeps_the_last_value(file):
     async with Host(file) as host:
         states = host.logs.session_states
         for key in "ab":
-            await host.journal.wait_committed(states.save(key, lambda: b"old"))
+            states.save(key, lambda: b"old")
+            for part in "xy":
+                states.save_part(key, part, lambda: b"part")
+            await host.logs.sync()
+        states.save_part("a", "y", None)
         states.save("a", lambda: b"new")
         states.delete("b")
         await host.restart()
-        assert host.logs.session_states.take_restored() == {"a": b"new"}
+        assert host.logs.session_states.take_restored() == {"a": RestoredState(b"new", {"x": b"part"})}

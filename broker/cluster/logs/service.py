@@ -11,7 +11,7 @@ from broker.cluster.logs.registry import SharedLogs
 from broker.cluster.logs.sink import SharedSink
 from broker.cluster.node import Node
 from broker.errors import BrokerError
-from broker.logs.session_states import SessionStates
+from broker.logs.session_states import RestoredState, SessionStates
 from broker.packet.message import Message
 from broker.queues.consumer import ConsumerContext
 from broker.queues.service import QueueService
@@ -24,15 +24,19 @@ from broker.session.session import Session
 class SharedSessionStates(SessionStates):
     """Keeps each state in the record of its MQTT session, so that it moves with the session."""
 
+    has_parts = False
+
     def __init__(self, directory: SessionDirectory) -> None:
         self._directory = directory
 
-    def take_restored(self) -> dict[str, bytes]:
+    def take_restored(self) -> dict[str, RestoredState]:
         return {}
 
-    def save(self, key: str, encode: Callable[[], bytes], urgent: bool = False) -> int:
+    def save(self, key: str, encode: Callable[[], bytes], urgent: bool = False) -> None:
         self._directory.save_source(key, encode, urgent)
-        return 0
+
+    def save_part(self, key: str, part: str, encode: Callable[[], bytes] | None) -> None:
+        """Do nothing, because a session's record has one value for all its subscriptions."""
 
     def delete(self, key: str) -> None:
         self._directory.save_source(key, None)
@@ -69,7 +73,7 @@ class SharedQueueService(QueueService):
         self._sink.inherit(session)
         if stored:
             await self.logs.catch_up()
-            await self._provider.restore_feed(session, stored)
+            await self._provider.restore_feed(session, RestoredState(stored))
             if isinstance(feed := session.optional.source, SessionFeed):
                 feed.save()
 
