@@ -37,6 +37,12 @@ METRICS = {
     "logs/count": ("logs", "Queues and streams."),
     "logs/bytes": ("logs_stored_bytes", "Size of all queues and streams."),
     "logs/memory": ("logs_memory_bytes", "Memory used by queues and streams."),
+    "logs/evicted/messages": ("history_evicted_messages_total", "Stream messages deleted to make room."),
+    "logs/evicted/streams": ("history_evicted_streams_total", "Idle streams deleted to make room."),
+    "logs/unrecorded": (
+        "history_unrecorded_total",
+        "Messages delivered without being added to their stream.",
+    ),
 }
 CLUSTER_METRICS = {
     "cluster/nodes": ("cluster_nodes", "Live nodes, as this node sees them."),

@@ -15,6 +15,7 @@ from broker.packet.message import Message, as_message
 from broker.topic.name import MAXIMUM_LENGTH
 
 LOG_PREFIX = PRIVATE + "bridge/"
+LIVE_BACKLOG_BYTES = 1 << 20
 RETAIN = "retain"  # log records have no RETAIN flag, so their unused ClientID field holds this instead
 
 
@@ -35,7 +36,15 @@ class Backlog(TopicSink):
         self.next_offset = 1  # all earlier records have been acknowledged or dropped
 
     def open(self) -> Log:
-        return self._logs.open(self.name)
+        """Begin sending. A bridge that keeps up goes on forwarding when there is no room for stored data."""
+        log = self._logs.open(self.name)
+        log.live_bytes = LIVE_BACKLOG_BYTES
+        return log
+
+    def close(self) -> None:
+        """End sending."""
+        if log := self._logs.get(self.name):
+            log.live_bytes = 0
 
     def gauges(self) -> dict[str, int]:
         log = self._logs.get(self.name)

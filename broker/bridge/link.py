@@ -84,6 +84,7 @@ class Link:
             log.exception("bridge %s: unexpected error", self._settings.name)
         finally:
             context.is_connected = False
+            self.backlog.close()
 
     async def _serve(self, address: RemoteAddress) -> None:
         context = self._context

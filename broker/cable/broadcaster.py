@@ -69,7 +69,7 @@ class PendingPublication:
             self._refuse(refusal)
             return previous
         append = self._source.result
-        committed = previous if append is None else append.future
+        committed = (append and append.future) or previous
         if committed is None:
             self._deliver()
         else:
@@ -87,7 +87,7 @@ class PendingPublication:
     def _after_commit(self, committed: asyncio.Future[None]) -> None:
         assert self._delivered is not None
         self._delivered.set()
-        if self._source.result is not None:
+        if self._source.result is not None and not self._source.result.is_history:
             self._failure = committed.exception()
         if self._failure is None:
             try:

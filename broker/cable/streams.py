@@ -32,7 +32,7 @@ from broker.web.json_text import dump
 
 RECORDS_PER_STEP = 256
 WRITE_BYTES = 64 * 1024
-OVERTAKEN = "unsent messages were dropped from the history (streams.maximum_messages, streams.maximum_age)"
+OVERTAKEN = "unsent messages were dropped from the history (see the limits in [streams])"
 
 
 class Recipient(Protocol):
@@ -60,12 +60,14 @@ class Streams(TopicSink):
         self.by_topic: dict[str, Stream] = {}
         if logs is None:
             core.publishing.add_sink(self)
+        else:
+            logs.history.on_unrecorded = self._send_skipped
         if core.router.read_permissions is not None:
             core.router.read_permissions.on_change.append(self._disconnect_revoked)
 
     async def define(self, topic_name: str) -> None:
-        """Start recording a topic. Raise MqttError."""
-        if self.logs is not None:
+        """Start or go on recording a topic for a broadcast. In a cluster, raise MqttError."""
+        if self.logs is not None and self.core.journal.failure is None:
             await self.logs.define(topic_name)
 
     async def prepare(self, topic_name: str) -> None:
@@ -101,6 +103,11 @@ class Streams(TopicSink):
         if stream := self.by_topic.get(message.topic_name):
             stream.pump()  # earlier records go first
             stream.send_each(message, 0, excluded)
+
+    def _send_skipped(self, message: Message) -> None:
+        if stream := self.by_topic.get(message.topic_name):
+            self.send_unrecorded(message, broadcast_option(message, EXCLUDE_PROPERTY))
+            stream.sent_skipped += 1
 
     def send_event(self, topic_name: str, body: bytes) -> None:
         """Send a presence event to the subscribers that may read the topic."""
@@ -164,7 +171,7 @@ class Audience:
 class Stream:
     """The subscribers of one topic. A send may close a slow one, so loops run over copies."""
 
-    __slots__ = ("_core", "_streams", "audiences", "reader", "topic_name")
+    __slots__ = ("_core", "_streams", "audiences", "reader", "sent_skipped", "topic_name")
 
     def __init__(self, streams: Streams, topic_name: str, log: Log | None) -> None:
         self._streams = streams
@@ -172,6 +179,7 @@ class Stream:
         self.topic_name = topic_name
         self.audiences: dict[tuple[str, str], Audience] = {}
         self.reader = None if log is None else Reader(log, log.newest + 1, self.pump)
+        self.sent_skipped = 0 if log is None else log.skipped  # offsets of the next gap that nobody misses
         self.pump()
 
     def audience(self, identifier: str, name: str) -> Audience:
@@ -195,11 +203,20 @@ class Stream:
         reader = self.reader
         while reader is not None:
             records = reader.take(RECORDS_PER_STEP)
-            if reader.pop_dropped() or reader.log.deleted:
+            if self._has_missed(reader) or reader.log.deleted:
                 self._disconnect_all(reader.log)
             self._fan_out(records)
             if len(records) < RECORDS_PER_STEP:
                 return
+
+    def _has_missed(self, reader: Reader) -> bool:
+        """Return True if *reader* has passed over messages that were not sent without their offsets."""
+        dropped = reader.pop_dropped()
+        if dropped is None:
+            return False
+        missed = dropped[1] + 1 - dropped[0] - self.sent_skipped
+        self.sent_skipped = 0
+        return missed > 0
 
     def _disconnect_all(self, log: Log) -> None:
         """Make the clients reconnect, so that `reject_history` tells them about the gap."""
@@ -310,6 +327,8 @@ class Feed:
             return None
         log = self._reader.log
         name = self._audience.key[1]
+        if log.skipped and name in request.positions:
+            return None
         if name in request.positions:
             return _offsets_after(log, request.positions[name])
         if request.since:

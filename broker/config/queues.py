@@ -149,10 +149,10 @@ class Streams(Section):
     maximum_messages: Count = 100
     """Messages that one stream keeps."""
     maximum_age: Age = 300
-    """How long a stream keeps a message. An empty, unused stream is deleted after ten times as long."""
+    """How long a stream keeps a message. An unused stream is deleted after ten times as long."""
     retention_for: RetentionRules = ()
     """Overrides the limits for topics that match a filter. The first match applies."""
     maximum_streams: Count = 100_000
-    """Number of streams."""
+    """Number of streams. Beyond it, the longest idle one is deleted."""
     maximum_total_bytes: OptionalSize = 1024 * MIB
-    """Stored size of all streams together. Publishes beyond it are refused."""
+    """Stored size of all streams together. Beyond it, the largest lose their oldest messages."""

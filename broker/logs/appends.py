@@ -7,6 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
+from broker.logs.history import StreamHistory
 from broker.logs.log import Log
 from broker.logs.storage import LogStorage
 from broker.packet.message import Message
@@ -25,6 +26,7 @@ class PendingBatch:
         self.failure: Exception | None = None
         self._futures: list[asyncio.Future[None]] = []
         self._shared_future: asyncio.Future[None] | None = None
+        self._end: asyncio.Future[None] | None = None
 
     def new_future(self) -> asyncio.Future[None]:
         future = asyncio.get_running_loop().create_future()
@@ -38,8 +40,16 @@ class PendingBatch:
             self._shared_future = self.new_future()
         return self._shared_future
 
+    def end(self) -> asyncio.Future[None]:
+        """Return a shared future that succeeds whether the batch commits or fails."""
+        if self._end is None or self._end.cancelled():
+            self._end = asyncio.get_running_loop().create_future()
+        return self._end
+
     def finish(self, failure: Exception | None) -> None:
         self.failure = failure
+        if self._end is not None and not self._end.done():
+            self._end.set_result(None)
         for future in self._futures:
             if future.done():
                 continue
@@ -54,7 +64,7 @@ class PendingBatch:
 class Append:
     """One message appended to one or more logs. Show `offsets` to a client only after the commit."""
 
-    __slots__ = ("logs", "message", "offsets", "on_commit", "owned", "pending")
+    __slots__ = ("is_history", "logs", "message", "offsets", "on_commit", "on_unrecorded", "owned", "pending")
 
     def __init__(
         self, logs: list[Log], message: Message, owned: bool, on_commit: Callable[[Append], object] | None
@@ -65,6 +75,10 @@ class Append:
         self.owned = owned
         self.on_commit = on_commit
         self.pending: PendingBatch | None = None  # None once committed
+        # Only streams take the message, so it must be delivered even if the commit fails. `logs` and
+        # `offsets` are then emptied, and `on_unrecorded` is called.
+        self.is_history = False
+        self.on_unrecorded: Callable[[], object] | None = None
 
     @property
     def batch(self) -> int:
@@ -89,8 +103,11 @@ class Append:
 class Appender:
     """Stages appends and commits them or rolls them back, as the journal's `Participant`."""
 
-    def __init__(self, storage: LogStorage, delete_log: Callable[[str], object]) -> None:
+    def __init__(
+        self, storage: LogStorage, history: StreamHistory, delete_log: Callable[[str], object]
+    ) -> None:
         self._storage = storage
+        self._history = history
         self._delete_log = delete_log
         self._batches: deque[PendingBatch] = deque()  # at most two: one being written and one open
 
@@ -104,7 +121,7 @@ class Appender:
 
     def stage(self, append: Append, timestamp_ms: int, encoded: bytes) -> None:
         """Add the record to each log of *append*. Without a store, also commit it."""
-        batch = self._open_batch() if self._storage.is_durable else None
+        batch = self._open_batch() if self._storage.is_durable and append.logs else None
         for log in append.logs:
             offset = log.stage(append.message, timestamp_ms, encoded)
             append.offsets.append(offset)
@@ -154,15 +171,26 @@ class Appender:
             log.roll_back()
         for batch in batches:
             for append in batch.appends:
-                if append.owned:
-                    append.logs = [log for log in append.logs if not log.deleted]
-                    append.offsets = []
-                    self.stage(append, *self.encode(append.logs, append.message))
+                self._recover(append)
             batch.appends.clear()
             batch.finish(failure)
         for log in logs:
             if log.is_provisional and not log.staged_newest:
                 self._delete_log(log.name)
+
+    def _recover(self, append: Append) -> None:
+        """Unless the sender is refused, leave a gap in the stream, and repeat the rest if it is owned."""
+        if not (append.is_history or append.owned) and append.message.qos:
+            return
+        for log in append.logs:
+            if log.policy.is_history:
+                self._history.skip(log, append.message)
+        append.logs = [log for log in append.logs if not (log.deleted or log.policy.is_history)]
+        append.offsets = []
+        if append.on_unrecorded is not None:
+            append.on_unrecorded()
+        if append.owned and append.logs:
+            self.stage(append, *self.encode(append.logs, append.message))
 
 
 def _notify(append: Append) -> None:

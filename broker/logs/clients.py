@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from broker.errors import QuotaExceeded, SessionActive
@@ -162,7 +162,12 @@ class QueueClients:
         return None if client is None else client.cursors.get(log_name)
 
     def with_cursor_on(self, log_name: str) -> list[QueueClient]:
-        return [client for client in self if log_name in client.cursors]
+        clients = (self._clients.get(cursor.client_name) for cursor in self._cursors.get(log_name, ()))
+        return [client for client in clients if client is not None]
+
+    def cursors_on(self, log_names: Iterable[str]) -> list[Cursor]:
+        cursors = (cursor for log_name in log_names for cursor in self._cursors.get(log_name, ()))
+        return [cursor for cursor in cursors if not cursor.log.deleted]
 
     def has_cursor_on(self, log_name: str) -> bool:
         return log_name in self._cursors

@@ -16,10 +16,19 @@ import math
 import secrets
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 
 from broker.errors import StoreUnavailable
 from broker.logs.policy import LogPolicy
-from broker.logs.storage import RECORD_OVERHEAD_BYTES, LogStorage, is_at_or_after, memory_cost
+from broker.logs.storage import (
+    RECORD_OVERHEAD_BYTES,
+    TRIM_STEP_BYTES,
+    TRIM_STEP_RECORDS,
+    LogStorage,
+    is_at_or_after,
+    memory_cost,
+    trim_steps,
+)
 from broker.packet.message import Message
 from broker.store.base import Fsync, LogPoint, Row, Table
 from broker.store.chunks import Chunk, Record
@@ -52,6 +61,10 @@ class Log:
         self.readers = 0
         self.deleted = False
         self.is_provisional = False  # defined only by appends that may still be rolled back
+        self.is_on_demand = policy.is_history  # exists for its readers and broadcasters, and ends with them
+        self.skipped = 0  # unrecorded messages that have not used up their offsets yet; see `skip`
+        self.history_bytes = 0  # kept by `StreamHistory`
+        self.live_bytes = 0  # up to this size the log counts as live traffic, not as stored data
         self._oldest_ms = 0  # timestamp of the oldest record, if there is one
         self._start_position = 0
         self._end_position = 0  # after the last committed record
@@ -80,6 +93,25 @@ class Log:
     def staged_size(self) -> int:
         """The value of `size` once all staged records commit."""
         return self._staged_position - self._start_position
+
+    @property
+    def fits_one_trim(self) -> bool:
+        """True if all records can be deleted in one commit."""
+        return self._is_one_trim(self.newest + 1, self._end_position)
+
+    @property
+    def records_count_as_use(self) -> bool:
+        """False if the log expires although messages keep arriving."""
+        return not self.is_on_demand or self.retention.is_always_recorded
+
+    def mark_used(self) -> None:
+        """Restart the time after which the log expires or counts as the longest idle."""
+        self.used_at = float(self.storage.wall())
+        self._report_change(True)
+
+    def _report_change(self, is_used: bool = False) -> None:
+        if self.policy.is_history:
+            self.storage.on_history_change(self, is_used)
 
     # ---- reading
 
@@ -203,6 +235,7 @@ class Log:
         self.policy.size += size
         self.storage.reserve(size + RECORD_OVERHEAD_BYTES)
         if self.storage.is_durable:
+            self.storage.journal.disk.unwritten_bytes += size
             self._write(record, encoded)
         return record.offset
 
@@ -222,6 +255,8 @@ class Log:
         self._staged_position = position
         self.policy.size += size
         self.storage.reserve(size + (len(messages) - 1) * RECORD_OVERHEAD_BYTES)
+        if is_durable:
+            self.storage.journal.disk.unwritten_bytes += size
 
     def _write(self, record: Record, encoded: bytes) -> None:
         journal = self.storage.journal
@@ -250,6 +285,7 @@ class Log:
         if storage.is_durable:
             self._staged_chunks = [chunk for chunk in self._staged_chunks if chunk.last.offset > offset]
             storage.evict_tails(self)
+        self._report_change(True)
         if self._watchers:
             self._schedule_wake(_point_of(records[0]))
         else:
@@ -265,11 +301,83 @@ class Log:
         self.policy.size -= self._staged_position - self._end_position
         self._staged_position = self._end_position
 
+    # ---- gaps
+
+    def skip(self) -> None:
+        """Use up an offset for a message that is not recorded, so that readers can tell that they missed it.
+
+        A log has no holes, so all earlier records are deleted first. Do not append while `skipped` is set.
+        """
+        self.skipped += 1
+        if self.skipped > 1:
+            return
+        if not self._staged and self.fits_one_trim and self.storage.may_trim:
+            self._pass_gap()
+        else:
+            self.storage.spawn(self._pass_gap_when_empty())
+
+    async def _pass_gap_when_empty(self) -> None:
+        try:
+            while self.staged_size and self.storage.is_readable:
+                with suppress(StoreUnavailable):  # each attempt waits for the journal's next retry
+                    await self.storage.wait_for_commit()
+                    await self.trim(self.newest + 1)
+        finally:
+            if not (self._staged or self.deleted):
+                self._pass_gap()
+
+    def _pass_gap(self) -> None:
+        self._drop_before(self._end())
+        self.newest += self.skipped
+        self.oldest = self.newest + 1
+        self.skipped = 0
+        self.save()
+        if self._watchers:
+            self._schedule_wake(self._end())
+
     # ---- retention
 
     async def trim(self, before_offset: int) -> None:
         """Delete the records below *before_offset*."""
-        self._drop_before(await self._find(LogPoint(before_offset, 0, 0)))
+        await self._drop_in_steps(await self._find(LogPoint(before_offset, 0, 0)), self._drop_before)
+
+    async def evict(self, size: int) -> tuple[int, int]:
+        """Delete the oldest records with at least *size* bytes. Return the records and bytes deleted."""
+        oldest = self.oldest
+        position = self._start_position
+        point = self._end()
+        if size < self.size:
+            try:
+                point = await self._find(LogPoint(oldest, position + size, 0))
+            except StoreUnavailable:
+                if not self.storage.is_durable:  # in the store, the records are damaged and can all go
+                    raise
+        await self._drop_in_steps(point, self._drop_seen_before)
+        return self.oldest - oldest, self._start_position - position
+
+    async def _drop_in_steps(self, point: LogPoint, drop: Callable[[LogPoint], None]) -> None:
+        """Delete the records before *point*, in several commits if they are many."""
+        while point.offset > self.oldest:
+            await self.storage.pace_trims()
+            step = point
+            if not self._is_one_trim(point.offset, point.position):
+                with suppress(StoreUnavailable):  # a damaged record must not prevent its own deletion
+                    step = min(point, await self._find_step())
+            drop(step)
+            if self.oldest < step.offset:
+                return
+
+    async def _find_step(self) -> LogPoint:
+        step = await self._find(LogPoint(self.oldest + TRIM_STEP_RECORDS, 0, 0))
+        position = self._start_position + TRIM_STEP_BYTES
+        return step if step.position <= position else await self._find(LogPoint(self.oldest, position, 0))
+
+    def _is_one_trim(self, offset: int, position: int) -> bool:
+        if not self.storage.is_durable:
+            return True
+        return (
+            offset - self.oldest <= TRIM_STEP_RECORDS and position - self._start_position <= TRIM_STEP_BYTES
+        )
 
     def trim_cached(self, before_offset: int) -> None:
         """Like `trim`, but do nothing if that would need the store."""
@@ -279,7 +387,7 @@ class Log:
 
     async def enforce_retention(self) -> None:
         """Delete old records until the log is within its limits."""
-        self._drop_seen_before(await self._find(self._retention_point()))
+        await self._drop_in_steps(await self._find(self._retention_point()), self._drop_seen_before)
 
     def _drop_seen_before(self, point: LogPoint) -> None:
         self._drop_before(min([point, *self._unseen]))
@@ -309,7 +417,7 @@ class Log:
         if self._is_trimming or not self._is_overfull():
             return
         point = self._find_in_memory(self._retention_point())
-        if point is not None:
+        if point is not None and self._is_one_trim(point.offset, point.position):
             self._drop_seen_before(point)
         elif self.storage.is_readable:
             self._is_trimming = True
@@ -330,14 +438,18 @@ class Log:
         if point.offset <= self.oldest:
             return
         self._drop_from_tail(len(self._tail) - (self.newest + 1 - point.offset))
-        self.policy.size -= point.position - self._start_position
+        size = point.position - self._start_position
+        steps = trim_steps(point.offset - self.oldest, size)
+        self.policy.size -= size
         self.oldest, self._start_position, self._oldest_ms = point
         if self._staged and self.oldest > self.newest:
             self._oldest_ms = self._staged[0].timestamp_ms
-        self.used_at = float(self.storage.wall())
+        if self.records_count_as_use:
+            self.used_at = float(self.storage.wall())
         if self.storage.is_durable:
-            self.storage.journal.trim_log(self.row_id, self.oldest)
+            self.storage.trim(self.row_id, self.oldest, steps)
             self.save()
+        self._report_change()
 
     def shrink_tail(self) -> None:
         """Drop the oldest quarter of the tail from memory. The records stay in the store."""
@@ -360,6 +472,7 @@ class Log:
         self.roll_back()
         self._drop_before(self._end())
         self.deleted = True
+        self._report_change()
         if self.storage.is_durable:
             self.storage.journal.delete(Table.LOG, self.row_id)
         if self._watchers:
@@ -375,7 +488,7 @@ class Log:
                 self.name,
                 self.epoch,
                 self.defined_at,
-                self.used_at,
+                -self.used_at if self.is_on_demand else self.used_at,
                 self.oldest,
                 self.staged_newest,
                 self._start_position,
@@ -391,7 +504,7 @@ class Log:
             _,
             self.epoch,
             self.defined_at,
-            self.used_at,
+            used_at,
             self.oldest,
             self.newest,
             self._start_position,
@@ -401,7 +514,10 @@ class Log:
             synced,
         ) = row.values
         self._staged_position = self._end_position
+        self.used_at = abs(used_at)
+        self.is_on_demand = used_at < 0
         self.policy.size += self.size
+        self._report_change()
         if synced != (self.fsync is Fsync.ALWAYS):
             # This flag decides whether the epoch survives a power loss, so it must survive one itself.
             self.save()

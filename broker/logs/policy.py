@@ -17,6 +17,7 @@ class Retention:
     maximum_age: float = 0
     reject: bool = False  # refuse appends at the message and byte limits instead of dropping old records
     expiry: float = 0  # delete the log after this long without records, readers or cursors
+    is_always_recorded: bool = False  # the settings ask for this stream, so it does not depend on readers
 
 
 @dataclass(eq=False, slots=True)
@@ -27,7 +28,9 @@ class LogPolicy:
     maximum_logs: int = 0
     maximum_total_bytes: int = 0
     section: str = "logs"  # the settings section that error messages name
+    is_history: bool = False  # at the limits, evict instead of refusing; see history.py
     count: int = field(default=0, init=False)
+    overhead_bytes: int = field(default=0, init=False)  # the memory of these logs without their records
     size: int = field(default=0, init=False)  # bytes, including uncommitted records
 
     def check_room(self, new_logs: int, size: int) -> None:

@@ -35,6 +35,7 @@ class Reader:
         self._ready: asyncio.Event | None = None
         log.readers += 1
         log.is_provisional = False
+        log.mark_used()
 
     def take(self, limit: int) -> list[Record]:
         """Return up to *limit* consecutive records without waiting.
@@ -84,7 +85,7 @@ class Reader:
         self._reset()
         log = self.log
         log.readers -= 1
-        log.used_at = float(log.storage.wall())
+        log.mark_used()
         if log.retention.expiry and not log.readers and log.newest < log.oldest:
             log.save()  # expiry counts from now, also after a restart
 

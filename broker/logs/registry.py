@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
 from broker.logs.appends import Append, Appender
 from broker.logs.clients import QueueClients
+from broker.logs.history import StreamHistory
 from broker.logs.lease import Leases
 from broker.logs.log import Log
 from broker.logs.policy import LogPolicy, Retention
 from broker.logs.session_states import SessionStates
-from broker.logs.storage import RECORD_OVERHEAD_BYTES, LogStorage
+from broker.logs.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
 from broker.packet.message import Message
 from broker.store.base import Table
 from broker.store.budget import ByteBudget
@@ -27,7 +29,6 @@ logger = logging.getLogger("broker.store")
 # and `on_change` leave it out.
 PRIVATE = "#"
 
-LOG_OVERHEAD_BYTES = 1000  # the Python objects of an empty log
 LOGS_PER_STEP = 200  # retention yields to the event loop after this many
 
 
@@ -47,8 +48,11 @@ class Logs:
     ) -> None:
         self._journal = journal
         self._storage = storage or LogStorage(journal, budget, wall)
-        self._appender = Appender(self._storage, self.delete)
+        self.history = StreamHistory(self._storage, self.delete)
+        self._storage.on_history_change = self.history.update
+        self._appender = Appender(self._storage, self.history, self.delete)
         self._logs: dict[str, Log] = {}
+        self._by_policy: defaultdict[LogPolicy, dict[str, Log]] = defaultdict(dict)
         self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
         self.leases = Leases(node, wall)
         self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
@@ -59,8 +63,13 @@ class Logs:
     def set_policy(self, prefix: str, policy: LogPolicy) -> None:
         """Apply *policy* to names that start with *prefix*; the longest prefix wins. Call before `start`."""
         self._policies[prefix] = policy
+        if policy.is_history:
+            self.history.policy = policy
 
     def _policy_for(self, name: str) -> LogPolicy:
+        log = self._logs.get(name)
+        if log is not None:
+            return log.policy
         return self._policies[max(filter(name.startswith, self._policies), key=len)]
 
     async def start(self) -> None:
@@ -70,8 +79,9 @@ class Logs:
             return
         self._journal.mark_id_used(store.last_id(Table.CHUNK))
         async for row_id, row in self._storage.load(Table.LOG):
-            self._add(row_id, row.values[0]).restore(row)
-            self._report_change(row.values[0])
+            name = row.values[0]
+            self._add(Log(self._storage, row_id, name, self._policy_for(name))).restore(row)
+            self._report_change(name)
         await self.clients.load(self._logs)
         await self.session_states.load()
 
@@ -95,6 +105,9 @@ class Logs:
             "logs/count": len(self._logs),
             "logs/bytes": sum(policy.size for policy in set(self._policies.values())),
             "logs/memory": self._storage.memory_bytes,
+            "logs/evicted/messages": self.history.evicted_messages,
+            "logs/evicted/streams": self.history.evicted_streams,
+            "logs/unrecorded": self.history.unrecorded_messages,
         }
 
     # ---- defining and deleting
@@ -104,6 +117,10 @@ class Logs:
 
     def __iter__(self) -> Iterator[Log]:
         return iter([log for name, log in self._logs.items() if not name.startswith(PRIVATE)])
+
+    def under(self, prefix: str) -> Mapping[str, Log]:
+        """Return a live view of the logs with the policy that was set for *prefix*."""
+        return self._by_policy[self._policies[prefix]]
 
     def with_prefix(self, prefix: str) -> list[Log]:
         """Return the logs whose name starts with *prefix*, including private ones."""
@@ -117,27 +134,47 @@ class Logs:
         return self._logs.get(name)
 
     def open(self, name: str) -> Log:
-        """Return the log, defining it if necessary. Raise QuotaExceeded or StoreUnavailable."""
+        """Return the log, defining it if necessary. Only a queue raises QuotaExceeded or StoreUnavailable."""
         log = self._logs.get(name)
         if log is None:
             self._journal.check_open()
-            self._journal.check_writable()
-            self._policy_for(name).check_room(1, 0)
-            self._storage.check_memory(LOG_OVERHEAD_BYTES + len(name))
+            policy = self._policy_for(name)
+            if not policy.is_history:
+                self._journal.check_writable()
+                policy.check_room(1, 0)
+                self._storage.check_memory(LOG_OVERHEAD_BYTES + len(name))
             log = self._define(name)
         log.is_provisional = False
+        log.mark_used()
         return log
 
     async def define(self, name: str) -> Log:
         """Return the log, defining it if necessary. Unlike `open`, this can define one in a cluster."""
         return self.open(name)
 
-    async def remove(self, name: str, restart: bool) -> None:
-        """Delete a log with its cursors, and wait for the store. With *restart*, begin a new epoch."""
-        self.delete(name)
-        if restart:
-            self.open(name)
-        for client in self.clients:
+    async def record(self, name: str) -> Log:
+        """Define a stream that does not depend on readers, and wait for the store. Raise MqttError."""
+        if name not in self._logs and self.history.oldest_idle is None:
+            self._policy_for(name).check_room(1, 0)
+            self._storage.check_memory(LOG_OVERHEAD_BYTES + len(name))
+        log = await self.define(name)
+        log.is_on_demand = False
+        log.mark_used()
+        log.save()
+        await self.sync()
+        return log
+
+    async def remove(self, name: str) -> None:
+        """Delete a log with its cursors, and wait for the store. A stream with readers begins a new epoch."""
+        log = self._logs[name]
+        if not log.fits_one_trim:
+            await log.trim(log.newest + 1)
+        if not log.deleted:
+            restart = log.policy.is_history and log.readers > 0  # a publish would not start recording again
+            self.delete(name)
+            if restart:
+                self.open(name).is_on_demand = log.is_on_demand
+        for client in self.clients.with_cursor_on(name):
             self.clients.delete_cursor(client, name)
         await self.sync()
 
@@ -147,20 +184,26 @@ class Logs:
         if log is None:
             return False
         log.destroy()
+        del self._by_policy[log.policy][name]
         log.policy.count -= 1
+        log.policy.overhead_bytes -= LOG_OVERHEAD_BYTES + len(name)
         self._storage.release(LOG_OVERHEAD_BYTES + len(name))
         self._journal.require_fsync(log.fsync)
         self._report_change(name)
         return True
 
-    def _add(self, row_id: int, name: str) -> Log:
-        log = self._logs[name] = Log(self._storage, row_id, name, self._policy_for(name))
+    def _add(self, log: Log) -> Log:
+        self._logs[log.name] = self._by_policy[log.policy][log.name] = log
         log.policy.count += 1
-        self._storage.reserve(LOG_OVERHEAD_BYTES + len(name))
+        log.policy.overhead_bytes += LOG_OVERHEAD_BYTES + len(log.name)
+        self._storage.reserve(LOG_OVERHEAD_BYTES + len(log.name))
         return log
 
     def _define(self, name: str) -> Log:
-        log = self._add(self._journal.new_id(), name)
+        policy = self._policy_for(name)
+        if policy.is_history:
+            self.history.make_room()
+        log = self._add(Log(self._storage, self._journal.new_id(), name, policy))
         log.is_provisional = True
         log.save()
         self._journal.require_fsync(log.fsync)
@@ -183,6 +226,7 @@ class Logs:
         With *expect*, append only if that is the last offset of the one log, counting appends that are
         waiting for their commit. An *owned* message is one that the broker has already accepted: it is
         exempt from quotas, and after a failed commit it is appended again, possibly at another offset.
+        A stream never refuses: if it cannot record the message, it gets a gap and is not in the result.
 
         Raise Conflict, QuotaExceeded or StoreUnavailable without changing anything.
         """
@@ -193,15 +237,34 @@ class Logs:
         self._journal.check_open()
         if expect is not None:
             self._check_head(names, expect)
-        if not owned:
-            self._check_room(names, len(encoded))
+        queues = self._without_streams(names)
+        if queues and not owned:
+            self._check_room(queues, len(encoded))
+        if len(queues) < len(names):
+            names = [name for name in names if name in queues or self._admit(name, message, len(encoded))]
+            logs = []
         if len(logs) < len(names):
             logs = [self._logs.get(name) or self._define(name) for name in names]
         stored = message.with_()  # without the frames that routing caches on the original
         stored.retain = False
         append = Append(logs, stored, owned, on_commit)
+        append.is_history = not queues
         self._appender.stage(append, timestamp_ms, encoded)
         return append
+
+    def _without_streams(self, names: Sequence[str]) -> list[str]:
+        return [name for name in names if not self._policy_for(name).is_history]
+
+    def _admit(self, name: str, message: Message, size: int) -> bool:
+        """Return True if the stream can record *message*, or else leave a gap in it.
+
+        A record may borrow the room of live traffic, because subscribers get the message through the log.
+        """
+        log = self._logs.get(name)
+        if self._storage.has_live_room(size) and not (log and log.skipped):
+            return True
+        self.history.skip(log, message)
+        return False
 
     def append_run(self, log: Log, messages: list[Message]) -> int:
         """Append all *messages* or none, without copying them. They end at `log.staged_newest`.
@@ -220,14 +283,16 @@ class Logs:
         else:
             check_fits(log.name, log.retention, len(messages), size)
         log.policy.check_room(0, size)
-        self._storage.check_memory(size + len(messages) * RECORD_OVERHEAD_BYTES)
+        self._storage.check_room(size, size + len(messages) * RECORD_OVERHEAD_BYTES)
         return self._appender.stage_run(log, messages, timestamp_ms, encoded)
 
     def check_append(self, names: Sequence[str], message: Message, expect: int | None = None) -> None:
         """Raise the error that `append` would raise now, if any."""
-        names = list(dict.fromkeys(names))
-        _, encoded = self._appender.encode([], message)
         self._journal.check_open()
+        names = self._without_streams(list(dict.fromkeys(names)))
+        if not names:
+            return
+        _, encoded = self._appender.encode([], message)
         if expect is not None:
             self._check_head(names, expect)
         self._check_room(names, len(encoded))
@@ -249,9 +314,11 @@ class Logs:
         self._journal.check_writable()
         memory = (size + RECORD_OVERHEAD_BYTES) * len(names)
         needs: dict[LogPolicy, tuple[int, int]] = {}
+        is_live = True
         for name in names:
             log = self._logs.get(name)
             policy = self._policy_for(name) if log is None else log.policy
+            is_live = is_live and log is not None and log.staged_size + size <= log.live_bytes
             new_logs, new_bytes = needs.get(policy, (0, 0))
             if log is None:
                 new_logs += 1
@@ -264,7 +331,10 @@ class Logs:
             new_bytes += size
             policy.check_room(new_logs, new_bytes)
             needs[policy] = (new_logs, new_bytes)
-        self._storage.check_memory(memory)
+        if is_live:
+            self._storage.check_memory(memory)
+        else:
+            self._storage.check_room(size * len(names), memory)
 
     # ---- retention
 
@@ -273,8 +343,12 @@ class Logs:
         for count, log in enumerate(self, 1):
             try:
                 await log.enforce_retention()
+                if self._has_expired(log):
+                    await log.trim(log.newest + 1)
             except StoreUnavailable as error:
                 logger.error("cannot apply retention to %.100r: %s", log.name, error)
+                if self._journal.failure is not None:
+                    return  # each further log would wait for the journal's next retry
             if self._has_expired(log):
                 self.delete(log.name)
             if count % LOGS_PER_STEP == 0:
@@ -282,7 +356,8 @@ class Logs:
 
     def _has_expired(self, log: Log) -> bool:
         now = float(self._storage.wall())
-        if log.readers or log.staged_newest >= log.oldest or self.clients.has_cursor_on(log.name):
+        has_records = log.staged_newest >= log.oldest
+        if log.readers or (has_records and log.records_count_as_use) or self.clients.has_cursor_on(log.name):
             log.used_at = now
         return 0 < log.retention.expiry <= now - log.used_at and not log.deleted
 

@@ -10,19 +10,28 @@ from typing import Any, Protocol
 
 from broker.errors import QuotaExceeded, StoreError, StoreUnavailable
 from broker.store.base import LogPoint, Row, Table
-from broker.store.budget import ByteBudget
+from broker.store.budget import ByteBudget, Shortage
 from broker.store.chunks import Record, decode_chunk
 from broker.store.journal import Journal
 from broker.store.validation import find_row_problem
 
 logger = logging.getLogger("broker.store")
 
+LOG_OVERHEAD_BYTES = 1000  # the Python objects of an empty log
 RECORD_OVERHEAD_BYTES = 400  # the Python objects of one record in memory
 MAX_TAIL_BYTES = 16 << 20  # committed records that all stored logs together keep in memory
 MAX_READ_BYTES = 256 << 10
 LOW_MEMORY_READ_RECORDS = 16
 MAX_CONCURRENT_READS = 2  # reads share the writer thread, so a commit waits behind this many at most
 ROWS_PER_STEP = 1000
+# One commit deletes about this much, so that it delays other commits little and needs little room in the WAL.
+TRIM_STEP_BYTES = 8 << 20
+TRIM_STEP_RECORDS = 4096
+
+
+def trim_steps(records: int, size: int) -> float:
+    """Return the number of commits that deleting this many records and bytes should take."""
+    return max(records / TRIM_STEP_RECORDS, size / TRIM_STEP_BYTES)
 
 
 def memory_cost(records: Sequence[Record]) -> int:
@@ -49,7 +58,14 @@ class CachedTail(Protocol):
 class LogStorage:
     """Accounts for the records in memory and reads the others from the store."""
 
-    def __init__(self, journal: Journal, budget: ByteBudget, wall: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        budget: ByteBudget,
+        wall: Callable[[], float],
+        shortage: Shortage | None = None,
+    ) -> None:
+        """Without *shortage*, only *budget* limits the logs."""
         self.journal = journal
         self.budget = budget
         self.wall = wall
@@ -58,6 +74,11 @@ class LogStorage:
         self.tail_bytes = 0  # committed records only
         self.tails: OrderedDict[CachedTail, None] = OrderedDict()  # least recently appended first
         self.on_full: Callable[[], None] = lambda: None  # may free memory to avoid a refusal
+        # Called with a stream's log when its records or readers change, and whether that is a use of it.
+        self.on_history_change: Callable[[Any, bool], None] = lambda log, is_used: None
+        self._shortage = shortage
+        self._trim_batch = 0  # the latest journal batch that deletes records
+        self._trim_load = 0.0  # how much it deletes, in steps
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -65,19 +86,40 @@ class LogStorage:
     def is_readable(self) -> bool:
         return self.journal.ready
 
-    # ---- memory
+    # ---- room
+
+    def check_room(self, size: int, memory: int) -> None:
+        """Raise QuotaExceeded unless stored data may grow by *size* bytes, which take *memory* bytes here."""
+        shortage = self._shortage
+        if shortage is not None:
+            needed = size if self.is_durable else memory
+            if needed > shortage.room(self.is_durable):
+                self.on_full()
+                shortage.check_room(needed, self.is_durable)
+        self.check_memory(memory)
+
+    def has_live_room(self, size: int) -> bool:
+        """Return True if a record of *size* bytes can be written, even in the room of live traffic."""
+        if self._shortage is not None:
+            self._shortage.sweep()
+        journal = self.journal
+        if journal.failure is not None or size > journal.disk.free_bytes - journal.disk.unwritten_bytes:
+            return False
+        return self._has_memory(size + RECORD_OVERHEAD_BYTES)
 
     def check_memory(self, size: int) -> None:
-        """Raise QuotaExceeded if logs would use over half the budget. Their readers need the rest."""
-        budget = self.budget
-        limit = budget.maximum // 2
-        if self.memory_bytes + size > limit:
-            self.on_full()
-        if self.memory_bytes + size > limit or not budget.has_room(size):
+        """Raise QuotaExceeded unless the logs may use *size* more bytes of memory."""
+        if not self._has_memory(size):
             raise QuotaExceeded(
-                f"no memory left for queues and streams (capacity.maximum_bytes = {budget.maximum})",
+                f"no memory left for queues and streams (capacity.maximum_bytes = {self.budget.maximum})",
                 reason_string="memory limit reached",
             )
+
+    def _has_memory(self, size: int) -> bool:
+        """Records that wait to be stored may use half of the budget. `Shortage` limits those that stay."""
+        budget = self.budget
+        stays_in_memory = self._shortage is not None and not self.is_durable
+        return budget.has_room(size) and (stays_in_memory or self.memory_bytes + size <= budget.maximum // 2)
 
     def reserve(self, size: int) -> None:
         self.memory_bytes += size
@@ -149,6 +191,33 @@ class LogStorage:
         except ValueError as error:
             text = f"stored records are damaged ({error}); stop the broker and run `pybroker store salvage`"
             raise StoreUnavailable(StoreError(text)) from None
+
+    # ---- deleting records
+
+    def trim(self, log_id: int, oldest: int, steps: float) -> None:
+        """Delete a log's stored records below *oldest*. *steps* is their amount, from `trim_steps`."""
+        journal = self.journal
+        journal.trim_log(log_id, oldest)
+        if self._trim_batch != journal.open_batch and journal.failure is None:
+            self._trim_load = 0
+        self._trim_batch = journal.open_batch
+        self._trim_load += steps
+
+    @property
+    def may_trim(self) -> bool:
+        """False while a full step of deletions waits for its commit."""
+        journal = self.journal
+        return self._trim_load < 1 or self._trim_batch <= journal.committed_batch or not journal.ready
+
+    async def pace_trims(self) -> None:
+        """Wait until `may_trim`. Raise StoreUnavailable."""
+        while not self.may_trim:
+            await self.journal.wait_committed(self._trim_batch)
+
+    async def wait_for_commit(self) -> None:
+        """Wait until the store has the changes made so far. Raise StoreUnavailable."""
+        if self.is_durable and self.journal.ready:
+            await self.journal.wait_committed(self.journal.pending_batch)
 
     # ---- background tasks
 

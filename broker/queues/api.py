@@ -57,7 +57,7 @@ class LogAdministration:
         """Return a description of each queue or stream, sorted by name."""
         self._check()
         await self._logs.refresh()
-        logs = (log for log in self._logs if log.name.startswith(QUEUE) == self._is_queues)
+        logs = self._logs.under(QUEUE if self._is_queues else "").values()
         return sorted(
             (describe_log(log) for log in logs if not log.is_provisional), key=lambda each: each.name
         )
@@ -95,11 +95,9 @@ class LogAdministration:
         self._check()
         await self._logs.refresh()
         log_name = self._log_name(name)
-        log = self._logs.get(log_name)
-        if log is None:
+        if log_name not in self._logs:
             return False
-        is_followed = log.readers > 0 and not self._is_queues
-        await self._logs.remove(log_name, is_followed)  # a publish alone would not start recording again
+        await self._logs.remove(log_name)
         return True
 
 
@@ -259,11 +257,9 @@ class Streams(LogAdministration):
 
     @in_broker_loop
     async def record(self, topic_name: str) -> QueueDescription:
-        """Start recording a topic, unless it has a stream already."""
+        """Record a topic for as long as it has messages, whether or not it has readers."""
         self._check()
-        log = await self._logs.define(stream_target(self._log_name(topic_name)).log_name)
-        await self._logs.sync()
-        return describe_log(log)
+        return describe_log(await self._logs.record(stream_target(self._log_name(topic_name)).log_name))
 
     def subscribe(
         self, topic_name: str, *, start: Position = "newest", epoch: str | None = None

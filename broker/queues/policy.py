@@ -48,9 +48,12 @@ def stream_limits(settings: Streams) -> LogPolicy:
 
     def retention_for(topic_name: str) -> Retention:
         _, messages, size, age = _first_match(rules, topic_name) or default
-        return Retention(messages, size, age, expiry=STREAM_EXPIRY_FACTOR * age)
+        is_listed = any(match(topic_filter, topic_name) for topic_filter in settings.topics)
+        return Retention(messages, size, age, expiry=STREAM_EXPIRY_FACTOR * age, is_always_recorded=is_listed)
 
-    return LogPolicy(retention_for, settings.maximum_streams, settings.maximum_total_bytes, "streams")
+    return LogPolicy(
+        retention_for, settings.maximum_streams, settings.maximum_total_bytes, "streams", is_history=True
+    )
 
 
 def _first_match(rules: Sequence[RetentionRule], name: str) -> RetentionRule | None:

@@ -13,6 +13,7 @@ from broker.core.state import Core
 from broker.errors import BrokerError
 from broker.log_limiter import LogLimiter
 from broker.logs import Logs
+from broker.logs.storage import LogStorage
 from broker.packet.message import Message
 from broker.queues.consumer import ConsumerContext
 from broker.queues.membership import Membership
@@ -64,13 +65,16 @@ class QueueService(Service):
 
     def _make_logs(self) -> Logs:
         core = self.core
-        return Logs(
+        logs = Logs(
             core.journal,
             core.budget,
             core.wall,
             cursor_interval=core.config.queues.cursor_interval,
             maximum_clients=core.config.queues.maximum_clients,
+            storage=LogStorage(core.journal, core.budget, core.wall, core.shortage),
         )
+        core.shortage.history = logs.history
+        return logs
 
     def _make_membership(self, context: ConsumerContext) -> Membership:
         return Membership(context, self.policies)
@@ -103,7 +107,7 @@ class QueueService(Service):
 
     def gauges(self) -> Mapping[str, int | str]:
         gauges = self.logs.gauges()
-        return gauges if gauges["logs/count"] else {}
+        return gauges if any(gauges.values()) else {}
 
     # ---- periodic work
 

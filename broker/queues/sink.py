@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 from broker.config.queues import parse_rule
-from broker.core.receipt import UNMATCHED, Receipt
+from broker.core.receipt import MATCHED, UNMATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import PROGRAM, Source
 from broker.core.state import Core
 from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
-from broker.hook.base import ClientInfo, Origin
+from broker.hook.base import ClientInfo, Hold, Origin
 from broker.logs import Append, Logs
 from broker.packet.message import Message
-from broker.packet.packets import Properties
 from broker.packet.properties import EncodedProperties
 from broker.queues.names import QUEUE, parse_expect, parse_queue_topic, refusal
 from broker.queues.policy import QueuePolicy
@@ -149,9 +151,11 @@ class LogSink(TopicSink):
         names = self._log_names(message.topic_name)
         # PUBREC has accepted a released message, so quotas no longer apply to it.
         is_release = message.qos == 2 and source.origin == "client" and source.session is not None
+        journal = self._core.journal
+        changes = journal.change_count
         try:
-            if is_release:
-                self._core.journal.check_writable()
+            if is_release and any(name.startswith(QUEUE) for name in names):
+                journal.check_writable()
             expect = _expected_index(source, message)
             append = self._logs.append(names, _stored_form(message, names), expect=expect, owned=is_release)
         except MqttError as error:
@@ -162,7 +166,12 @@ class LogSink(TopicSink):
                 raise
             reason = "store_failed" if isinstance(error, StoreUnavailable) else "queue_full"
             self._core.dropped(source.client_id, message, reason)
+            if len(names) > 1 and names[0] == message.topic_name:  # a queue has refused, not the stream
+                with suppress(MqttError):
+                    self._logs.append(names[:1], message)
             return message, UNMATCHED
+        if append.is_history:
+            journal.change_count = changes  # the pipeline would refuse the message if these changes failed
         if source.origin == "will":
             append.owned = True  # there is no sender to try again after a failed commit
         if type(source) is StreamPublisher:
@@ -174,8 +183,14 @@ class LogSink(TopicSink):
 
     def _receipt(self, source: Source, message: Message, append: Append) -> Receipt:
         if type(source) is StreamPublisher:
-            return Receipt(True, append.batch)
-        return Receipt(True, append.batch, None, position_properties(append))
+            return MATCHED if append.is_history else Receipt(True, append.batch)
+        if not append.logs:
+            return UNMATCHED
+        properties = position_properties(append)
+        if not append.is_history or append.pending is None:
+            return Receipt(True, append.batch, None, properties)
+        append.on_unrecorded = partial(_remove_position, properties)  # they are encoded when the hold ends
+        return Receipt(True, 0, Hold(append.pending.end()), properties)
 
     def write_run(self, source: Source, messages: list[Message]) -> tuple[int, list[bytes]] | None:
         topic_name = messages[0].topic_name
@@ -213,7 +228,13 @@ def _expected_index(source: Source, message: Message) -> int | None:
     return None
 
 
-def position_properties(append: Append) -> Properties:
+def _remove_position(properties: dict[str, Any]) -> None:
+    properties.clear()
+    if isinstance(properties, EncodedProperties):
+        properties.block = b""
+
+
+def position_properties(append: Append) -> dict[str, Any]:
     """Return the User Properties of the acknowledgement."""
     if len(append.logs) == 1:
         index = str(append.offsets[0])

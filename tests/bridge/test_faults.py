@@ -4,10 +4,11 @@ import random
 
 import pytest
 
-from broker import Config
+from broker import Config, QuotaExceeded
 from broker.cli.main import main
 from broker.config import Store
 from broker.errors import StoreError
+from broker.store.budget import DiskSpace
 from broker.store.sqlite import SqliteStore
 from tests.bridge.conftest import topic, wait_until
 from tests.end_to_end.paho import session
@@ -108,3 +109,29 @@ def test_nothing_is_acknowledged_while_the_disk_is_full(site, tmp_path, monkeypa
     assert remote.payloads(1) == [b"after"]
     assert first_copies(site.client(edge.port(), **persistent), 19) == list(range(20))
     edge.log.lines[:] = [line for line in edge.log.lines if "disk full" not in line]
+
+
+def test_only_a_bridge_that_keeps_up_may_use_the_last_of_the_disk(site, tmp_path):
+    port = site.mosquitto()
+    relay = site.relay(port)
+    remote = site.client(port, "up")
+    running = site.bridged(relay.port, topic("up"), store=str(tmp_path / "db"))
+    running.publish("up", b"1", qos=1)
+    assert remote.payloads(1) == [b"1"]
+    disk = running.broker._core.shortage.disk = DiskSpace()
+    disk.used_bytes = 99 << 20
+    disk.free_bytes = 1 << 20
+    running.publish("up", b"2", qos=1)
+    assert remote.payloads(1) == [b"2"]
+    site.thread.run(relay.close(), 30)
+
+    def is_refused():
+        try:
+            running.publish("up", b"3", qos=1)
+        except QuotaExceeded:
+            return True
+        return False
+
+    wait_until(is_refused)
+    disk.free_bytes = 1 << 30
+    assert not is_refused()

@@ -6,10 +6,9 @@ import hmac
 import pytest
 
 from broker import Limits
-from broker.config import Streams
 from broker.packet.packets import Puback, Publish
 from tests.cable.support import PROXIED, pubsub, serve, summary, until
-from tests.support.durable import broken_disk, recovered, slow_disk
+from tests.support.durable import slow_disk
 from tests.support.peer import run_async
 
 GOOD = {"stream": "s", "data": "x"}
@@ -61,7 +60,7 @@ async def test_refused_requests_store_nothing():
         yield b'{"stream":"s",'
         yield b'"data":"chunked"}'
 
-    sections = {"limits": Limits(maximum_packet_size=20_000), "streams": Streams(maximum_streams=1)}
+    sections = {"limits": Limits(maximum_packet_size=20_000)}
     async with serve(sections=sections) as server:
         client = await server.subscriber()
         for body in [
@@ -82,7 +81,6 @@ async def test_refused_requests_store_nothing():
         ]:
             assert await server.post(body) == 422, body
         assert await server.post(b" " * 20_001) == 413
-        assert await server.post([GOOD, {**GOOD, "stream": "second"}]) == 503
         for method in ("GET", "OPTIONS"):
             assert (await server.request(method, "/_broadcast")).status == 422
         for headers in (PROXIED, {"Origin": "http://localhost"}, {"Host": "example.org"}):
@@ -113,9 +111,6 @@ async def test_derived_keys_and_cors():
 async def test_no_offset_is_shown_before_its_commit(tmp_path):
     async with serve(store=tmp_path / "db") as server:
         client, mqtt = await server.subscriber(), await server.mqtt("s")
-        with broken_disk(server.broker):
-            assert await server.post({**GOOD, "data": "lost"}) == 501
-        await recovered(server.broker)
         async with slow_disk(server.broker):
             sending = asyncio.create_task(server.broadcast("s", "kept"))
             assert await client.drain() == []

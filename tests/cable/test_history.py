@@ -7,7 +7,9 @@ import pytest
 
 from broker import Capacity
 from broker.config import Streams
+from broker.packet.packets import Publish
 from tests.cable.support import PROXIED, after, goodbye, pubsub, serve, summary
+from tests.support.durable import broken_disk, recovered
 from tests.support.peer import Clock, run_async
 
 CONFIRM = "confirm_history"
@@ -190,3 +192,39 @@ async def test_without_history_messages_have_no_offset():
         await mqtt.publish("s", b"1", 1)
         await server.broadcast("s", 2)
         assert await client.drain() == [{"identifier": pubsub(), "message": number} for number in (1, 2)]
+
+
+@run_async
+async def test_full_history_refuses_no_broadcast_and_no_subscription():
+    async with serve(sections={"streams": Streams(maximum_streams=2, maximum_total_bytes=100)}) as server:
+        client = await server.subscriber()
+        assert await server.post([{"stream": f"record/{n}", "data": "x"} for n in range(300)]) == 201
+        assert all([await client.subscribe(pubsub(name)) for name in "abc"])
+        for number in range(3):
+            await server.broadcast("s", "x" * 200 + str(number))
+        frames = await client.drain()
+        assert [frame["offset"] for frame in frames] == [1, 2, 3]
+        client.send("history", history=after(frames[0]))
+        assert summary(await client.drain()) == [REJECT]
+
+
+@run_async
+async def test_failing_disk_delivers_without_offsets_and_then_rejects_history(tmp_path):
+    async with serve(store=tmp_path / "db") as server:
+        client, mqtt = await server.subscriber(), await server.mqtt("s")
+        await server.broadcast("s", 1)
+        first = await client.receive()
+        with broken_disk(server.broker):
+            assert await server.post([{"stream": "s", "data": text} for text in "23"]) == 201
+            await server.broker.publish("s", "4", qos=1)
+            await server.broadcast("s", 5, exclude_socket=client.sid)
+            late = await server.subscriber(pubsub("new"))
+            await server.broadcast("new", 6)
+            assert summary(await late.drain()) == [6]
+        await recovered(server.broker)
+        await server.broadcast("s", 7)
+        frames = [(frame["message"], frame.get("offset")) for frame in await client.drain()]
+        assert frames == [(2, None), (3, None), (4, None), (7, 6)]
+        assert b"".join([(await mqtt.expect(Publish)).payload for _ in range(6)]) == b"123457"
+        client.send("history", history=after(first))
+        assert summary(await client.drain()) == [REJECT]

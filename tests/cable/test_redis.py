@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from broker import Queues
 from tests.cable.support import WAIT, goodbye, serve, until
 from tests.support.durable import broken_disk, committed
 from tests.support.peer import run_async
@@ -78,7 +79,8 @@ async def test_broadcasts_bad_entries_and_a_restart_of_redis(redis, caplog):
 
 @run_async
 async def test_entries_stay_in_redis_until_they_are_stored(redis, tmp_path, caplog):
-    async with serve(redis_url=redis.url, store=tmp_path / "db") as server:
+    sections = {"queues": Queues(rules=("s=q",))}  # a stream alone would not refuse them
+    async with serve(redis_url=redis.url, store=tmp_path / "db", sections=sections) as server:
         client = await server.subscriber()
         await committed(server.broker)
         with broken_disk(server.broker):

@@ -536,3 +536,21 @@ class Roamer:
         if topic_filter:
             client.subscribe(topic_filter, qos)
             wait_for(lambda: subscribed, "SUBACK")
+
+
+def test_history_gives_way_on_every_node(cluster):
+    settings = {"streams.topics": "s/#", "streams.maximum_streams": 3, "streams.maximum_total_bytes": 50_000}
+    a, b = cluster.node(settings), cluster.node(settings)
+    reader, publisher = b.connect("reader"), a.connect("publisher")
+    reader.subscribe("$stream/followed")
+    for number in range(6):
+        publisher.publish(f"s/{number}", "x", 1)
+    for _ in range(20):
+        publisher.publish("s/5", "x" * 10_000, 1)
+
+    def is_within_limits(node):
+        streams = node.run(node.broker.streams.list())
+        is_small = sum(stream.bytes for stream in streams) <= 50_000
+        return is_small and [stream.name for stream in streams] == ["followed", "s/4", "s/5"]
+
+    wait_for(lambda: is_within_limits(a) and is_within_limits(b))

@@ -211,7 +211,7 @@ async def test_acknowledged_messages_do_not_exhaust_memory_without_a_store():
                 await (await anext(session)).ack()
         assert [(await broker.queues.describe(name)).oldest for name in ("unread", "half-read")] == [1, 1]
         with pytest.raises(QuotaExceeded):
-            await asyncio.gather(*(broker.queues.publish("p", "q", bytes(100_000)) for _ in range(100)))
+            await asyncio.gather(*(broker.queues.publish("p", "q", bytes(100_000)) for _ in range(110)))
         assert (await broker.queues.describe("q")).oldest <= 201
 
 

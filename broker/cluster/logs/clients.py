@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
+from itertools import starmap
 
 from broker.cluster.errors import WriteConflict
 from broker.cluster.logs.access import NamedLocks, store_errors
@@ -69,7 +69,7 @@ class SharedClients(QueueClients):
         self._timers: dict[str, asyncio.TimerHandle] = {}  # a timer stays here until its write begins
         self._writing: set[str] = set()
         self._log_names: dict[str, tuple[str, ...]] = {}  # of each client's cursors
-        self._cursor_counts: Counter[str] = Counter()
+        self._client_names: dict[str, set[str]] = {}  # of those with a cursor, by log name
         self._memory_costs: dict[str, int] = {}
         self._decode_cached = lru_cache(maxsize=1)(decode_client)
         node.shared.watch(KIND, self._on_record)
@@ -120,11 +120,16 @@ class SharedClients(QueueClients):
         return record.defined_at is not None and record.user_name != user_name
 
     def with_cursor_on(self, log_name: str) -> list[QueueClient]:
-        clients = (self.get(name) for name, log_names in self._log_names.items() if log_name in log_names)
+        clients = map(self.get, self._client_names.get(log_name, ()))
         return [client for client in clients if client is not None and log_name in client.cursors]
 
+    def cursors_on(self, log_names: Iterable[str]) -> list[Cursor]:
+        # Sorted by client, so that each record is decoded once.
+        pairs = sorted((name, each) for each in log_names for name in self._client_names.get(each, ()))
+        return list(filter(None, starmap(self.get_cursor, pairs)))
+
     def has_cursor_on(self, log_name: str) -> bool:
-        return log_name in self._cursor_counts
+        return log_name in self._client_names
 
     def record(self, name: str) -> ClientRecord:
         stored = self._node.shared.copy(KIND).get(name)
@@ -160,11 +165,14 @@ class SharedClients(QueueClients):
             self._read(name, self._without_dead(record))
 
     def _count_cursors(self, name: str, log_names: tuple[str, ...]) -> None:
-        self._cursor_counts.update(log_names)
-        for log_name in self._log_names.pop(name, ()):
-            self._cursor_counts[log_name] -= 1
-            if not self._cursor_counts[log_name]:
-                del self._cursor_counts[log_name]
+        known = self._log_names.pop(name, ())
+        if known != log_names:
+            for log_name in known:
+                self._client_names[log_name].remove(name)
+                if not self._client_names[log_name]:
+                    del self._client_names[log_name]
+            for log_name in log_names:
+                self._client_names.setdefault(log_name, set()).add(name)
         if log_names:
             self._log_names[name] = log_names
 

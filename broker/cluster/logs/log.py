@@ -32,6 +32,11 @@ class SharedLog(Log):
         self.purged_start = ORIGIN  # NATS is known to hold no block that ends before this
         self._compact = compact
 
+    @property
+    def records_count_as_use(self) -> bool:
+        """Always True, because a block does not say who has asked for its stream."""
+        return True
+
     def next_block(self) -> Block:
         """Return a block without records that continues this log."""
         start = max(LogPoint(self.oldest, self._start_position, self._oldest_ms), self.stored_start)
@@ -63,6 +68,7 @@ class SharedLog(Log):
             if self._tail:
                 self.storage.evict_tails(self)
         self._drop_seen_before(block.start)
+        self._report_change(True)
 
     def _after_wake(self) -> None:
         super()._after_wake()

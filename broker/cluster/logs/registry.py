@@ -7,6 +7,7 @@ import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import cast
 
@@ -22,7 +23,8 @@ from broker.cluster.logs.writer import BlockWriter
 from broker.cluster.node import Node
 from broker.errors import StoreUnavailable
 from broker.logs import Append, Log, LogPolicy, Logs
-from broker.logs.registry import LOG_OVERHEAD_BYTES, LOGS_PER_STEP
+from broker.logs.registry import LOGS_PER_STEP
+from broker.logs.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
 from broker.packet.message import Message
 from broker.queues.names import QUEUE
 from broker.store.base import LogPoint
@@ -31,6 +33,7 @@ from broker.store.chunks import encode_record
 logger = logging.getLogger("broker.cluster")
 
 EXPIRED_COMMAND = "logs-expired"
+IDLE_COMMAND = "logs-idle"
 PURGE_BYTES = 256 << 10  # less than this waits for the periodic retention
 TOMBSTONE_SECONDS = 600.0
 STOP_SECONDS = 2.0
@@ -61,10 +64,12 @@ class SharedLogs(Logs):
         self._defining = NamedLocks()
         self._pending_names: defaultdict[LogPolicy, set[str]] = defaultdict(set)  # appends will define these
         self._compacting: set[SharedLog] = set()
+        self._deleting_idle: asyncio.Task[None] | None = None
         self._tombstones: dict[str, tuple[int, float]] = {}  # by subject: its sequence, and when to purge it
         node.on_rejoin.append(self.start)
         node.on_sync.append(self._catch_up_if_serving)
         node.on_command(EXPIRED_COMMAND, self._answer_expired)
+        node.on_command(IDLE_COMMAND, self._answer_idle)
 
     async def start(self) -> None:
         self._tombstones.clear()
@@ -143,10 +148,12 @@ class SharedLogs(Logs):
         log = SharedLog(
             self._storage, next(self._row_ids), block, self._policy_for(block.name), self._compact
         )
-        self._logs[log.name] = self._storage.logs[log.row_id] = log
-        log.policy.count += 1
+        self._storage.logs[log.row_id] = log
+        self._add(log)
         self._pending_names[log.policy].discard(log.name)
-        self._storage.reserve(LOG_OVERHEAD_BYTES + len(log.name))
+        is_deleting = self._deleting_idle is not None and not self._deleting_idle.done()
+        if block.writer == self._node.id and not is_deleting and self.history.exceeded_limit(0):
+            self._deleting_idle = self._node.spawn(self._delete_idle_streams())
         self._report_change(log.name)
         return log
 
@@ -166,7 +173,8 @@ class SharedLogs(Logs):
         if new := [name for name in names if name not in self._logs]:
             uncounted = (name for name in new if name not in self._pending_names[self._policy_for(name)])
             for policy, number in Counter(map(self._policy_for, uncounted)).items():
-                policy.check_room(number + len(self._pending_names[policy]), 0)
+                if not policy.is_history:
+                    policy.check_room(number + len(self._pending_names[policy]), 0)
             self._storage.check_memory(sum(LOG_OVERHEAD_BYTES + len(name) for name in new))
 
     async def define(self, name: str) -> Log:
@@ -179,13 +187,38 @@ class SharedLogs(Logs):
                         await self._node.sync()
         return self.open(name)
 
-    async def remove(self, name: str, restart: bool) -> None:
-        log = self.get(name)
-        if log is not None:
-            await self._delete_if(log, lambda: True)
-            await self.clients.delete_cursors(log)
+    async def remove(self, name: str) -> None:
+        log = cast(SharedLog, self._logs[name])
+        restart = log.policy.is_history and log.readers > 0
+        await self._delete_if(log, lambda: True)
+        await self.clients.delete_cursors(log)
         if restart:
             await self.define(name)
+
+    async def _delete_idle_streams(self) -> None:
+        """Return to the limit on streams, by deleting those that no node is reading."""
+        history = self.history
+        spared = 0
+        with suppress(StoreUnavailable), store_errors():
+            while (limit := history.exceeded_limit(0)) and history.oldest_idle and spared < LOGS_PER_STEP:
+                log = cast(SharedLog, history.oldest_idle)
+                records = log.newest + 1 - log.oldest
+                if await self._all_agree(IDLE_COMMAND, log):
+                    await self._delete_if(log, partial(_is_idle, log))
+                if log.deleted:
+                    history.report_deletion(log, records, limit)
+                else:
+                    history.update(log, is_used=True)
+                    spared += 1
+
+    async def _answer_idle(self, name: bytes) -> bytes:
+        log = self.get(name.decode())
+        return b"yes" if log is None or _is_idle(log) else b""
+
+    async def _all_agree(self, command: str, log: SharedLog) -> bool:
+        others = len(self._node.members.live()) - 1
+        answers = await self._node.ask_all(command, log.name.encode())
+        return len(answers) == others and all(answers.values())
 
     async def _delete_if(self, log: SharedLog, condition: Callable[[], bool]) -> None:
         def fill(block: Block, current: SharedLog | None) -> bool:
@@ -234,7 +267,8 @@ class SharedLogs(Logs):
             if len(names) > 1 or (message.qos == 2 and not owned) or (log and expect < log.newest):
                 self._check_head(names, expect)
         if not owned:
-            self._check_room(names, len(encoded))
+            self._check_room(self._without_streams(names), len(encoded))
+            self._storage.check_memory((len(encoded) + RECORD_OVERHEAD_BYTES) * len(names))
             self.check_define(names)
         return encoded
 
@@ -263,10 +297,8 @@ class SharedLogs(Logs):
         live = self._node.members.live()
         if self._node.id != (log.writer if log.writer in live else min(live, default="")):
             return
-        if has_expired:
-            answers = await self._node.ask_all(EXPIRED_COMMAND, log.name.encode())
-            if len(answers) == len(live) - 1 and all(answers.values()):
-                await self._delete_if(log, lambda: self._has_expired(log))
+        if has_expired and await self._all_agree(EXPIRED_COMMAND, log):
+            await self._delete_if(log, lambda: self._has_expired(log))
         await self._compact(log)
 
     async def _answer_expired(self, name: bytes) -> bytes:
@@ -298,3 +330,7 @@ class SharedLogs(Logs):
     async def _purge(self, subject: str, before: int) -> None:
         with store_errors():
             await self._node.streams.logs.purge(subject, before)
+
+
+def _is_idle(log: Log) -> bool:
+    return log.is_on_demand and not log.readers
