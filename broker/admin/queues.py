@@ -3,27 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
+from broker.admin.logs import LOG_FIELDS, ORDER, SEARCH, TRIM_FIELDS, TRIM_SCHEMA, LogRoutes, describe
 from broker.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, array, nullable, record
 from broker.admin.paging import KEYS_PER_STEP, PAGING, Pager, contains, page_of
 from broker.admin.routing import API, Field, Json, not_found, route
-from broker.logs import Cursor, Log, Logs, QueueClient
+from broker.logs import Cursor, Logs, QueueClient
 from broker.queues.api import Queues
-from broker.queues.descriptions import describe_client, describe_log
-from broker.queues.names import QUEUE, queue_log_name
+from broker.queues.descriptions import describe_client
+from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
 
-QUEUE_SCHEMA = record(
-    name=STRING,
-    epoch=STRING,
-    defined_at=DATE_TIME,
-    indexes=record(newest=INTEGER, oldest=INTEGER),
-    bytes=INTEGER,
-    messages=INTEGER,
-    consumers=INTEGER,
-    lag=INTEGER,
-)
+QUEUE_SCHEMA = record(**LOG_FIELDS, consumers=INTEGER, lag=INTEGER)
 CURSOR = record(
     name=STRING, acked_index=INTEGER, outstanding_index=array(INTEGER), ack_floor=INTEGER, lag=INTEGER
 )
@@ -34,7 +26,6 @@ CLIENT = record(
     subscribed_to=array(CURSOR),
     session=nullable(record(node=STRING, connected_at=DATE_TIME)),
 )
-SEARCH = Field("search", "Part of a name.", "")
 
 
 def cursor_lag(cursor: Cursor) -> int:
@@ -56,55 +47,38 @@ async def lags_by_queue(logs: Logs) -> dict[str, list[int]]:
     return lags
 
 
-def _describe_queue(log: Log, lags: Mapping[str, list[int]]) -> Json:
-    queue = describe_log(log)
-    own_lags = lags.get(queue.name, [])
-    return queue.to_json() | {
-        "messages": queue.newest - queue.oldest + 1,
-        "consumers": len(own_lags),
-        "lag": max(own_lags, default=0),
-    }
-
-
-class QueueRoutes:
+class QueueRoutes(LogRoutes):
     def __init__(self, service: QueueService, pager: Pager) -> None:
-        self._service = service
-        self._logs = service.logs
         self._queues = Queues(service)
-        self._pager = pager
+        super().__init__(service, pager, self._queues, QUEUE)
 
-    @route("GET", f"{API}/queues", page_of(QUEUE_SCHEMA), SEARCH, *PAGING, scope="shared")
-    async def list_queues(self, search: str, limit: int, cursor: str) -> Json:
+    @route("GET", f"{API}/queues", page_of(QUEUE_SCHEMA), SEARCH, ORDER, *PAGING, scope="shared")
+    async def list_queues(self, search: str, order: str, limit: int, cursor: str) -> Json:
         """List the queues. `lag` is the backlog of the slowest consumer."""
-        await self._refresh()
-        lags = await lags_by_queue(self._logs)
-
-        def names() -> Iterator[str]:
-            return (log.name for log in self._logs if log.name.startswith(QUEUE))
-
-        def select(log_name: str) -> Iterator[Log]:
-            log = self._logs.get(log_name)
-            if log is not None and not log.is_provisional and contains(search, log_name.removeprefix(QUEUE)):
-                yield log
-
-        return await self._pager.page(
-            "queues", names, select, lambda log: _describe_queue(log, lags), limit, cursor
-        )
+        page = await self._page(search, order, limit, cursor)
+        return page | {"items": self._with_lags(page["items"])}
 
     @route("GET", API + "/queues/{name}", QUEUE_SCHEMA, scope="shared")
     async def get_queue(self, name: str) -> Json:
         """Describe a queue."""
-        await self._refresh()
-        log = self._logs.get(queue_log_name(name))
-        if log is None or log.is_provisional:
-            raise not_found("queue", name)
-        return _describe_queue(log, await lags_by_queue(self._logs))
+        return self._with_lags([describe(await self._find(name))])[0]
 
     @route("DELETE", API + "/queues/{name}", scope="shared")
     async def delete_queue(self, name: str) -> None:
         """Delete a queue with its messages and cursors."""
-        if not await self._queues.delete(name):
-            raise not_found("queue", name)
+        await self._delete(name)
+
+    @route("DELETE", API + "/queue-messages/{name}", TRIM_SCHEMA, *TRIM_FIELDS, scope="shared")
+    async def trim_queue(self, name: str, before: int, keep: int) -> Json:
+        """Delete the oldest messages of a queue, acknowledged or not. The default is all of them."""
+        return await self._trim(name, before, keep)
+
+    def _with_lags(self, queues: list[Json]) -> list[Json]:
+        lags: dict[str, list[int]] = {QUEUE + queue["name"]: [] for queue in queues}
+        for cursor in self._logs.clients.cursors_on(lags):
+            lags[cursor.log.name].append(cursor_lag(cursor))
+        pairs = zip(queues, lags.values(), strict=True)
+        return [queue | {"consumers": len(own), "lag": max(own, default=0)} for queue, own in pairs]
 
     @route("GET", f"{API}/queue-clients", page_of(CLIENT), SEARCH, *PAGING, scope="shared")
     async def list_queue_clients(self, search: str, limit: int, cursor: str) -> Json:
@@ -144,10 +118,6 @@ class QueueRoutes:
         """Delete a consumer and its cursors. The status is 409 while it is subscribed."""
         if not await self._queues.unregister(name):
             raise not_found("queue client", name)
-
-    async def _refresh(self) -> None:
-        self._service.check_usable(needs_queues=True)
-        await self._logs.refresh()
 
     async def _client_page(self, search: str, limit: int, cursor: str, only_active: bool) -> Json:
         await self._refresh()

@@ -15,6 +15,7 @@ from broker.admin.controls import Controls
 from broker.admin.drops import DropHistory
 from broker.admin.explain import Explainer
 from broker.admin.guard import authorize
+from broker.admin.logs import StreamRoutes
 from broker.admin.messages import MessageRoutes
 from broker.admin.nodes import Forwarder
 from broker.admin.openapi import build_document
@@ -92,6 +93,7 @@ class AdminService(Service):
                 ClientRoutes(core, self._broker, self._pager),
                 MessageRoutes(core, self._broker, self._pager),
                 QueueRoutes(queues, self._pager),
+                StreamRoutes(queues, self._pager),
                 Explainer(core, queues, self._drops),
                 self._sampler,
                 self,

@@ -6,6 +6,7 @@ and token come from --config or from PYBROKER_HTTP_LISTEN and PYBROKER_HTTP_TOKE
 examples:
   pybroker ctl clients sensor
   pybroker ctl retained 'plant/#' --json
+  pybroker ctl trim queue orders --keep 1000
   pybroker ctl explain --client display-1 --topic plant/line1/temperature
   pybroker ctl --url https://broker.example:9883 reload
 """
@@ -46,6 +47,7 @@ LISTS = {
     "subscriptions": ("list the subscriptions", "client_id filter qos"),
     "retained": ("list the retained messages", "topic qos size payload"),
     "queues": ("list the queues and their lag", "name messages bytes consumers lag"),
+    "streams": ("list the streams", "name messages bytes"),
 }
 
 
@@ -67,10 +69,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             add("search", metavar="TEXT", nargs="?", default="", help="list only entries that contain this")
         if name == "subscriptions":
             add("--client", metavar="ID", default="", help="list only those of this client")
+        if name in ("queues", "streams"):
+            add("--largest", action="store_true", help="list the largest first")
         add("--limit", metavar="N", type=_count, help="stop after this many entries")
     add = add_action("disconnect", "close a client's connection", _disconnect).add_argument
     add("client", metavar="ID", help="the client ID")
     add("--delete-session", action="store_true", help="also delete its subscriptions and queued messages")
+    trim = add_action("trim", "delete the oldest messages of a queue or stream", _trim)
+    for action in (trim, add_action("delete", "delete a queue or stream with its messages", _delete)):
+        action.add_argument("kind", choices=("queue", "stream"))
+        action.add_argument("name", metavar="NAME", help="the name of the queue, or the topic of the stream")
+    add = trim.add_mutually_exclusive_group(required=True).add_argument
+    add("--keep", metavar="N", type=_count, help="keep this many of the newest messages")
+    add("--before", metavar="INDEX", type=int, help="delete the messages below this index")
     add = add_action("explain", "say why a client does or does not get a topic", _explain).add_argument
     add("--client", metavar="ID", required=True, help="the client ID")
     add("--topic", required=True, help="the topic name")
@@ -138,8 +149,11 @@ def _nodes(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     columns = LISTS[args.action][1].split()
     query = {name: getattr(args, name) for name in ("search", "filter", "client") if name in args}
+    if getattr(args, "largest", False):
+        query["order"] = "largest"
     items = list(islice(broker.items(f"/{args.action}", **query), args.limit))
-    items.sort(key=lambda item: item[columns[0]])
+    if "order" not in query:
+        items.sort(key=lambda item: item[columns[0]])
     if items and "node" in items[0]:
         columns.append("node")
     return items, [] if args.json else _table(items, columns)
@@ -147,9 +161,24 @@ def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 
 def _disconnect(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     kind = "sessions" if args.delete_session else "clients"
-    broker.call("DELETE", f"/{kind}/{quote(args.client, safe='', errors='surrogateescape')}")
+    broker.call("DELETE", f"/{kind}/{_path_segment(args.client)}")
     done = "deleted the session of" if args.delete_session else "disconnected"
     return {"client_id": args.client, "session_deleted": args.delete_session}, [f"{done} {args.client}"]
+
+
+def _trim(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    query = {"before": args.before} if args.keep is None else {"keep": args.keep}
+    result = broker.call("DELETE", f"/{args.kind}-messages/{_path_segment(args.name)}", **query)
+    return result, [f"deleted {result['deleted']} messages from the {args.kind} {args.name}"]
+
+
+def _delete(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    broker.call("DELETE", f"/{args.kind}s/{_path_segment(args.name)}")
+    return {args.kind: args.name}, [f"deleted the {args.kind} {args.name}"]
+
+
+def _path_segment(name: str) -> str:
+    return quote(name, safe="", errors="surrogateescape")
 
 
 def _explain(broker: RemoteBroker, args: argparse.Namespace) -> Output:

@@ -46,6 +46,30 @@ def test_actions(site, ctl):
     assert "b/1" not in ctl(port, "sessions")
 
 
+@pytest.mark.parametrize(("kind", "prefix"), [("queue", "$queue/"), ("stream", "")])
+def test_list_trim_and_delete(start, ctl, kind, prefix):
+    site = start("streams.topics=a/#")
+    port = site.http_port
+    site.publish_all([f"{prefix}a/1", *[f"{prefix}a/b?c%"] * 9, "$queue/other"], qos=1)
+    name = "a/b?c%"
+
+    def listed(*flags):
+        return [(each["name"], each["messages"]) for each in json.loads(ctl(port, f"{kind}s", "a/", *flags))]
+
+    assert listed("--json") == [("a/1", 1), (name, 9)]
+    assert listed("--json", "--largest", "--limit", 1) == [(name, 9)]
+    assert ctl(port, f"{kind}s").split()[:3] == ["NAME", "MESSAGES", "BYTES"]
+    for flag, value, deleted in [("--keep", 20, 0), ("--before", 3, 2), ("--keep", 4, 3), ("--keep", 0, 4)]:
+        answer = ctl(port, "trim", kind, name, flag, value)
+        assert answer == f"deleted {deleted} messages from the {kind} {name}\n"
+    assert site.get(f"{kind}s/a/b%3Fc%25")["indexes"] == {"oldest": 10, "newest": 9}
+    assert ctl(port, "delete", kind, name) == f"deleted the {kind} {name}\n"
+    assert listed("--json") == [("a/1", 1)]
+    for words in (["delete", kind, name], ["trim", kind, name, "--keep", 0]):
+        assert f"there is no {kind}" in ctl(port, *words, status=1)
+    assert "is a queue" in ctl(port, "delete", "stream", "$queue/other", status=1)
+
+
 def test_https_with_a_token_and_a_renewed_certificate(start, ctl, tmp_path, capsys):
     def issue(name):
         authority = trustme.CA()

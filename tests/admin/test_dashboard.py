@@ -121,6 +121,32 @@ def test_click_through(site, browser, tmp_path, width, scheme):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(("kind", "prefix", "width"), [("queue", "$queue/", 1280), ("stream", "", 375)])
+def test_trim_and_delete(start, browser, tmp_path, kind, prefix, width):
+    from playwright.sync_api import expect
+
+    site = start("streams.topics=plant/#")
+    site.publish_all([f"{prefix}plant/a", *[f"{prefix}plant/b?"] * 7])
+    page = browser.new_page(viewport={"width": width, "height": 800})
+    page.on("dialog", lambda question: question.accept())
+    page.goto(f"{site.broker.http_address}/#queues")
+    names = page.locator(f"#{kind}-list button")
+    page.check(f"#{kind}-largest")
+    expect(names).to_have_text(["plant/b?", "plant/a"])
+    page.screenshot(path=tmp_path / "list.png")
+    names.first.click()
+    page.get_by_label("Newest messages to keep").fill("2")
+    page.get_by_role("button", name="Trim").click()
+    expect(page.locator("#log-trim")).to_contain_text("Deleted 5 messages.")
+    expect(page.locator("#log-facts")).to_contain_text("6 to 7")
+    page.screenshot(path=tmp_path / "dialog.png")
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+    page.get_by_role("button", name=f"Delete {kind}").click()
+    expect(names).to_have_text(["plant/a"])
+    page.close()
+
+
+@pytest.mark.full
 def test_sign_in_and_lost_connection(start, browser):
     from playwright.sync_api import expect
 

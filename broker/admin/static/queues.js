@@ -1,26 +1,47 @@
-// Queues, their consumers, and how far those are behind.
+// Queues and streams, with a dialog to trim or delete one, and how far the consumers are behind.
 
-import { badge, byId, html } from "./dom.js";
+import { call, get } from "./api.js";
+import { badge, byId, facts, html, onSubmit, render } from "./dom.js";
 import { bytes, count } from "./format.js";
 import { PagedTable, onSearch } from "./table.js";
+
+const dialog = byId("log-dialog");
+const trimForm = byId("log-trim");
+const deleteForm = byId("log-delete");
+let selected; // { kind, path }
 
 const name = item => html("div", { class: "mono clip", title: item.name }, item.name);
 const lag = item => badge(count(item.lag), item.lag ? "warning" : "ok");
 const perQueue = content => client => client.subscribed_to.map(cursor => html("div", {}, content(cursor)));
 
-const queues = new PagedTable(byId("queue-list"), () => ({
-  path: "queues",
-  query: { search: byId("queue-search").value.trim() },
-  emptyText: "There are no queues. Publish to $queue/NAME to create one.",
-  columns: [
-    ["Queue", name],
-    ["Messages", queue => count(queue.messages), "number"],
-    ["Size", queue => bytes(queue.bytes), "number optional"],
-    ["Newest index", queue => count(queue.indexes.newest), "number optional"],
-    ["Consumers", queue => count(queue.consumers), "number optional"],
-    ["Lag", queue => (queue.consumers ? lag(queue) : null), "number"],
-  ],
-}));
+// `kind` is "queue" or "stream".
+function logTable(kind, title, emptyText, moreColumns) {
+  const search = byId(`${kind}-search`);
+  const largest = byId(`${kind}-largest`);
+  const link = log =>
+    html("button", { class: "link mono clip", title: log.name, onclick: () => openDialog(kind, log) }, log.name);
+  const table = new PagedTable(byId(`${kind}-list`), () => ({
+    path: `${kind}s`,
+    query: { search: search.value.trim(), order: largest.checked ? "largest" : "oldest" },
+    emptyText,
+    columns: [
+      [title, link],
+      ["Messages", log => count(log.messages), "number"],
+      ["Size", log => bytes(log.bytes), "number"],
+      ["Newest index", log => count(log.indexes.newest), "number optional"],
+      ...moreColumns,
+    ],
+  }));
+  onSearch(search, () => table.restart());
+  largest.onchange = () => table.restart();
+  return table;
+}
+
+const queues = logTable("queue", "Queue", "There are no queues. Publish to $queue/NAME to create one.", [
+  ["Consumers", queue => count(queue.consumers), "number optional"],
+  ["Lag", queue => (queue.consumers ? lag(queue) : null), "number"],
+]);
+const streams = logTable("stream", "Topic", "There are no streams. Subscribe to $stream/TOPIC to create one.", []);
 const consumers = new PagedTable(byId("consumer-list"), () => ({
   path: "queue-clients",
   emptyText: "No consumer is registered.",
@@ -33,6 +54,36 @@ const consumers = new PagedTable(byId("consumer-list"), () => ({
   ],
 }));
 
-export const refresh = () => Promise.all([queues.refresh(), consumers.refresh()]);
+function showFacts({ messages, indexes, epoch, ...log }) {
+  const range = messages ? `${count(indexes.oldest)} to ${count(indexes.newest)}` : null;
+  render(byId("log-facts"), facts({ Messages: count(messages), Size: bytes(log.bytes), Indexes: range, Epoch: epoch }));
+}
 
-onSearch(byId("queue-search"), () => queues.restart());
+function openDialog(kind, log) {
+  selected = { kind, path: encodeURIComponent(log.name) };
+  byId("log-name").textContent = log.name;
+  showFacts(log);
+  trimForm.reset();
+  deleteForm.reset();
+  for (const output of dialog.querySelectorAll("output")) output.value = "";
+  deleteForm.elements.confirm.textContent = `Delete ${kind}`;
+  dialog.showModal();
+}
+
+export const refresh = () => Promise.all([queues.refresh(), consumers.refresh(), streams.refresh()]);
+
+byId("log-close").onclick = () => dialog.close();
+onSubmit(trimForm, async ({ keep }) => {
+  const { kind, path } = selected;
+  if (!confirm(`Delete all but the newest ${Number(keep)} messages, whether or not they have been read?`)) return;
+  const { deleted } = await call("DELETE", `${kind}-messages/${path}?keep=${Number(keep)}`);
+  showFacts(await get(`${kind}s/${path}`));
+  return `Deleted ${count(deleted)} messages.`;
+});
+onSubmit(deleteForm, async () => {
+  const { kind, path } = selected;
+  if (!confirm(`Delete this ${kind} with all its messages?`)) return;
+  await call("DELETE", `${kind}s/${path}`);
+  dialog.close();
+  await refresh();
+});
