@@ -13,6 +13,7 @@ import errno
 import importlib
 import os
 import select
+import shutil
 import signal
 import socket
 import time
@@ -26,6 +27,8 @@ LOCKED_BYTE_OFFSET = 1 << 20
 # macOS reports an unlimited hard limit but rejects large values. It always accepts the last of these.
 FALLBACK_DESCRIPTOR_LIMITS = (1 << 20, 1 << 16, 24_576, 10_240)
 PREALLOCATED_DESCRIPTORS = 16_384
+BLOCK_BYTES = 4096
+UNKNOWN_VOLUME_BYTES = 1 << 50
 
 
 def _optional_module(name: str) -> ModuleType | None:
@@ -101,6 +104,49 @@ def sync_folder(folder: FilePath) -> None:
         sync_file(descriptor)
     finally:
         os.close(descriptor)
+
+
+def is_out_of_space(error: OSError) -> bool:
+    """Return True if *error* reports a full volume or an exhausted quota."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def volume_space(folder: FilePath) -> tuple[int, int]:
+    """Return the size of the volume of *folder* and its free bytes. One without a size counts as huge."""
+    usage = shutil.disk_usage(folder)
+    return (usage.total, usage.free) if usage.total else (UNKNOWN_VOLUME_BYTES, UNKNOWN_VOLUME_BYTES)
+
+
+def allocate(path: FilePath, size: int) -> None:
+    """Extend a file to *size* bytes with zeros that occupy disk space. Create it if necessary.
+
+    Raise OSError. If the volume is too full, the file first takes what is left.
+    """
+    descriptor = open_file(path, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        step = size
+        while (end := os.fstat(descriptor).st_size) < size:
+            step = min(step, size - end)
+            try:
+                _append_zeros(descriptor, end, step)
+            except OSError as error:
+                if step <= BLOCK_BYTES or not is_out_of_space(error):
+                    raise
+                step //= 2
+    finally:
+        os.close(descriptor)
+
+
+def _append_zeros(descriptor: int, end: int, size: int) -> None:
+    """Append up to *size* bytes, without writing them where the system can."""
+    if hasattr(os, "posix_fallocate"):
+        try:
+            os.posix_fallocate(descriptor, end, size)
+            return
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL):
+                raise
+    write_at(descriptor, bytes(min(size, 1 << 20)), end)
 
 
 def try_lock(descriptor: int) -> bool:

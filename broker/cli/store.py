@@ -48,7 +48,7 @@ def dump(args: argparse.Namespace) -> int:
 
 
 def compact(args: argparse.Namespace) -> int:
-    """Shrink FILE by releasing unused space. Stop the broker first."""
+    """Shrink FILE by releasing unused space, also on a full disk. Stop the broker first."""
     before, after = repair.compact(args.file)
     print(f"{before} bytes before, {after} after")
     return 0

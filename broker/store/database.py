@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
+from broker import system
 from broker.errors import StoreError
 from broker.store.base import Row, Table
 from broker.store.schema import APPLICATION_ID, COLUMNS, FORMAT, column_names, tables_of
@@ -28,6 +29,31 @@ def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
     )
     db.execute("PRAGMA fullfsync = ON")  # macOS flushes the drive's cache only with this; others ignore it
     return db
+
+
+class PageCount(NamedTuple):
+    """The pages of a database, including those that are still in its WAL."""
+
+    size: int  # of one page, in bytes
+    total: int
+    free: int
+
+    @property
+    def total_bytes(self) -> int:
+        return self.total * self.size
+
+    @property
+    def free_bytes(self) -> int:
+        return self.free * self.size
+
+    @property
+    def used_bytes(self) -> int:
+        return self.total_bytes - self.free_bytes
+
+
+def count_pages(db: sqlite3.Connection) -> PageCount:
+    query = "SELECT * FROM pragma_page_size, pragma_page_count, pragma_freelist_count"
+    return PageCount(*db.execute(query).fetchone())
 
 
 def format_of(db: sqlite3.Connection) -> int:
@@ -83,11 +109,24 @@ def newer_format_error(path: str, version: int) -> StoreError:
     )
 
 
+def full_error(path: str) -> StoreError:
+    return StoreError(f"{path}: database or disk is full", full=True)
+
+
 def damaged_error(path: str, what: str) -> StoreError:
     return StoreError(
         f"{path}: damaged ({what}); `pybroker store salvage {path} NEWFILE` copies the readable data "
         "to a new store"
     )
+
+
+def is_out_of_space(error: Exception) -> bool:
+    """Return True if a system, SQLite or store error means that the disk is full."""
+    if isinstance(error, OSError):
+        return system.is_out_of_space(error)
+    if isinstance(error, StoreError):
+        return error.full
+    return getattr(error, "sqlite_errorname", "") in ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")
 
 
 @contextlib.contextmanager
@@ -103,6 +142,8 @@ def translate_errors(path: str) -> Iterator[None]:
             raise StoreError(f"{path}: {error}; it and its folder must exist and be writable") from None
         if name.startswith("SQLITE_BUSY"):
             raise StoreError(f"{path}: locked by another program; close that") from None
-        raise StoreError(f"{path}: {error}", full=name == "SQLITE_FULL") from None
+        if is_out_of_space(error):
+            raise full_error(path) from None
+        raise StoreError(f"{path}: {error}") from None
     except OSError as error:
-        raise StoreError(f"{path}: {error.strerror or error}") from None
+        raise StoreError(f"{path}: {error.strerror or error}", full=is_out_of_space(error)) from None

@@ -29,8 +29,7 @@ def take_lock(path: str) -> int:
     try:
         with translate_errors(path):
             _wait_for_lock(lock, path)
-            os.ftruncate(lock, 0)
-            system.write_at(lock, str(os.getpid()).encode(), 0)
+            _record_holder(lock)
     except BaseException:
         os.close(lock)
         raise
@@ -46,6 +45,24 @@ def _wait_for_lock(lock: int, path: str) -> None:
                 f"{path}: in use by process {holder}; stop it, or choose another file with store.path"
             )
         time.sleep(0.02)
+
+
+def _record_holder(lock: int) -> None:
+    """Write the process ID, unless the volume is full. It only improves an error message."""
+    try:
+        os.ftruncate(lock, 0)
+        system.write_at(lock, str(os.getpid()).encode(), 0)
+    except OSError as error:
+        if not system.is_out_of_space(error):
+            raise
+
+
+def size_of(path: str) -> int:
+    """Return the size of a file, or 0 if it does not exist."""
+    try:
+        return os.path.getsize(path)
+    except FileNotFoundError:
+        return 0
 
 
 def file_identity(path: str) -> tuple[int, int]:

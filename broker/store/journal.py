@@ -86,6 +86,9 @@ class Journal:
         self.ready = False  # the store is open and restored
         self.delivery_gate_batch = 0  # if set, messages routed now are sent after this batch commits
         self.failure: StoreError | None = None
+        # The failure that operators were told of. On a full volume it outlasts the commits that still fit.
+        self._reported_failure: StoreError | None = None
+        self._recovery_timer: asyncio.TimerHandle | None = None
         # Called with the error when writes start failing, and with None when they recover.
         self.on_status_change: Callable[[StoreError | None], None] = lambda failure: None
         self.still_held: Callable[[], asyncio.Future[None] | None] = lambda: None  # hooks' pending writes
@@ -183,7 +186,7 @@ class Journal:
         if self.store is None:
             return {}
         return {
-            "store/state": "ok" if self.failure is None else f"failed: {self.failure}",
+            "store/state": "ok" if self._reported_failure is None else f"failed: {self._reported_failure}",
             "store/commits": self.commits,
             "store/rows": self.rows,
             "store/failures": self.failures,
@@ -487,11 +490,9 @@ class Journal:
         self.disk.unwritten_bytes -= self._in_progress_bytes
         self.commits += 1
         self.rows += len(batch)
-        recovered = self.failure is not None
         self.failure = None
-        if recovered:
-            log.warning("the store can be written again")
-            self.on_status_change(None)
+        if self._reported_failure is not None:
+            self._report_recovery()
         self._update_pacer(changes)
         self.mark_committed(batch.number)
         if any(self._open.values()) or self._waiting:
@@ -536,10 +537,10 @@ class Journal:
     def _fail(self, number: int, failure: StoreError, changes: Changes) -> None:
         self.failures += 1
         first = self.failure is None
-        if first:
+        if self._reported_failure is None or (first and not failure.full):
             log.error("%s; until it can be written again, requests that need the store are refused", failure)
             self.on_status_change(failure)
-        self.failure = failure
+        self.failure = self._reported_failure = failure
         error = StoreUnavailable(failure)
         if self.participant is not None:
             if self.participant.has_changes_in(self.open_batch):
@@ -558,6 +559,23 @@ class Journal:
         # Retry immediately the first time. A commit whose sync failed stays in the file until the next
         # one replaces it, and a crash would bring the refused changes back.
         asyncio.get_running_loop().call_later(0 if first else RETRY_SECONDS, self._hand_over)
+
+    def _report_recovery(self) -> None:
+        """Report that the store works again. If its volume was full, wait until it has room."""
+        reported = self._reported_failure
+        if reported is None or self.failure is not None:
+            return
+        if not (reported.full and self.disk.is_full):
+            self._reported_failure = None
+            log.warning("the store can be written again")
+            self.on_status_change(None)
+        elif self._recovery_timer is None:
+            self._recovery_timer = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._check_recovery)
+
+    def _check_recovery(self) -> None:
+        self._recovery_timer = None
+        if self._writer is not None:
+            self._report_recovery()
 
     def revoke(self, message: Message) -> None:
         """Withdraw the deliveries and retained copy of a refused message, from `on_commit_failed`."""

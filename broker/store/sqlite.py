@@ -9,11 +9,12 @@ import os
 import sqlite3
 import time
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from broker import system
 from broker.errors import StoreError
-from broker.store import chunk_queries, space
+from broker.store import chunk_queries, splitting, vacuum
 from broker.store.base import Batch, Fsync, LogPoint, Row, StoreClock, Table
 from broker.store.budget import DiskSpace
 from broker.store.database import (
@@ -21,7 +22,9 @@ from broker.store.database import (
     connect,
     damaged_error,
     format_of,
+    full_error,
     is_empty,
+    is_out_of_space,
     read_meta,
     read_rows,
     run_check,
@@ -29,8 +32,9 @@ from broker.store.database import (
     translate_errors,
 )
 from broker.store.files import file_identity, sync_folder, take_lock
+from broker.store.headroom import Headroom
 from broker.store.schema import FORMAT, MIGRATIONS, RENEW_EPOCHS, create_statements
-from broker.store.statements import TRIM_LOGS, batch_statements
+from broker.store.statements import TRIM_LOGS, Statement, batch_statements
 from broker.store.validation import LAST_ID
 
 log = logging.getLogger("broker.store")
@@ -39,8 +43,10 @@ MIN_SQLITE_VERSION = (3, 32)  # the first that allows enough parameters in one s
 TABLE_CHECK_VERSION = (3, 33)  # the first that can check a single table
 MAX_FULL_CHECK_BYTES = 64 << 20  # files up to this size are checked completely at every start
 CHECKPOINT_PAGES = 1000  # estimated WAL growth between checkpoints
-MAX_REUSED_WAL_BYTES = 32 << 20  # a WAL that grew larger, during a long read, is cut back to this
-MEASURE_SECONDS = 0.5
+MEASURE_SECONDS = 0.5  # other programs fill and free the volume too
+IDLE_SECONDS = 0.005  # a writer that has had no job for this long may shrink the file without a pause
+SHRINK_PAUSE_FACTOR = 20  # a busy writer pauses for this many times as long as the last step took
+MAX_STEP_ROWS = 8192  # of a batch that is committed in steps
 PAGE_BYTES = 4096
 ROWS_PER_PAGE = 32  # an estimate, for rows with neighbouring IDs
 
@@ -52,12 +58,14 @@ class SqliteStore:
         """*lowest* is the minimum fsync level of any commit. *program* is recorded in the file."""
         self.path = os.path.realpath(path)  # SQLite also puts its WAL beside the target of a link
         self.disk = DiskSpace()
+        self._headroom = Headroom(self.path, self.disk)
+        self._surplus: vacuum.Surplus | None = None  # None if the file cannot shrink
         self._measure_at = 0.0
+        self._shrink_at = 0.0
         self._program = program
         self._lowest = lowest
         self._fsync: Fsync | None = None
         self._db: sqlite3.Connection | None = None
-        self._overwrites_deleted = False
         self._lock = -1
         self._identity = (0, 0)
         self._folder_changed = 0
@@ -75,12 +83,16 @@ class SqliteStore:
         self._lock = take_lock(self.path)
         try:
             with translate_errors(self.path):
-                return self._open()
-        except BaseException:
+                return self._headroom.reserve.spend_on(self._open)
+        except BaseException as error:
             self._close_all()
+            if isinstance(error, StoreError) and error.full:
+                advice = f"free {self._headroom.missing_bytes()} bytes on its volume and start again"
+                raise StoreError(f"{error}; {advice}", full=True) from None
             raise
 
     def _open(self) -> StoreClock | None:
+        self._disconnect()  # from an attempt that ran out of space
         os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))  # readable by its owner only
         self._connect()
         db = self._connection
@@ -88,18 +100,21 @@ class SqliteStore:
             self._create(db)
         else:
             self._check(db, clean=read_meta(db).get("clean") == 1)
-        self._migrate(db)
+            self._rewrite_wal()  # a sync may have failed in the previous process
+            self._headroom.checkpoint(db)  # so that the following commits reuse the WAL
         self._set_fsync(Fsync.ALWAYS)
+        self._migrate(db)
         boot_id = system.boot_id()
         self._renew_epochs_after_power_loss(db, boot_id)
         db.execute(
             "REPLACE INTO meta VALUES ('clean', 0), ('program', ?), ('boot', ?)", (self._program, boot_id)
         )
-        # A sync may have failed in the previous process.
-        self._rewrite_wal()
-        db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        self._headroom.checkpoint(db)
+        if not vacuum.can_shrink(db):
+            vacuum.convert(db, self.path)
+        self._surplus = vacuum.Surplus() if vacuum.can_shrink(db) else None
+        self._headroom.measure(db)
         sync_folder(self.path)
-        self.maintain(is_idle=True)
         meta = read_meta(db)
         clock = StoreClock(meta.get("time", math.nan), meta.get("wall", math.nan))
         return clock if all(type(value) in (int, float) and math.isfinite(value) for value in clock) else None
@@ -115,8 +130,8 @@ class SqliteStore:
                 f"{self.path}: this file system does not support WAL mode; choose another with store.path"
             )
         db.execute("PRAGMA wal_autocheckpoint = 0")  # automatic checkpoints hide their errors
-        db.execute(f"PRAGMA journal_size_limit = {MAX_REUSED_WAL_BYTES}").fetchone()
-        self._overwrites_deleted = db.execute("PRAGMA secure_delete").fetchone() == (1,)
+        # Some builds overwrite freed pages, so that a deletion would need its own size in the WAL.
+        db.execute("PRAGMA secure_delete = FAST").fetchone()
         self._identity = file_identity(self.path)
         self._folder_changed = self._folder_time()
 
@@ -127,6 +142,10 @@ class SqliteStore:
         return self._db
 
     def _create(self, db: sqlite3.Connection) -> None:
+        self._rewrite_wal()  # of an interrupted creation
+        self._set_fsync(Fsync.NORMAL)  # `_open` syncs afterwards
+        vacuum.enable_shrinking(db)
+        db.execute("VACUUM")
         db.execute("BEGIN IMMEDIATE")
         for statement in create_statements():
             db.execute(statement)
@@ -214,50 +233,93 @@ class SqliteStore:
             with translate_errors(self.path):
                 if self._failing or self._needs_wal_rewrite:
                     self._restore_removed_files()
+                if self._needs_wal_rewrite:
                     self._rewrite_wal()
                 self._write(batch)
                 if batch.clock is not None or self._folder_changed != self._folder_time():
                     self._restore_removed_files()
-        except StoreError:
-            self._failing = self._needs_wal_rewrite = True
+        except StoreError as error:
+            self._failing = True
+            self._needs_wal_rewrite |= not error.full
             raise
         self._failing = False
         self._checkpoint_if_due()
 
     def _write(self, batch: Batch) -> None:
+        if self._try_commit(batch):
+            return
+        db = self._connection
+        headroom = self._headroom
+        # What is left of a failed batch could not be refused.
+        with headroom.in_use(db, last_quarter=self._failing or not splitting.adds_payloads(batch)):
+            headroom.make_room(db)
+            if self._try_commit(batch):
+                return
+            for table, rows in splitting.final_deletions(db, batch):
+                self._commit_in_steps(batch, table, rows)
+            payloads, rest = splitting.split_payloads(batch, headroom.room_bytes)
+            for table, rows in payloads.items():
+                self._commit_in_steps(batch, table, rows)
+            self._commit(rest)
+
+    def _commit_in_steps(self, batch: Batch, table: Table, rows: splitting.Rows) -> None:
+        """Commit some *rows* of *batch*, as many at a time as the WAL has room for."""
+        changes = list(rows.items())
+        count = min(len(changes), MAX_STEP_ROWS)
+        done = 0
+        while done < len(changes):
+            step = Batch(batch.number, batch.fsync, {table: dict(changes[done : done + count])})
+            if count == 1 and changes[done][1] is None:  # a deletion is worth all of the reserve
+                self._headroom.reserve.spend_on(partial(self._commit, step), keep=self._headroom.growth_bytes)
+            elif count == 1:
+                self._commit(step)
+            elif not self._try_commit(step):
+                count //= 2
+                continue
+            done += count
+            self._headroom.make_room(self._connection)
+
+    def _try_commit(self, batch: Batch) -> bool:
+        """Commit *batch*, or return False if it does not fit."""
+        try:
+            self._commit(batch)
+        except StoreError as error:
+            if not error.full:
+                raise
+            return False
+        return True
+
+    def _commit(self, batch: Batch) -> None:
         db = self._connection
         self._set_fsync(batch.fsync)
         statements = list(batch_statements(batch, self._failing))
+        size = sum(each.size for each in statements)
         row_pages = sum(len({number // ROWS_PER_PAGE for number in rows}) for rows in batch.rows.values())
-        self._wal_pages += 4 + row_pages + sum(each.size for each in statements) // PAGE_BYTES
-        self.disk.used_bytes += (size := sum(each.size for each in statements))
-        self.disk.free_bytes = max(0, self.disk.free_bytes - size)
+        self._wal_pages += 4 + row_pages + size // PAGE_BYTES
+        self._headroom.expect(db, size + len(batch) * PAGE_BYTES // ROWS_PER_PAGE)
+        try:
+            self._execute_atomically(db, statements)
+        except sqlite3.Error as error:
+            if self._headroom.reserve.is_lack_of_space(error):
+                raise full_error(self.path) from None
+            raise
+        self._headroom.count_stored(size)
+
+    def _execute_atomically(self, db: sqlite3.Connection, statements: list[Statement]) -> None:
         if len(statements) == 1:
             db.execute(statements[0].sql, statements[0].cells)
             return
         db.execute("BEGIN IMMEDIATE")
         try:
             for sql, cells, _ in statements:
+                changed = db.execute(sql, cells).rowcount
                 if sql is TRIM_LOGS:
-                    self._trim_logs(cells)
-                else:
-                    db.execute(sql, cells)
+                    self._wal_pages += changed
             db.execute("COMMIT")
         except BaseException:
             if db.in_transaction:
                 db.execute("ROLLBACK")
             raise
-
-    def _trim_logs(self, parameters: list[Any]) -> None:
-        """Delete old chunks. Some builds overwrite freed pages, which would need as much room in the WAL."""
-        db = self._connection
-        if self._overwrites_deleted:
-            db.execute("PRAGMA secure_delete = OFF")
-        try:
-            self._wal_pages += db.execute(TRIM_LOGS, parameters).rowcount
-        finally:
-            if self._overwrites_deleted:
-                db.execute("PRAGMA secure_delete = ON")
 
     def _set_fsync(self, fsync: Fsync) -> None:
         fsync = max(fsync, self._lowest)
@@ -268,11 +330,13 @@ class SqliteStore:
 
     def _checkpoint_if_due(self) -> None:
         """Copy a grown WAL into the database, so that SQLite can reuse it."""
-        if self._wal_pages < CHECKPOINT_PAGES:
-            return
+        if self._wal_pages >= min(CHECKPOINT_PAGES, self._headroom.wal_limit_bytes // 2 // PAGE_BYTES):
+            self._checkpoint()
+
+    def _checkpoint(self) -> None:
         self._wal_pages = 0
         try:
-            self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+            self._headroom.checkpoint(self._connection)
         except sqlite3.Error as error:  # the commits are still in the WAL, but may not be synced
             log.error("%s: WAL checkpoint failed: %s", self.path, error)
             self._needs_wal_rewrite = True
@@ -290,14 +354,41 @@ class SqliteStore:
                 at += len(data)
         self._needs_wal_rewrite = False
 
+    # ---- upkeep
+
     def maintain(self, is_idle: bool) -> float:
         """See DurableStore."""
         now = time.monotonic()
-        if now >= self._measure_at:
-            self._measure_at = now + MEASURE_SECONDS
-            with contextlib.suppress(StoreError), translate_errors(self.path):  # the next write reports it
-                space.measure(self.path, self._connection, self.disk)
-        return self._measure_at - now
+        surplus = self._surplus
+        try:
+            if now >= self._measure_at:
+                self._measure_at = now + MEASURE_SECONDS
+                self._headroom.measure(self._connection)
+                if surplus is not None:
+                    surplus.observe(self._headroom.free_page_bytes, now)
+            if surplus is None or not surplus.size or self._needs_wal_rewrite:
+                return self._measure_at - now
+            if is_idle or now >= self._shrink_at:
+                self._shrink(surplus.take(self._headroom.size // 8))
+                self._shrink_at = now + SHRINK_PAUSE_FACTOR * (time.monotonic() - now)
+        except (sqlite3.Error, OSError, StoreError) as error:  # the next commit reports a lasting problem
+            log.debug("%s: upkeep failed: %s", self.path, error)
+            self._needs_wal_rewrite |= not is_out_of_space(error)
+            return MEASURE_SECONDS
+        return IDLE_SECONDS
+
+    def _shrink(self, size: int) -> None:
+        """Return *size* bytes of free pages to the file system."""
+        db = self._connection
+        self._set_fsync(Fsync.NEVER)
+        try:
+            vacuum.shrink(db, size // PAGE_BYTES)
+        except sqlite3.Error as error:
+            if not self._headroom.reserve.is_lack_of_space(error):
+                raise
+            self._headroom.make_room(db)
+        else:
+            self._checkpoint()
 
     # ---- files removed while in use
 
@@ -366,17 +457,26 @@ class SqliteStore:
             with translate_errors(self.path):
                 if self._db is not None and not self._failing:
                     self._set_fsync(Fsync.ALWAYS)
-                    self._db.execute("REPLACE INTO meta VALUES ('clean', 1)")
-                    self._db.execute("DELETE FROM meta WHERE key IN ('probe', 'boot')")
-                    self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+                    self._headroom.reserve.spend_on(partial(self._record_clean_stop, self._db))
         finally:
+            if self._db is not None:
+                self._disconnect()
+                self._headroom.reserve.resize(self._headroom.size)  # takes over the space of the WAL
             self._close_all()
 
-    def _close_all(self) -> None:
+    def _record_clean_stop(self, db: sqlite3.Connection) -> None:
+        db.execute("REPLACE INTO meta VALUES ('clean', 1)")
+        db.execute("DELETE FROM meta WHERE key IN ('probe', 'boot')")
+        db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+
+    def _disconnect(self) -> None:
         if self._db is not None:
             with contextlib.suppress(sqlite3.Error):
                 self._db.close()
             self._db = None
+
+    def _close_all(self) -> None:
+        self._disconnect()
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1

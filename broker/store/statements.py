@@ -17,14 +17,13 @@ from broker.store.schema import COLUMNS, column_names
 
 MAX_STATEMENT_ROWS = 512  # a power of two
 MAX_STATEMENT_BYTES = 1024 * 1024  # of BLOBs; the last row may exceed it
-PROBE_BYTES = 65536  # must fit on the disk before a failed store counts as writable again
+PROBE_BYTES = 16  # must reach the disk before a failed store counts as writable again
 
-TRIM_LOGS = """
-    DELETE FROM chunk WHERE id IN (
-        SELECT chunk.id FROM json_each(?) AS trims CROSS JOIN chunk
-        WHERE log = CAST(trims.key AS INTEGER) AND last_offset < CAST(trims.value AS INTEGER)
-    )
+TRIMMED_CHUNKS = """
+    SELECT chunk.id FROM json_each(?) AS trims CROSS JOIN chunk
+    WHERE log = CAST(trims.key AS INTEGER) AND last_offset < CAST(trims.value AS INTEGER)
 """
+TRIM_LOGS = f"DELETE FROM chunk WHERE id IN ({TRIMMED_CHUNKS})"
 
 
 class Statement(NamedTuple):
@@ -36,7 +35,7 @@ class Statement(NamedTuple):
 
 
 def batch_statements(batch: Batch, probe: bool = False) -> Iterator[Statement]:
-    """Yield the statements that apply *batch*. With *probe*, also write filler to test for free space."""
+    """Yield the statements that apply *batch*. With *probe*, also write filler to test the disk."""
     meta: list[Any] = ["probe", os.urandom(PROBE_BYTES // 2).hex()] if probe else []
     if batch.clock is not None:
         meta += ["time", batch.clock.time, "wall", batch.clock.wall]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import errno
 import re
-import subprocess
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -50,7 +48,8 @@ def scene(tmp_path: Path) -> Iterator[Trouble]:
 
 
 def fill(disk: Disk) -> None:
-    disk.fill()
+    """Refuse even the store's headroom. test_full_volume.py has the disk on which that helps."""
+    disk.write_error = errno.ENOSPC
 
 
 def break_writes(disk: Disk) -> None:
@@ -237,13 +236,9 @@ def test_a_start_says_what_is_wrong(scene: Trouble, fault: Fault, code: int) -> 
     assert scene.sender().send() == 0
     scene.broker.kill()
     fault(scene.disk)
-    if code == 0x97:  # what a start has to write takes the place of what the last one wrote
+    with pytest.raises(AssertionError, match=r"free \d+ bytes|I/O error|Input/output error") as failure:
         scene.start()
-        scene.broker.kill()
-    else:
-        with pytest.raises(AssertionError, match=r"I/O error|Input/output error") as failure:
-            scene.start()
-        assert "Traceback" not in str(failure.value)
+    assert "Traceback" not in str(failure.value)
     scene.disk.free()
     scene.start()
     assert scene.holder() == ["t 1"]
@@ -264,63 +259,14 @@ def test_a_sync_that_hangs_holds_acknowledgements_and_nothing_else(scene: Troubl
     assert [sender.recv(WAIT).name for _ in range(2)] == ["PUBACK", "PUBREC"]
 
 
-# ---- a disk that others fill
-
-ROOM = 1 << 20  # bytes
-
-
-class Mounted:
-    """A file system of its own, with ROOM."""
-
-    def __init__(self, place: Path) -> None:
-        self.place = place
-        command = ["mount", "-t", "tmpfs", "-o", f"size={ROOM}", "tmpfs", str(place)]
-        subprocess.run(command, check=True, capture_output=True)
-
-    def fill(self, disk: Disk, ballast: Path) -> None:
-        """*ballast* takes all the room that is left."""
-        with ballast.open("wb", buffering=0) as file, pytest.raises(OSError, match="No space"):
-            while True:
-                file.write(bytes(4096))
-
-    def close(self) -> None:
-        subprocess.run(["umount", "--lazy", str(self.place)], check=True)
-
-
-class Counted:
-    """A folder of which the shim says that it has ROOM."""
-
-    def __init__(self, place: Path) -> None:
-        pass
-
-    def fill(self, disk: Disk, ballast: Path) -> None:
-        disk.quota = ROOM
-        ballast.write_bytes(bytes(ROOM - disk.used()))
-
-    def close(self) -> None:
-        pass
-
-
-def can_mount() -> bool:
-    try:
-        with tempfile.TemporaryDirectory() as place:
-            Mounted(Path(place)).close()
-    except (OSError, subprocess.CalledProcessError):
-        return False
-    return True
-
-
-@pytest.mark.parametrize("kind", [Counted, Mounted] if can_mount() else [Counted])
-def test_a_file_system_that_others_fill(kind: type[Mounted] | type[Counted], tmp_path: Path) -> None:
-    small = tmp_path / "small"
-    small.mkdir()
-    ballast = small / "ballast"
-    with closing(kind(small)) as room, Disk(small) as disk, closing(Trouble(disk)) as scene:
-        scene.session("holder", "t/#")
-        sender = scene.sender("t/1")
-        room.fill(disk, ballast)
-        sender.until(0x97)
-        ballast.unlink()
-        sender.until(0, within=BACK)
-        scene.crash()
-        assert scene.holder() == sender.taken
+def test_quota_that_the_volume_does_not_show(scene: Trouble) -> None:
+    scene.session("holder", "t")
+    sender = Sender(scene.client("sender"), "t", 50_000)
+    assert sender.send() == 0
+    scene.disk.fill()
+    sender.until(0x97)
+    scene.broker.kill()
+    scene.start()
+    assert scene.holder() == sender.taken
+    scene.disk.free()
+    scene.sender().until(0, within=BACK)

@@ -56,7 +56,7 @@ def test_what_was_reported_is_there(tmp_path: Path, seed: int, fails: bool) -> N
 def test_a_new_store_may_end_at_any_moment(tmp_path: Path, loss: str) -> None:
     """Every moment until it is open, several times each: the next start makes a whole one."""
     recording, rng, found = record(tmp_path, 3), random.Random(3), tmp_path / "found"
-    for folder in recording.folders(sorted([*range(1, 120)] * 2)):
+    for folder in recording.folders(sorted([*range(1, 200)] * 2)):
         files = folder.after_loss(rng) if loss == "power" else folder.now()
         files.pop(INDEX, None)
         lay(found, files)

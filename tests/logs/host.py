@@ -6,7 +6,9 @@ import shutil
 import tempfile
 import time
 from pathlib import Path
+from unittest import mock
 
+from broker.errors import StoreError
 from broker.logs import LogPolicy, Logs, Reader
 from broker.packet.message import Message
 from broker.store.base import parse_fsync_policy
@@ -72,7 +74,9 @@ class Host:
                     found |= {record.offset: record.message.payload for record in await reader.read(100)}
         return found
 
-    async def limit_disk(self, pages):
-        """Make SQLite report a full disk beyond *pages*, or beyond the current size if that is larger."""
-        statement = f"PRAGMA max_page_count = {pages}"
-        await self.journal.query(lambda store: store._connection.execute(statement).fetchall())
+    def fill_disk(self):
+        """Make every commit fail for lack of space, until `free_disk`."""
+        self.store.write = mock.Mock(side_effect=StoreError("no room", full=True))
+
+    def free_disk(self):
+        del self.store.write

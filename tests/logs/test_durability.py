@@ -33,7 +33,7 @@ async def test_full_disk_refuses_appends_and_loses_nothing(file):
     async with Host(file) as host:
         await host.append(b"before").wait()
         await host.restart()
-        await host.limit_disk(1)
+        host.fill_disk()
         large = host.append(bytes(200_000), ["q", "new"])
         await asyncio.sleep(0)
         following = host.append(b"in the next batch")
@@ -46,7 +46,7 @@ async def test_full_disk_refuses_appends_and_loses_nothing(file):
             host.append()
         assert await host.payloads() == {1: b"before"}
 
-        await host.limit_disk(100_000)
+        host.free_disk()
         await until(lambda: host.journal.failure is None)
         for refused in (large, following):
             with pytest.raises(StoreUnavailable):

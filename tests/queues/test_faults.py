@@ -9,7 +9,7 @@ import pytest
 from tests.conformance import wire
 from tests.faults.scene import Scene, text
 from tests.faults.shim import Disk
-from tests.faults.test_full_disk import Trouble
+from tests.faults.test_full_disk import Trouble, fill
 from tests.queues.helpers import offsets, pairs
 
 
@@ -84,7 +84,7 @@ def test_full_disk_refuses_appends_and_keeps_messages_and_cursors(tmp_path):
         worker.auto_ack = False
         worker.subscribe("$queue/q", qos=1)
         sent = [worker.expect("PUBLISH") for _ in range(5)]
-        disk.fill()
+        fill(disk)
         sender.until(0x97)
         assert sender.send(qos=2) == 0x97
         for index in (5, 2, 4):

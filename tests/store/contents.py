@@ -192,9 +192,10 @@ def change(path: Path, *statements: str) -> None:
 
 
 def snapshot(path: Path) -> dict[str, bytes]:
-    """The files of a store, but for its lock."""
+    """The files of a store, but for its lock and its reserve."""
     files = {file.name: file.read_bytes() for file in path.parent.glob("broker.db*")}
     files.pop("broker.db-lock", None)
+    files.pop("broker.db-reserve", None)
     return files
 
 
@@ -241,3 +242,4 @@ if __name__ == "__main__":
         raise SystemExit(f"{target} is there already: it stays as the version wrote it that made the format")
     write_fixed(target)
     Path(f"{target}-lock").unlink()
+    Path(f"{target}-reserve").unlink()

@@ -129,6 +129,7 @@ def test_a_closed_store_is_not_touched(fixed: Path, name: str) -> None:
 def test_in_a_folder_that_may_not_be_written(fixed: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a disk that is mounted to be read: a database without a WAL needs nothing beside it."""
     os.unlink(f"{fixed}-lock")
+    os.unlink(f"{fixed}-reserve")
     monkeypatch.setattr(os, "access", lambda path, mode: False)
     COMMANDS[name](fixed)
     assert os.listdir(fixed.parent) == ["broker.db"]

@@ -313,7 +313,7 @@ def test_without_page_1_nothing_is_lost(large: tuple[Path, Found], tmp_path: Pat
 
 
 def test_without_the_clock_it_begins_anew(fixed: Path, new: Path) -> None:
-    spoil(fixed, 2, random.Random(1))
+    spoil(fixed, 3, random.Random(1))
     done = salvage(str(fixed), str(new))
     assert [line for line in done.lost if "clock" in line] == done.lost != []
     store = SqliteStore(str(new))

@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from broker import system
 from broker.errors import StoreError
 from broker.store import repair, sqlite, statements
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table
@@ -39,10 +40,14 @@ def test_the_first_opening_makes_the_file(path: Path) -> None:
     assert repair.verify(str(path)).problems == []
 
 
-def test_a_clean_stop_leaves_one_file_and_its_lock(path: Path) -> None:
+def test_a_clean_stop_leaves_the_file_its_lock_and_its_reserve(path: Path) -> None:
     with opened(path) as store:
         put(store)
-    assert {file.name for file in path.parent.iterdir()} == {"broker.db", "broker.db-lock"}
+    assert {file.name for file in path.parent.iterdir()} == {
+        "broker.db",
+        "broker.db-lock",
+        "broker.db-reserve",
+    }
 
 
 def test_the_clock_is_given_as_it_was_noted_last(path: Path) -> None:
@@ -470,16 +475,17 @@ def test_what_the_wal_grows_by_is_about_right(path: Path, monkeypatch: pytest.Mo
 # ---- when it cannot be written
 
 
+@pytest.fixture
+def full_volume(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(system, "volume_space", lambda folder: (8 << 20, 0))
+
+
+@pytest.mark.usefixtures("full_volume")
 def test_full_is_told_from_other_errors(path: Path) -> None:
     with opened(path) as store:
-        store._connection.execute("PRAGMA max_page_count = 12")
         with pytest.raises(StoreError, match="full") as caught:
-            put(store, 1, message("x" * 100_000))
+            put(store, 1, message("x" * 5_000_000))
         assert caught.value.full
-        with pytest.raises(StoreError) as caught:
-            put(store, 2)
-        assert caught.value.full, "something large is tried first"
-        store._connection.execute("PRAGMA max_page_count = 1000")
         put(store, 3)
         assert [number for number, _ in store.read(Table.MESSAGE)] == [3]
         assert "probe" not in sqlite.read_meta(store._connection)
@@ -487,11 +493,10 @@ def test_full_is_told_from_other_errors(path: Path) -> None:
         assert db.execute("SELECT count(*) FROM meta WHERE key = 'probe'").fetchone() == (0,)
 
 
+@pytest.mark.usefixtures("full_volume")
 def test_a_stop_while_it_cannot_be_written_is_no_clean_one(path: Path) -> None:
-    with opened(path) as store:
-        store._connection.execute("PRAGMA max_page_count = 12")
-        with pytest.raises(StoreError):
-            put(store, 1, message("x" * 100_000))
+    with opened(path) as store, pytest.raises(StoreError):
+        put(store, 1, message("x" * 5_000_000))
     with closing(sqlite3.connect(path)) as db:
         assert sqlite.read_meta(db)["clean"] == 0
 

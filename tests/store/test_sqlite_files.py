@@ -36,7 +36,7 @@ def test_the_files_are_for_their_owner_alone(path: Path) -> None:
             modes["again"] = stat.S_IMODE(path.stat().st_mode)
     finally:
         os.umask(before)
-    names = ("", "-wal", "-shm", "-lock")
+    names = ("", "-wal", "-shm", "-lock", "-reserve")
     assert modes == {**{f"broker.db{name}": 0o600 for name in names}, "again": 0o600}
 
 
@@ -144,7 +144,7 @@ def test_what_is_removed_is_there_again_before_the_commit_is_reported(
         put(store, 4)
         assert numbers(killed(path, tmp_path / "killed later")) == [1, 2, 3, 4]
     assert numbers(path) == [1, 2, 3, 4]
-    assert {file.name for file in path.parent.glob("broker.db*")} == {"broker.db", "broker.db-lock"}
+    assert {file.name for file in path.parent.glob("broker.db?*")} == {"broker.db-lock", "broker.db-reserve"}
 
 
 def test_it_is_removed_again_and_again(path: Path, tmp_path: Path) -> None:

@@ -17,6 +17,9 @@ FILE_MAGIC = b"SQLite format 3\0"
 PAYLOAD_FRACTIONS = b"\x40\x20\x20"  # bytes 21 to 23 of every file header
 DEFAULT_PAGE_BYTES = 4096
 PAGE_NUMBER = struct.Struct(">I")
+LOCK_BYTE_OFFSET = 1 << 30  # SQLite never uses the page at this offset
+POINTER_MAP_ENTRY_BYTES = 5
+INDEX_LEAF_TYPE = b"\x0a"
 
 WAL_HEADER_BYTES = 32
 WAL_BYTE_ORDERS = {b"\x37\x7f\x06\x82": "<", b"\x37\x7f\x06\x83": ">"}  # of checksums, by magic number
@@ -46,6 +49,8 @@ class PageFile:
             self.usable_size -= self.header[20]
             if not self._wal_offsets:
                 self.missing = max(0, PAGE_NUMBER.unpack_from(self.header, 28)[0] - self.count)
+        self.lock_page = LOCK_BYTE_OFFSET // self.size + 1
+        self.has_pointer_maps = self._detect_pointer_maps()
 
     def close(self) -> None:
         self._file.close()
@@ -78,6 +83,25 @@ class PageFile:
             if leaves <= self.usable_size // 4 - 2:
                 free.update(struct.unpack_from(f">{leaves}I", page, 8))
         return free
+
+    def is_pointer_map(self, number: int) -> bool:
+        """Return True for a page that lists the parents of the following ones, for incremental vacuum."""
+        if not self.has_pointer_maps or number < 2:
+            return False
+        place = number - (number - 2) % (self.usable_size // POINTER_MAP_ENTRY_BYTES + 1)
+        return number == (place + 1 if place == self.lock_page else place)
+
+    def _detect_pointer_maps(self) -> bool:
+        """Without the header, look at `meta`. Its page is the second, or follows the first pointer map."""
+        if self.header:
+            return any(self.header[52:56])
+        for number in (2, 3):
+            with contextlib.suppress(BadPage):
+                if self.page(number).startswith(INDEX_LEAF_TYPE):
+                    return number == 3
+        with contextlib.suppress(BadPage):
+            return self.page(2).startswith(b"\x01\0\0\0\0")  # the entry of a root page
+        return False
 
     def _read_header(self) -> bytes:
         with contextlib.suppress(BadPage):

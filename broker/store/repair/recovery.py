@@ -36,10 +36,10 @@ from broker.store.schema import (
     create_statements,
     tables_of,
 )
+from broker.store.vacuum import enable_shrinking
 from broker.store.validation import find_row_problem, has_column_types, is_valid_time
 
 SCHEMA_COLUMNS = 5  # of SQLite's schema table: type, name, table name, root page and SQL
-LOCK_BYTE_OFFSET = 1 << 30  # SQLite never uses the page at this offset
 
 
 @dataclass
@@ -118,6 +118,7 @@ class Salvager:
 
     def run(self) -> SalvageResult:
         db = self._target
+        enable_shrinking(db)
         db.execute("PRAGMA journal_mode = OFF")  # an unfinished file is deleted anyway
         db.execute("PRAGMA synchronous = OFF")
         db.execute("BEGIN")
@@ -158,7 +159,7 @@ class Salvager:
             self._result.notes.append("page 1 is damaged: assuming the default table locations")
         return {
             name: listed[name] if isinstance(listed.get(name), int) else default
-            for default, name in enumerate(names, 2)
+            for default, name in enumerate(names, 3 if self._pages.has_pointer_maps else 2)
             if name in expected or name in listed
         }
 
@@ -200,7 +201,7 @@ class Salvager:
         free = self._pages.free_pages()
         unexplained = set()
         for number in range(1, self._pages.count + 1):
-            if number in self._used_pages or number in free:
+            if number in self._used_pages or number in free or self._pages.is_pointer_map(number):
                 continue
             try:
                 kind = self._pages.page(number)[header_offset(number)]
@@ -212,7 +213,7 @@ class Salvager:
             if kind != TABLE_LEAF or not self._recover_leaf(number):
                 unexplained.add(number)
         unexplained -= self._used_pages | {gap.page for tree in self._trees.values() for gap in tree.gaps}
-        unexplained.discard(LOCK_BYTE_OFFSET // self._pages.size + 1)
+        unexplained.discard(self._pages.lock_page)
         return len(unexplained)
 
     def _recover_leaf(self, number: int) -> bool:

@@ -1,0 +1,159 @@
+"""Keeps enough disk space for the store to delete, checkpoint and start on a full volume.
+
+SQLite needs space even to delete. Each commit is appended to the WAL, and the WAL is reused only after a
+checkpoint has copied it into the database, which may have to grow for that. Three rules keep this going:
+
+1. The headroom is allocated in advance, as a `Reserve`. It grows with the store.
+2. The database may grow only as far as its next checkpoint is sure to fit. SQLite enforces that limit.
+3. On a full volume, half of the headroom goes to the WAL. New payloads may use a quarter. The last quarter
+   is for what the broker cannot refuse, such as the state of a session that drains.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import sqlite3
+from collections.abc import Iterator
+
+from broker import system
+from broker.store.budget import MAX_LIVE_DISK_BYTES, DiskSpace
+from broker.store.database import count_pages
+from broker.store.files import size_of
+from broker.store.reserve import Reserve
+
+log = logging.getLogger("broker.store")
+
+MIN_HEADROOM_BYTES = 512 << 10  # also enough to create or upgrade a store
+MAX_HEADROOM_BYTES = 64 << 20
+
+
+def largest_headroom(volume_bytes: int) -> int:
+    """Return the headroom of a large store on a volume of this size. The WAL usually needs half as much."""
+    return min(volume_bytes // 8, MAX_HEADROOM_BYTES)
+
+
+def protected_bytes(volume_bytes: int) -> int:
+    """Return the free space that other files must leave for the store and its live traffic."""
+    return largest_headroom(volume_bytes) * 3 // 2 + min(volume_bytes // 8, MAX_LIVE_DISK_BYTES)
+
+
+class Headroom:
+    """Measures one store's volume, keeps *disk* up to date, and limits the growth of the database."""
+
+    def __init__(self, path: str, disk: DiskSpace) -> None:
+        self._path = path
+        self._disk = disk
+        self.reserve = Reserve(path)
+        self.size = MIN_HEADROOM_BYTES
+        self.wal_limit_bytes = MAX_HEADROOM_BYTES // 2  # a WAL that grew larger is cut back to this
+        self.free_page_bytes = 0
+        self.room_bytes = 0  # how much more the database may hold, as last measured
+        self.growth_bytes = 0  # by which the next checkpoint extends the database file
+        self._unmeasured_bytes = 0
+        self._may_use_last_quarter = False
+
+    # ---- measuring
+
+    def measure(self, db: sqlite3.Connection, incoming_bytes: int = 0) -> None:
+        """Refill the reserve, update the figures and set the limits of *db*. Raise OSError or sqlite3.Error.
+
+        *incoming_bytes* are about to be written.
+        """
+        pages = count_pages(db)
+        file_bytes = size_of(self._path)
+        wal_bytes = size_of(self._path + "-wal")
+        volume_bytes, free = system.volume_space(os.path.dirname(self._path))
+        largest = largest_headroom(volume_bytes)
+        self.size = _headroom_for(pages.total_bytes, largest)
+        self.wal_limit_bytes = largest // 2
+        self.growth_bytes = max(0, pages.total_bytes - file_bytes)
+        self._unmeasured_bytes = 0
+
+        held_before = self.reserve.size
+        is_complete = self.reserve.resize(_headroom_for(pages.total_bytes + incoming_bytes, largest))
+        held = self.reserve.size
+        # A failed allocation also reveals a quota, which the volume's figures may not show.
+        free = max(0, free + held_before - held) if is_complete else 0
+        spare = free + held + wal_bytes - self.growth_bytes
+
+        kept = self.size // 2 if self._may_use_last_quarter else self.size * 3 // 4
+        # New pages take space twice, in the WAL and in the database, and the WAL also holds changed pages.
+        sure_to_fit = held - self.growth_bytes + free // 3
+        growth = max(0, min(spare - kept, sure_to_fit))
+        self.free_page_bytes = pages.free_bytes
+        self.room_bytes = pages.free_bytes + growth
+        most_pages = min(pages.total + growth // pages.size, (1 << 31) - 1)
+        db.executescript(
+            f"PRAGMA max_page_count = {most_pages}; PRAGMA journal_size_limit = {self.wal_limit_bytes}"
+        )
+
+        disk = self._disk
+        disk.file_bytes = file_bytes + wal_bytes + held
+        disk.used_bytes = pages.used_bytes
+        disk.free_bytes = max(0, spare + pages.free_bytes - largest - self.wal_limit_bytes)
+        self._report_change()
+
+    def expect(self, db: sqlite3.Connection, size: int) -> None:
+        """Prepare for a commit of about *size* bytes. Measure only if the reserve might not cover it."""
+        self._unmeasured_bytes += size
+        if self._unmeasured_bytes > self.size // 8:
+            self.measure(db, size)
+
+    def count_stored(self, size: int) -> None:
+        """Add a commit of about *size* bytes to the figures, until they are measured again."""
+        self._disk.used_bytes += size
+        self._disk.free_bytes = max(0, self._disk.free_bytes - size)
+
+    def _report_change(self) -> None:
+        disk = self._disk
+        if not disk.is_full and not disk.free_bytes:
+            disk.is_full = True
+            log.warning(
+                "%s: the volume is full, except for the store's headroom; clients can still receive and "
+                "operators can delete, but new data may be refused until space is freed",
+                self._path,
+            )
+        elif disk.is_full and disk.free_bytes > self.size // 4:
+            disk.is_full = False
+            log.warning("%s: the volume has room again (%d bytes)", self._path, disk.free_bytes)
+
+    # ---- a full volume
+
+    def checkpoint(self, db: sqlite3.Connection) -> None:
+        """Copy the WAL into the database. If not even the reserve is enough, leave it for later."""
+        try:
+            self.reserve.spend_on(lambda: db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone())
+        except sqlite3.Error as error:
+            if not self.reserve.is_lack_of_space(error):
+                raise
+
+    def make_room(self, db: sqlite3.Connection) -> None:
+        """Empty the WAL and give it its half of the headroom. SQLite ignores the zeros at its end."""
+        self.checkpoint(db)
+        self.reserve.transfer(self._path + "-wal", self.size // 2)
+        self.measure(db)
+
+    @contextlib.contextmanager
+    def in_use(self, db: sqlite3.Connection, last_quarter: bool) -> Iterator[None]:
+        """Prepare *db* for commits that did not fit at first."""
+        self._may_use_last_quarter = last_quarter
+        db.execute("PRAGMA temp_store = MEMORY")  # the folder for temporary files may be on the same volume
+        try:
+            yield
+        finally:
+            self._may_use_last_quarter = False
+            db.execute("PRAGMA temp_store = DEFAULT")
+            self.measure(db)
+
+    def missing_bytes(self) -> int:
+        """Return how much must be freed for a store without any headroom to work again."""
+        _, free = system.volume_space(os.path.dirname(self._path))
+        needed = size_of(self._path + "-wal") + MIN_HEADROOM_BYTES  # a checkpoint adds at most the WAL
+        return needed - free if free < needed else needed  # otherwise a quota is the limit
+
+
+def _headroom_for(database_bytes: int, largest: int) -> int:
+    """Return the size of the database, rounded up to a power of two so that the reserve seldom changes."""
+    return min(largest, max(MIN_HEADROOM_BYTES, 1 << database_bytes.bit_length()))
