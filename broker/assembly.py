@@ -143,6 +143,9 @@ def build_core(
     access = Access(config, hooks, stats, clock, clients, wall)
     tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, came_before=Seen().add)
     journal = make_journal(config, clock)
+    for hook in all_hooks:
+        if isinstance(hook, MessageLog) and journal.store is not None:
+            hook.give_way_to(journal.store.path)
     shortage = Shortage(budget, journal.disk if journal.has_store else None)
     retained = MemoryRetainedStore(
         capacity.maximum_retained_messages,

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from errno import EDQUOT, ENOSPC
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,13 +23,15 @@ from broker.hook.base import BrokerApi, ClientInfo, Hold, HookBase, Origin, Sess
 from broker.hook.log.line import NOBODY, MessageRecord, Publisher, format_event, format_message
 from broker.hook.log.names import KINDS
 from broker.hook.log.recorder import Recorder, RecorderTerms
-from broker.hook.log.recover import Recovered, lock, prepare, recover, take_epoch
+from broker.hook.log.recover import Recovered, lock, next_epoch, prepare, record_epoch, recover
 from broker.hook.log.retention import Retention, sweep
+from broker.hook.log.room import check_room
 from broker.hook.log.runs import Runs
 from broker.hook.log.segment import Disk
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
+from broker.system import is_out_of_space
 from broker.threads import acquire_in_thread, wait_despite_cancellation
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
@@ -111,12 +113,16 @@ class MessageLog(HookBase):
         # Nothing has to be known of a message before its line is made: the fast lane may stay open.
         plain = self._everything and redact is None and path.overflow == "drop"
         self._runs = plain and path.deliveries in ("none", "dropped")
+        self._store_path: str | None = None
+        self._opening = threading.Lock()  # both writer threads may try to open the folder
         self._begin()
 
     def _begin(self) -> None:
         self.epoch = 0  # 0: not open yet
         self.failure: OSError | None = None  # why messages cannot be written
         self._lock: int | None = None
+        self._is_running = False
+        self._is_open = False  # the folder is recovered and the epoch is recorded
         self._connections = 0  # that there were in this epoch
         self._live: dict[str, Connection] = {}  # by ClientID
         self._last: tuple[ClientInfo | None, Publisher] = (None, NOBODY)  # who published last
@@ -137,11 +143,15 @@ class MessageLog(HookBase):
 
     # ---- life
 
+    def give_way_to(self, store_path: str) -> None:
+        """Leave room for this store if it is on the same volume. The broker calls this before `init`."""
+        self._store_path = store_path
+
     async def init(self, broker: BrokerApi) -> None:
         """Recover the segments left by a crash and begin a new epoch. Raise ConfigError on failure."""
         self._begin()
         try:
-            recovered, self.epoch = await acquire_in_thread(self._open, self._unlock)
+            recovered = await acquire_in_thread(self._open_if_possible, self._unlock)
         except OSError as error:
             where = error.filename or self._root
             raise ConfigError(f"message_log.path: {where}: {error.strerror or error}") from error
@@ -150,24 +160,48 @@ class MessageLog(HookBase):
         self._events = Recorder(self._terms(loop, "events", format_event))
         for recorder in (self._messages, self._events):
             recorder.start()
+        self._is_running = True
+        self._note_recovered(recovered)
+        self._note("log", NOBODY, (("st", "opened"),))
+
+    def _note_recovered(self, recovered: list[Recovered]) -> None:
         for each in recovered:
             text = f"{each.kind} {each.name.name}: {each.records} records, {each.torn} bytes torn"
             self._note("log", NOBODY, (("st", "recovered"), ("why", text)))
-        self._note("log", NOBODY, (("st", "opened"),))
 
-    def _open(self) -> tuple[list[Recovered], int]:
-        """What was left, and the new epoch. In a thread of its own: all of this may wait for the disk."""
-        node, now = self.settings.node, self._wall()
-        self._lock = lock(self._root, node)
+    def _open_if_possible(self) -> list[Recovered]:
+        """Choose the epoch and open the folder. On a full volume, leave the opening to `_prepare_write`."""
         try:
-            prepare(self._root, node)
-            recovered = recover(self._root, node, self.settings.compress)
-            epoch = take_epoch(self._root, node, now)
-            self._sweep()
-        except BaseException:
-            self._unlock()
-            raise
-        return recovered, epoch
+            return self._open()
+        except BaseException as error:
+            if not (isinstance(error, OSError) and is_out_of_space(error)):
+                self._unlock()
+                raise
+        self.epoch = self.epoch or next_epoch(self._root, self.settings.node, self._wall())
+        return []
+
+    def _open(self) -> list[Recovered]:
+        """Return the segments that a crash left. This waits for the disk, and may be repeated if it fails."""
+        node = self.settings.node
+        if self._lock is None:
+            self._lock = lock(self._root, node)
+        self.epoch = self.epoch or next_epoch(self._root, node, self._wall())
+        prepare(self._root, node)
+        record_epoch(self._root, node, self.epoch)
+        recovered = recover(self._root, node, self.settings.compress)
+        self._sweep()
+        self._is_open = True
+        return recovered
+
+    def _prepare_write(self, loop: asyncio.AbstractEventLoop, size: int, is_failing: bool) -> None:
+        """Raise OSError unless the folder is open and may take *size* bytes. Runs in a writer thread."""
+        with self._opening:
+            if is_failing and self._lock is not None:
+                self._sweep_sometimes()  # no segment closes now, and retention may be what makes room
+            if not self._is_open:
+                _post(loop, self._note_recovered, self._open())
+        if self._store_path is not None:
+            check_room(self._root, self._store_path, size, is_failing)
 
     def _terms(
         self, loop: asyncio.AbstractEventLoop, kind: str, form: Callable[[int, tuple[Any, ...]], bytes]
@@ -189,6 +223,7 @@ class MessageLog(HookBase):
             maximum_records=settings.maximum_records,
             maximum_bytes=settings.maximum_bytes,
             disk=self._disk,
+            prepare=partial(self._prepare_write, loop),
             synced=partial(post, self._synced) if kind == "messages" and self._ack else lambda offset: None,
             room=partial(post, self._has_room),
             state=partial(post, self._state, kind),
@@ -200,8 +235,9 @@ class MessageLog(HookBase):
 
         If a writer thread is stuck and may still write, the lock is kept until the process ends.
         """
-        if self._lock is None:
+        if not self._is_running:
             return
+        self._is_running = False
         for recorder in (self._messages, self._events):
             recorder.stop(self._now())
         joining = asyncio.get_running_loop().run_in_executor(None, self._join_recorders)
@@ -262,6 +298,7 @@ class MessageLog(HookBase):
         offset = recorder.put(record)
         message.mark = (offset, at)
         if must:
+            recorder.promised = offset + 1
             hold = self._hold(offset + 1)
             return hold if reading is None else Hold(hold.acknowledgement, reading)
         return None if reading is None else Hold(reading=reading)
@@ -321,6 +358,8 @@ class MessageLog(HookBase):
         """Return a future that completes when all queued messages are synced, or fails with the disk."""
         if not self._ack or not self.epoch or (recorder := self._messages).synced >= recorder.next:
             return None
+        if self.failure is not None and recorder.synced >= recorder.promised:
+            return None  # only QoS 0 messages wait, and they must not stop the store
         hold = self._hold(recorder.next)
         if self.failure is not None:
             self._fail_groups(self._refusal())
@@ -342,7 +381,7 @@ class MessageLog(HookBase):
     def _refusal(self) -> MqttError:
         """What a message is refused with that must be on the disk before it is acknowledged."""
         failure = self.failure
-        if failure is None or failure.errno in (ENOSPC, EDQUOT):
+        if failure is None or is_out_of_space(failure):
             return QuotaExceeded("the message log takes no more", reason_string="the message log is full")
         text = "the message log cannot be written"
         return ImplementationSpecificError(f"{text}: {failure}", reason_string=text)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from broker.hook.log.line import format_gap
 from broker.hook.log.names import HOUR, OpenSegment
+from broker.hook.log.room import NoRoom
 from broker.hook.log.segment import Disk, Segment
 
 log = logging.getLogger("broker.log")
@@ -22,6 +23,8 @@ BATCH_BYTES = 1 << 20  # and about so many bytes of them
 TURN = 256  # records that are formatted before the event loop may have the interpreter
 LINGER = 0.02  # seconds that records collect, unless an acknowledgement waits
 RETRY = 1.0  # seconds between two tries while the disk takes nothing
+DROP_WARNING_SECONDS = 60.0  # between two warnings
+UNCHECKED_BYTES = 64 << 10  # may be written between two checks of the free space
 UNSYNCED = 16 << 20  # bytes kept until they are synced; then it is time
 
 Record = tuple[Any, ...]
@@ -37,7 +40,7 @@ class Group(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class RecorderTerms:
-    """What a Recorder needs of the world. The last five are called in its thread."""
+    """What a Recorder needs of the world. The last six are called in its thread."""
 
     root: Path
     kind: str
@@ -54,6 +57,8 @@ class RecorderTerms:
     maximum_bytes: int = 64 << 20
     disk: type[Disk] = Disk
     clock: Callable[[], float] = time.monotonic
+    # Raises OSError unless so many bytes may be written. The flag says that writing has been failing.
+    prepare: Callable[[int, bool], None] = lambda size, is_failing: None
     synced: Callable[[int], None] = lambda offset: None  # every record before this one is on the disk
     room: Callable[[], None] = lambda: None  # the queue was `crowded`, and is half empty
     state: Callable[[OSError | None], None] = lambda error: None  # nothing can be written; None: it can
@@ -76,7 +81,9 @@ class Recorder:
         self.lost = 0  # records dropped since the last one that got in
         self.dropped = 0  # records dropped, ever
         self.wanted = 0  # somebody waits until every record before this offset is on the disk
+        self.promised = 0  # stored state may depend on the records before this offset
         self.crowded = False  # somebody waits for room; the thread takes it back
+        self._next_drop_warning_at = float("-inf")
         self._put_bytes = 0
         self._records_left = self._bytes_left = 0  # at least so much room is there
         # the thread's
@@ -88,6 +95,7 @@ class Recorder:
         self.sync_seconds = 0.0  # of the last sync
         self.sync_failures = 0
         self.failure: OSError | None = None
+        self._unchecked_bytes = UNCHECKED_BYTES
         self._taken_bytes = 0
         self._segment: Segment | None = None
         self._opened_at = self._synced_at = terms.clock()
@@ -146,6 +154,9 @@ class Recorder:
 
     def drop(self, count: int = 1) -> None:
         """*count* records were not taken: the next one that is will be preceded by a gap marker."""
+        if not self.lost and (now := self.terms.clock()) >= self._next_drop_warning_at:
+            self._next_drop_warning_at = now + DROP_WARNING_SECONDS
+            log.warning("%s: records are dropped, because its queue is full", self._name)
         self.lost += count
         self.dropped += count
 
@@ -212,6 +223,8 @@ class Recorder:
             self._write()
         else:
             self._rest()
+            if isinstance(self.failure, NoRoom):
+                self._works()
         self._keep_deadlines()
 
     def _rest(self) -> None:
@@ -279,9 +292,14 @@ class Recorder:
                 self._close()
                 continue
             try:
+                self._prepare(len(group.data))
                 if segment is None:
                     segment = self._open(group.at)
                 segment.append(group.data, group.records)
+            except NoRoom as error:
+                self._close()  # so that consumers can read it and retention can delete it
+                self._failed(error)
+                continue
             except OSError as error:
                 self._failed(error)
                 continue
@@ -294,6 +312,23 @@ class Recorder:
             else:
                 self._works()
 
+    def _prepare(self, size: int) -> None:
+        """Raise OSError unless *size* bytes may be written.
+
+        Promised records may use protected space, because the store cannot commit its deletions without them.
+        """
+        self._unchecked_bytes += size
+        if self._unchecked_bytes < UNCHECKED_BYTES and self.failure is None:
+            return
+        try:
+            self.terms.prepare(size, self.failure is not None)
+        except NoRoom as error:
+            if self.written >= self.promised:
+                raise
+            self._report_failure(error)
+        else:
+            self._unchecked_bytes = 0
+
     def _open(self, at: int) -> Segment:
         terms = self.terms
         name = OpenSegment(terms.node, terms.epoch, self.written)
@@ -305,8 +340,10 @@ class Recorder:
         """Seconds until something is due; None: nothing will be."""
         segment, now = self._segment, self.terms.clock()
         if segment is None:
-            return None
+            return None if self.failure is None else RETRY
         due = self._opened_at + self.terms.segment_seconds
+        if self.failure is not None:
+            due = min(due, now + RETRY)
         if self.terms.fsync != "none" and segment.synced < segment.size:
             due = min(due, self._synced_at + self.terms.fsync_interval)
         return max(0.0, due - now)
@@ -402,18 +439,30 @@ class Recorder:
 
     def _failed(self, error: OSError) -> None:
         """Say so once, and wait a moment before the next try. Raises _Stopped when there is none."""
-        if self.failure is None:
-            log.error("%s: cannot be written: %s; tried again each second", self._name, error)
-            self.failure = error
-            self.terms.state(error)
+        self._report_failure(error)
         if self._stopping:
             raise _Stopped
         self._woken.clear()
         self._woken.wait(RETRY)
 
+    def _report_failure(self, error: OSError) -> None:
+        if self.failure is None:
+            log.error("%s: cannot be written: %s; tried again each second", self._name, error)
+            self.failure = error
+            self.terms.state(error)
+
     def _works(self) -> None:
-        if self.failure is not None:
-            log.warning("%s: is written again", self._name)
+        """End a failure, unless there is no room for the next write."""
+        if self.failure is None:
+            return
+        try:
+            self.terms.prepare(len(self._groups[0].data) if self._groups else 0, True)
+        except NoRoom as error:
+            self.failure = error
+        else:
+            log.warning(
+                "%s: is written again; %d records were dropped since the start", self._name, self.dropped
+            )
             self.failure = None
             self.terms.state(None)
 

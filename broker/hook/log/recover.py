@@ -21,7 +21,7 @@ from broker.hook.log.names import (
     open_folder,
 )
 from broker.hook.log.segment import GZIP, PART, READ, leftovers, make_folder, publish
-from broker.system import open_file, sync_file, sync_folder, try_lock
+from broker.system import is_out_of_space, open_file, sync_file, sync_folder, try_lock
 
 log = logging.getLogger("broker.log")
 
@@ -51,7 +51,14 @@ def lock(root: Path, node: str) -> int:
 
 
 def take_epoch(root: Path, node: str, now: float) -> int:
-    """The epoch that begins now, on the disk: higher than the last one, and than the seconds in *now*'s past.
+    """Choose the next epoch and store it. May raise OSError."""
+    epoch = next_epoch(root, node, now)
+    record_epoch(root, node, epoch)
+    return epoch
+
+
+def next_epoch(root: Path, node: str, now: float) -> int:
+    """Return the epoch that begins now: higher than the last one, and at least the Unix time *now*.
 
     The clock in it keeps it above those of a folder that was wiped. May raise OSError.
     """
@@ -64,7 +71,12 @@ def take_epoch(root: Path, node: str, now: float) -> int:
         last = 0
         log.error("%s holds no number: the clock gives the epoch", path)
     seen = (name.epoch for kind in KINDS for _, name in leftovers(open_folder(root, kind), node))
-    epoch = max(last + 1, max(seen, default=0) + 1, int(now))
+    return max(last + 1, max(seen, default=0) + 1, int(now))
+
+
+def record_epoch(root: Path, node: str, epoch: int) -> None:
+    """Store *epoch*, which must happen before its first segment is written. May raise OSError."""
+    path = root / VERSION / f"epoch.{node}"
     part = path.with_name(path.name + ".part")
     with open(part, "wb", opener=_private) as file:
         file.write(b"%d\n" % epoch)
@@ -72,7 +84,6 @@ def take_epoch(root: Path, node: str, now: float) -> int:
         sync_file(file.fileno())
     os.replace(part, path)
     sync_folder(path.parent)
-    return epoch
 
 
 class Recovered(NamedTuple):
@@ -144,9 +155,7 @@ def _recover(root: Path, kind: str, path: Path, name: OpenSegment, gz: bool) -> 
     if (folder / compressed.name).exists() or (folder / closed.name).exists():
         path.unlink()  # its writer was ended between the rename and this
         sync_folder(path.parent)
-    elif gz:
-        part = path.with_name(path.name + PART)
-        compress_file(path, part)
+    elif gz and _try_compress(path, part := path.with_name(path.name + PART)):
         publish(root, kind, part, compressed, prefix.at, opened=path)
     else:
         publish(root, kind, path, closed, prefix.at)
@@ -166,6 +175,18 @@ def _keep_torn(root: Path, kind: str, path: Path, start: int) -> None:
         sync_file(copy.fileno())
     sync_folder(folder)
     log.warning("%s: the end was torn: %d bytes are in %s now", path, kept.stat().st_size, kept)
+
+
+def _try_compress(source: Path, target: Path) -> bool:
+    """Return False if the volume has no room for *target*. The plain file serves as well."""
+    try:
+        compress_file(source, target)
+    except OSError as error:
+        if not is_out_of_space(error):
+            raise
+        target.unlink(missing_ok=True)
+        return False
+    return True
 
 
 def compress_file(source: Path, target: Path) -> None:
