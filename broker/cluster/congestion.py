@@ -19,7 +19,7 @@ from broker.cluster.commands import Commands
 from broker.cluster.lease import Lease
 from broker.core.state import Core
 from broker.packet.message import Message
-from broker.session.flow_control import Backlog, FlowControl
+from broker.session.flow_control import Backlog
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 
@@ -36,7 +36,9 @@ class ReportedBacklog:
     """A congested subscriber on any node. Implements Backlog."""
 
     client_id: str
-    flow: FlowControl
+    limit_bytes: int
+    setting: str
+    least_cost: int = 0
     filters: set[str] = field(default_factory=set)
     expires_at: float = 0.0
     drained_bytes: int = 0
@@ -45,9 +47,8 @@ class ReportedBacklog:
     connected: bool = True
     waits_for_broker: bool = False
 
-    @property
-    def limit_bytes(self) -> int:
-        return self.flow.limit_bytes
+    def describe_full_limit(self) -> str:
+        return self.setting
 
 
 class Congestion:
@@ -62,6 +63,7 @@ class Congestion:
         self._is_reporting = False
         self._delay_until = 0.0
         commands.listeners["congested"] = self._on_report
+        commands.listeners["queue_limit"] = self._on_limit
         commands.listeners["lagging"] = self._on_lag
 
     def reset(self) -> None:
@@ -90,6 +92,7 @@ class Congestion:
 
     async def _report_while_congested(self) -> None:
         while self._local or self.reported:
+            self._count_nodes()
             for subscriber in tuple(self._local):
                 self._report(subscriber)
             for key, backlog in tuple(self.reported.items()):
@@ -98,24 +101,38 @@ class Congestion:
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
         self._is_reporting = False
 
+    def _count_nodes(self) -> None:
+        cluster = self._core.cluster
+        assert cluster is not None
+        self._flow.node_count = max(1, sum(node["state"] == "live" for node in cluster.describe_nodes()))
+
     def _report(self, subscriber: Backlog) -> None:
         flow = self._flow
         filters = list(self._local[subscriber])
         if sum(map(len, filters)) > MAX_REPORTED_FILTER_CHARACTERS:
             filters = ["#"]
-        excess = drained = 0
+        excess = drained = least_cost = 0
         if subscriber in flow.congested and flow.is_consuming(subscriber):
-            excess = subscriber.backlog_bytes - flow.limit_bytes
+            excess = subscriber.backlog_bytes - subscriber.limit_bytes
             drained = flow.congested[subscriber].drained_bytes
+            least_cost = flow.congested[subscriber].least_cost
         if excess <= 0:
             del self._local[subscriber]
-        report = json.dumps([subscriber.client_id, filters, excess, drained]).encode()
-        self._commands.emit("congested", report)
-        self._on_report(self._lease.node_id, report)
-        if backlog := self.reported.get((self._lease.node_id, subscriber.client_id)):
+        client_id = subscriber.client_id
+        self._announce("congested", client_id, filters, excess, drained)
+        # This is a separate event because nodes of release 0.2.0 accept no further values in the first.
+        setting = subscriber.describe_full_limit()
+        self._announce("queue_limit", client_id, subscriber.limit_bytes, setting, least_cost)
+        if backlog := self.reported.get((self._lease.node_id, client_id)):
             # `Broker.publish` must not wait for a subscriber that may be waiting for it.
             is_program = subscriber in self._core.publishing.program_backlogs
             backlog.waits_for_broker = is_program or subscriber.waits_for_broker
+
+    def _announce(self, event: str, *values: object) -> None:
+        """Send an event to all nodes, including this one."""
+        data = json.dumps(values).encode()
+        self._commands.emit(event, data)
+        self._commands.listeners[event](self._lease.node_id, data)
 
     async def wait_for_memory(self) -> None:
         """Leave messages in the log while a consuming subscriber would drop them for lack of memory."""
@@ -134,16 +151,29 @@ class Congestion:
         if excess <= 0:
             self._remove(key)
             return
-        backlog = self.reported.setdefault(key, ReportedBacklog(client_id, self._flow))
+        if key not in self.reported:
+            self.reported[key] = ReportedBacklog(
+                client_id, self._flow.limit_bytes, self._flow.describe_limit()
+            )
+        backlog = self.reported[key]
         for topic_filter in set(filters) - backlog.filters:
             backlog.filters.add(topic_filter)
             self._tree.subscribe(backlog, Subscription(topic_filter))
         backlog.expires_at = monotonic() + REPORT_LIFETIME_SECONDS
-        backlog.backlog_bytes = self._flow.limit_bytes + excess
+        backlog.backlog_bytes = backlog.limit_bytes + excess
         backlog.completed_count += 1
         self._flow.drained(backlog, max(0, drained - backlog.drained_bytes))
         backlog.drained_bytes = drained
         self._start_reporting()
+
+    def _on_limit(self, node_id: str, data: bytes) -> None:
+        client_id, limit_bytes, setting, least_cost = json.loads(data)
+        backlog = self.reported.get((node_id, client_id))
+        if backlog is not None:
+            backlog.backlog_bytes += limit_bytes - backlog.limit_bytes
+            backlog.limit_bytes = limit_bytes
+            backlog.setting = setting
+            backlog.least_cost = least_cost
 
     def _remove(self, key: tuple[str, str]) -> None:
         backlog = self.reported.pop(key, None)
@@ -158,9 +188,9 @@ class Congestion:
         return [subscription.subscriber for subscription in self._tree.match(topic_name).direct]
 
     def charge(self, backlog: ReportedBacklog, message: Message) -> None:
-        """Make the publisher of the message wait for a congested recipient."""
-        backlog.backlog_bytes += message.size + self._core.sessions.context.overhead
-        self._flow.overflow(backlog)
+        """Add the message to a congested recipient's backlog, so that its publisher may have to wait."""
+        backlog.backlog_bytes += max(message.size + self._core.sessions.context.overhead, backlog.least_cost)
+        self._flow.overflow(backlog, backlog.least_cost)
 
     def _on_lag(self, node_id: str, data: bytes) -> None:
         self._delay_until = monotonic() + LAG_DELAY_SECONDS

@@ -19,11 +19,11 @@ from broker.cluster.lease import fail
 from broker.cluster.log import ClusterLog
 from broker.cluster.outbox import Batch, Outbox
 from broker.cluster.retained import RetainedMessages
+from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.hook.base import Hold
 from broker.packet.message import Message
-from broker.session.session import Session
 
 FRAMING_BYTES = 64  # the headers of an entry, and of the batch or record around it
 MAX_NAMES_BYTES = 2 * 65535 + FRAMING_BYTES  # the longest topic and ClientID
@@ -58,7 +58,7 @@ class Forwarder:
         self.is_available = False
         self.dropped = 0  # QoS 0 messages that were not sent to the other nodes
 
-    def check(self, message: Message, publisher: Session | None) -> None:
+    def check(self, message: Message, publisher: Source) -> None:
         if not self.has_joined:
             raise Fenced()
         size = len(message.payload)
@@ -71,11 +71,11 @@ class Forwarder:
         outbox = self._log.outbox if message.qos else self.live
         if outbox.room is not None and not self._core.budget.has_room(size):
             raise self._core.budget.limit_error()
-        if message.qos == 2 and publisher is not None and self._core.budget.is_low:
+        if message.qos == 2 and publisher.session is not None and self._core.budget.is_low:
             raise self._core.budget.limit_error()  # saving and releasing the held messages needs the rest
-        if self._congestion.reported and message.qos and publisher is not None:
+        if self._congestion.reported and message.qos:
             for backlog in self._congestion.matching(message.topic_name):
-                self._core.flow.check_relay(publisher, backlog)
+                self._core.flow.check_ceiling(publisher, backlog, message)
 
     def submit(self, message: Message, retain: bool, append_id: str = "") -> Hold | None:
         if self._overflowed:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from broker.core.service import Service
+from broker.core.source import Source
 from broker.hook.base import Hold
 from broker.packet.message import Message
 from broker.session.session import Session
@@ -19,7 +20,7 @@ CommandHandler = Callable[[bytes], Awaitable[bytes]]
 class MessageForwarder(Protocol):
     """Retains and routes messages on all nodes, as the last step of the publish pipeline."""
 
-    def check(self, message: Message, publisher: Session | None) -> None:
+    def check(self, message: Message, publisher: Source) -> None:
         """Raise MqttError if the cluster cannot take the message."""
 
     def submit(self, message: Message, retain: bool, append_id: str = "") -> Hold | None:

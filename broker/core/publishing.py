@@ -322,10 +322,10 @@ class PublishPipeline:
                 or source.origin != "client"
             ):
                 return self._commit_in_steps(source, message, dup, acknowledged, sinks)
-            forwarder.check(message, source.session)  # a plain message in a cluster needs no other step
+            forwarder.check(message, source)  # a plain message in a cluster needs no other step
             hold = forwarder.submit(message, False)
             receipt = MATCHED if hold is None else Receipt(True, 0, hold, NO_PROPERTIES, message)
-            return self._slow_down(source, receipt) if self._overflowed else receipt
+            return self._slow_down(source, message, receipt) if self._overflowed else receipt
         # Nothing records this message, so only the last three steps remain.
         if message.retain:
             try:
@@ -335,7 +335,7 @@ class PublishPipeline:
         receipt = MATCHED if self._router.route(message, True) else UNMATCHED
         if self._router.deferred is not None:
             receipt = Receipt(True, 0, self._start_fan_out(message), NO_PROPERTIES, message)
-        return self._slow_down(source, receipt) if self._overflowed else receipt
+        return self._slow_down(source, message, receipt) if self._overflowed else receipt
 
     def _commit_in_steps(
         self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks
@@ -352,7 +352,7 @@ class PublishPipeline:
             self._accept(source, message)
         try:
             if self._forwarder is not None:
-                self._forwarder.check(message, source.session)
+                self._forwarder.check(message, source)
             if acknowledged or sinks or message.retain:
                 self._check(source, message, sinks, acknowledged, False)
                 if message.retain and self._hooks.has_store_retained:
@@ -380,13 +380,24 @@ class PublishPipeline:
             if self._journal.failure is not None and (needs_store or self._would_be_stored(message)):
                 self._journal.check_writable()
             if needs_check(self._context, message):
-                check_room(
-                    self._context, self._router.recipients(message.topic_name), message, source.session
-                )
+                route = self._router.recipients(message.topic_name)
+                check_room(self._context, route, message, source)
+                if self.program_backlogs and self._flow.congested:
+                    self._check_program_backlogs(source, message, route)
         if message.retain:
             self._router.check_retained_quota(message)
         for sink in sinks:
             sink.check(source, message)
+
+    def _check_program_backlogs(self, source: Source, message: Message, route: Route[Any]) -> None:
+        for subscription in route.direct:
+            subscriber = subscription.subscriber
+            if (
+                subscription.qos
+                and subscriber in self.program_backlogs
+                and self._flow.is_consuming(subscriber)
+            ):
+                self._flow.check_ceiling(source, subscriber, message)
 
     def _would_be_stored(self, message: Message) -> bool:
         if message.retain and not self._hooks.has_store_retained:
@@ -421,7 +432,7 @@ class PublishPipeline:
             forwarded = self._forward(message)
             hold = forwarded if hold is None else combine_holds(hold, forwarded)
             receipt = MATCHED if hold is None else Receipt(True, 0, hold, NO_PROPERTIES, message)
-            return self._slow_down(source, receipt) if self._overflowed else receipt
+            return self._slow_down(source, message, receipt) if self._overflowed else receipt
         matched = self.distribute(message, True) if message.retain else self._router.route(message, True)
         if self._router.deferred is not None:
             hold = combine_holds(hold, self._start_fan_out(message))
@@ -430,7 +441,7 @@ class PublishPipeline:
             receipt = Receipt(matched, batch, hold, NO_PROPERTIES, message)
         else:
             receipt = MATCHED if matched else UNMATCHED
-        return self._slow_down(source, receipt) if self._overflowed else receipt
+        return self._slow_down(source, message, receipt) if self._overflowed else receipt
 
     def _forward(self, message: Message, append_id: str = "", may_retain: bool = True) -> Hold | None:
         assert self._forwarder is not None
@@ -470,7 +481,9 @@ class PublishPipeline:
             batch = self._journal.require_commit(changes, message.topic_name) or written.batch
         hold = combine_holds(hold, written.hold)
         receipt = Receipt(matched, batch, hold, written.properties, routed or message)
-        return self._slow_down(source, receipt) if self._overflowed and routed is not None else receipt
+        if self._overflowed and routed is not None:
+            return self._slow_down(source, message, receipt)
+        return receipt
 
     def distribute(self, message: Message, may_defer: bool = False) -> bool:
         """Retain and route a message that has been taken. Return True if a subscription matched.
@@ -493,7 +506,7 @@ class PublishPipeline:
             changes = self._journal.change_count
             matched = self.distribute(message)
             receipt = Receipt(matched, self._journal.require_commit(changes, message.topic_name))
-        return self._slow_down(source, receipt) if self._overflowed else receipt
+        return self._slow_down(source, message, receipt) if self._overflowed else receipt
 
     async def _commit_regardless_after_hook(self, source: Source, message: Message, sinks: Sinks) -> Receipt:
         try:
@@ -532,16 +545,19 @@ class PublishPipeline:
             self._router.retain_builtin(message)
         return MATCHED if self._router.route(message) else UNMATCHED
 
-    def _slow_down(self, source: Source, receipt: Receipt) -> Receipt:
+    def _slow_down(self, source: Source, message: Message, receipt: Receipt) -> Receipt:
         """Add the waits that are due because the message just routed has overfilled a subscriber."""
+        self._flow.use_allowances(source, message)
+        if not self._overflowed:
+            return receipt
         hold = receipt.hold
         throttle: asyncio.Future[Any] | None = None
         if source.origin == "program":
             self._overflowed.difference_update(self.program_backlogs)
-            throttle = self._flow.delay_program()
+            throttle = self._flow.delay_program(source)
         elif source.origin == "client":
             throttle = self._throttle(source)
-            pause = self._flow.delay_reading(source.session)
+            pause = self._flow.delay_reading(source)
             if pause is not None:
                 hold = combine_holds(hold, Hold(reading=pause))
         return Receipt(receipt.matched, receipt.batch, hold, receipt.properties, receipt.message, throttle)
@@ -549,7 +565,7 @@ class PublishPipeline:
     def _throttle(self, source: Source) -> asyncio.Future[Any] | None:
         throttle = self._throttles.get(source)
         if throttle is None:
-            throttle = self._flow.delay_acknowledgement(source.session)
+            throttle = self._flow.delay_acknowledgement(source)
             if throttle is not None:
                 self._throttles[source] = throttle
                 throttle.add_done_callback(lambda _: self._throttles.pop(source))
@@ -568,7 +584,7 @@ class PublishPipeline:
         hold = None
         try:
             if self._forwarder is not None:
-                self._forwarder.check(message, session)
+                self._forwarder.check(message, source)
             self._check(source, message, sinks, True, session.state_recorder is not None)
             if not session.hold(packet_id, message):
                 raise _no_room_to_hold()
@@ -658,7 +674,7 @@ class PublishPipeline:
         elif batch:
             receipt = Receipt(True, batch)
         if self._overflowed and routed is not None:
-            return self._slow_down(source, receipt)
+            return self._slow_down(source, message, receipt)
         return receipt
 
     def _hold_until_committed(self, hold: Hold, batch: int) -> Hold:

@@ -8,13 +8,11 @@ from collections.abc import AsyncIterator, Callable
 from types import TracebackType
 
 from broker.packet.message import Message
-from broker.session.flow_control import FlowControl
+from broker.session.flow_control import CEILING_MARGIN_BYTES, MESSAGE_OVERHEAD_BYTES, FlowControl
 from broker.store.budget import ByteBudget
 from broker.threads import call_in_loop
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
-
-MESSAGE_OVERHEAD_BYTES = 300  # the Python objects of a waiting message
 
 
 class LocalSubscription:
@@ -71,6 +69,10 @@ class LocalSubscription:
         """The backlog above which publishers are slowed."""
         return 0 if self._flow is None else self._flow.limit_bytes
 
+    def describe_full_limit(self) -> str:
+        """Return the setting that determines `limit_bytes`."""
+        return "" if self._flow is None else self._flow.describe_limit()
+
     def deliver(self, message: Message, subscription: Subscription) -> None:
         """Queue a message for the program."""
         qos = min(message.qos, subscription.qos)  # [MQTT-3.8.4-8]
@@ -89,14 +91,15 @@ class LocalSubscription:
         self._wake()
         flow = self._flow
         if qos and flow is not None and self.backlog_bytes > flow.limit_bytes and flow.is_consuming(self):
-            flow.overflow(self)
+            flow.overflow(self, self._slot_bytes)
 
     def _may_overflow(self, qos: int) -> bool:
         flow = self._flow
         if not qos or flow is None or not flow.is_consuming(self):
             return False
-        # The program and relays are never paused, so their messages need a bound.
-        return self._budgeted_bytes + len(self._waiting) * MESSAGE_OVERHEAD_BYTES < flow.relay_ceiling_bytes
+        # The program neither waits for its own subscriptions nor is refused, so its messages need a bound.
+        memory_bytes = self._budgeted_bytes + len(self._waiting) * MESSAGE_OVERHEAD_BYTES
+        return memory_bytes < flow.ceiling_bytes(self) + CEILING_MARGIN_BYTES
 
     def _take(self) -> Message:
         message = self._waiting.popleft()

@@ -106,7 +106,7 @@ class MqttServer(Service):
             session = client.session
             if session is None or session.client is not client:
                 continue
-            if session.message_bytes:
+            if session.backlog_bytes:
                 self._core.flow.observe(session)
             if session.disconnect_slow:
                 session.disconnect_slow = False
@@ -155,6 +155,7 @@ class MqttServer(Service):
         self._count_connection(client, 1)
         self._tasks[client] = None
         self._schedule.watch(client)
+        core.flow.connection_opened(client)
         connection.attach(client)
         if connection.has_unread():
             client.left()
@@ -252,6 +253,7 @@ class MqttServer(Service):
     def _forget(self, client: Client) -> None:
         del self._tasks[client]
         self._schedule.remove(client)
+        self._core.flow.connection_closed(client)
         self._count_connection(client, -1)
         if self._core.access.permissions is not None:
             self._core.access.invalidate(client.info)

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from broker.packet.message import Message
 from broker.session.context import SessionContext
-from broker.session.flow_control import queue_full_error
+from broker.session.flow_control import Publisher, queue_full_error
 from broker.session.session import Session
 from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.topic.subscription import Subscription
@@ -30,9 +30,7 @@ def needs_check(context: SessionContext, message: Message) -> bool:
     )
 
 
-def check_room(
-    context: SessionContext, route: Route[Any], message: Message, publisher: Session | None
-) -> None:
+def check_room(context: SessionContext, route: Route[Any], message: Message, publisher: Publisher) -> None:
     """Raise QuotaExceeded if a recipient that `limits.queue_full` protects has no room for the message.
 
     "refuse" protects every session. "slow_publishers" protects the sessions that are consuming.
@@ -48,8 +46,8 @@ def check_room(
         if context.queue_full == "refuse":
             if not session.has_room(message):
                 raise queue_full_error(session.client_id, session.describe_full_limit())
-        elif publisher is not None:
-            context.flow.check_relay(publisher, session)
+        else:
+            context.flow.check_ceiling(publisher, session, message)
     cost = message.size + context.overhead
     # A client that keeps up is sent a small message however little memory is left.
     needed = sum(

@@ -1,8 +1,10 @@
 """Slows publishers down so that a slow subscriber loses no acknowledged message.
 
 A subscriber is *congested* while its backlog is over its limit. It still queues QoS 1 and 2 messages, but
-each publisher that adds one has to wait until the subscriber has worked off the excess. The broker first
-withholds the publisher's acknowledgements, and stops reading from it if the backlog keeps growing.
+a publisher that adds more than its share of the `Allowance` has to wait until the subscriber has worked off
+the excess. The broker first withholds the publisher's acknowledgements, and stops reading from it if the
+backlog keeps growing. The allowance is renewed when the subscriber has consumed twice as much, so the
+publishers that do not wait cannot outrun it.
 
 A congested subscriber that acknowledges nothing for `limits.stall_timeout` is *stalled*. Publishers no
 longer wait for it, and it drops new messages until it acknowledges again. Time in which the broker does not
@@ -10,8 +12,11 @@ read from the subscriber does not count, and its first reconnect restarts the ti
 
 A *relay* is a publisher with a large backlog of its own. It may have to publish in order to acknowledge,
 so it is slowed later than other publishers and is always read. This keeps cycles of clients from
-deadlocking. A relay that ignores the withheld acknowledgements is refused. So that withholding cannot make
-a congested relay stall, it gets its acknowledgements after half of the timeout.
+deadlocking. So that withholding cannot make a congested relay stall, it gets its acknowledgements after
+half of the timeout.
+
+A relay can ignore the withheld acknowledgements, and any publisher can open a new connection instead of
+waiting. So relays and new connections are refused once the backlog has reached a *ceiling*.
 """
 
 from __future__ import annotations
@@ -20,10 +25,13 @@ import asyncio
 import heapq
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from broker.errors import QuotaExceeded
 from broker.log_limiter import LogLimiter, quote
+from broker.packet.message import Message
+from broker.session.allowance import Allowance
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
 
 log = logging.getLogger("broker.flow")
@@ -33,8 +41,11 @@ RELAY_LEVEL: Final = 0.5
 WITHHOLD_LEVEL: Final = 1.0
 PAUSE_LEVEL: Final = 1.25
 RELAY_WITHHOLD_LEVEL: Final = 1.5
-# Room above that level for the messages that a relay had sent before it was slowed.
-RELAY_ALLOWANCE_BYTES: Final = 32 << 20
+# Room above that level for the messages that publishers had sent before they were slowed.
+CEILING_MARGIN_BYTES: Final = 32 << 20
+MESSAGE_OVERHEAD_BYTES: Final = 300  # the Python objects of a waiting message
+MAX_SLOWDOWNS: Final = 100
+PROGRAM_NAME: Final = "$program"  # stands for `Broker.publish` and the admin API, which have no client ID
 
 
 class Backlog(Protocol):
@@ -61,19 +72,53 @@ class Backlog(Protocol):
     def waits_for_broker(self) -> bool:
         """True while the broker is not reading the subscriber's acknowledgements."""
 
+    def describe_full_limit(self) -> str:
+        """Return the setting that determines `limit_bytes`, for the log."""
+
+
+class Publisher(Protocol):
+    """The sender of a message. Hashed by identity."""
+
+    @property
+    def origin(self) -> str: ...
+
+    @property
+    def client_id(self) -> str: ...
+
+    @property
+    def session(self) -> Backlog | None: ...
+
+
+@dataclass(slots=True)
+class Slowdown:
+    """How often one publisher has had to wait for one subscriber, and when it last began to."""
+
+    count: int = 0
+    last_at: float = 0.0
+
 
 class Congestion:
     """The progress of one congested subscriber, and the publishers that wait for it."""
 
-    def __init__(self, progress: tuple[int, float], now: float) -> None:
+    def __init__(
+        self, number: int, backlog_bytes: int, least_cost: int, progress: tuple[int, float], now: float
+    ) -> None:
+        self.number = number  # congestions are numbered in the order in which they begin
+        self.initial_bytes = backlog_bytes
+        self.least_cost = least_cost
         self.completed_count, self.progressed_at = progress
         self.swept_at = now
         self.has_progressed = False
         self.has_reconnected = False  # since the latest progress
         self.needs_acknowledgements = False  # it stopped consuming while they were withheld from it
         self.drained_bytes = 0
-        # A heap ordered by the value of `drained_bytes` at which each waiter may continue.
-        self.waiters: list[tuple[int, int, asyncio.Future[None]]] = []
+        self.allowance = Allowance(backlog_bytes)
+        self.renewed_at_bytes = 0  # the value of `drained_bytes` when the allowance was granted
+        # A heap ordered by the value of `drained_bytes` at which each publisher may continue.
+        self.waiters: list[tuple[int, int, asyncio.Future[None], str]] = []
+
+    def cost_of(self, message: Message) -> int:
+        return max(message.size + MESSAGE_OVERHEAD_BYTES, self.least_cost)
 
     def release(self, everyone: bool) -> None:
         waiters = self.waiters
@@ -105,6 +150,13 @@ class FlowControl:
         self._withheld: dict[Backlog, list[asyncio.Future[None]]] = {}
         # The subscribers that the latest routed message left over their limit. The router resets this.
         self.overflowed: set[Backlog] = set()
+        self._congestion_count = 0
+        # The connections opened during a congestion, each with the number of the latest one at that time.
+        self._arrivals: dict[Publisher, int] = {}
+        self.node_count = 1  # each node of a cluster grants its own allowance
+        self.slowdown_count = 0
+        # By the client IDs of the publisher and the subscriber, the most recent last.
+        self.slowdowns: dict[tuple[str, str], Slowdown] = {}
 
     @property
     def limit_bytes(self) -> int:
@@ -113,7 +165,8 @@ class FlowControl:
             return min(CLIENT_RESERVE_BYTES, self._maximum_bytes)
         return self._maximum_bytes
 
-    def _describe_limit(self) -> str:
+    def describe_limit(self) -> str:
+        """Return the setting that determines `limit_bytes`."""
         if self.limit_bytes < self._maximum_bytes:
             return f"capacity.maximum_bytes = {self._budget.maximum}"
         return f"limits.maximum_queued_bytes = {self._maximum_bytes}"
@@ -169,16 +222,18 @@ class FlowControl:
             return subscriber.completed_count, self._clock()
         return progress
 
-    def overflow(self, subscriber: Backlog) -> None:
-        """Record that the message being routed took a consuming subscriber over `limit_bytes`."""
+    def overflow(self, subscriber: Backlog, least_cost: int = 0) -> None:
+        """Record that the message being routed took a consuming subscriber over `limit_bytes`.
+
+        Pass *least_cost* if even the smallest message adds that much to the subscriber's backlog.
+        """
         self.overflowed.add(subscriber)
         if subscriber not in self.congested:
-            self.congested[subscriber] = Congestion(self._last_progress(subscriber), self._clock())
-            self._log.log(
-                logging.INFO, "slow", subscriber.client_id,
-                "slowing publishers because client %s has a full queue (%s)",
-                quote(subscriber.client_id), self._describe_limit(),
-            )  # fmt: skip
+            self._congestion_count += 1
+            progress = self._last_progress(subscriber)
+            self.congested[subscriber] = Congestion(
+                self._congestion_count, subscriber.backlog_bytes, least_cost, progress, self._clock()
+            )
 
     def drained(self, subscriber: Backlog, size: int) -> None:
         """Record that the subscriber's backlog shrank by *size* bytes."""
@@ -186,6 +241,10 @@ class FlowControl:
         if congestion is None:
             return
         congestion.drained_bytes += size
+        granted_bytes = self.node_count * congestion.allowance.size_bytes
+        if congestion.drained_bytes - congestion.renewed_at_bytes >= 2 * granted_bytes:
+            congestion.allowance.renew(subscriber.backlog_bytes)
+            congestion.renewed_at_bytes = congestion.drained_bytes
         has_room = subscriber.backlog_bytes <= subscriber.limit_bytes
         congestion.release(has_room)
         if has_room:
@@ -199,6 +258,8 @@ class FlowControl:
         """Release the publishers that wait for stalled or disconnected subscribers."""
         self._progress = self._next_progress
         self._next_progress = {}
+        if not self.congested:
+            self._arrivals.clear()
         for subscriber, congestion in tuple(self.congested.items()):
             self.drained(subscriber, 0)
             if subscriber not in self.congested:
@@ -231,68 +292,129 @@ class FlowControl:
                 "(limits.stall_timeout)", quote(subscriber.client_id), self._stall_timeout,
             )  # fmt: skip
 
+    def ceiling_bytes(self, subscriber: Backlog) -> int:
+        """Return the backlog above which the publishers that cannot be made to wait are refused."""
+        level = int(RELAY_WITHHOLD_LEVEL * subscriber.limit_bytes)
+        congestion = self.congested.get(subscriber)
+        if congestion is not None:  # a shortage may have lowered the limit far below the backlog
+            level = max(level, congestion.initial_bytes)
+        return level + CEILING_MARGIN_BYTES
+
     # ---- called for publishers
 
-    def _is_relay(self, publisher: Backlog) -> bool:
-        return publisher in self.congested or publisher.backlog_bytes > RELAY_LEVEL * publisher.limit_bytes
+    def connection_opened(self, publisher: Publisher) -> None:
+        if self.congested:
+            self._arrivals[publisher] = self._congestion_count
 
-    @property
-    def relay_ceiling_bytes(self) -> int:
-        """The largest backlog that a relay can cause."""
-        return int(RELAY_WITHHOLD_LEVEL * self._maximum_bytes) + RELAY_ALLOWANCE_BYTES
+    def connection_closed(self, publisher: Publisher) -> None:
+        self._arrivals.pop(publisher, None)
 
-    def check_relay(self, publisher: Backlog, subscriber: Backlog) -> None:
-        """Raise QuotaExceeded if the publisher cannot be paused and has filled the subscriber's queue."""
-        if subscriber.backlog_bytes > self.relay_ceiling_bytes and self._is_relay(publisher):
-            raise queue_full_error(subscriber.client_id, self._describe_limit())
+    def _is_relay(self, session: Backlog | None) -> bool:
+        if session is None:
+            return False
+        return session in self.congested or session.backlog_bytes > RELAY_LEVEL * session.limit_bytes
 
-    def delay_acknowledgement(self, publisher: Backlog | None) -> asyncio.Future[Any] | None:
+    def check_ceiling(self, publisher: Publisher, subscriber: Backlog, message: Message) -> None:
+        """Raise QuotaExceeded if the backlog is at its ceiling and the publisher could evade waiting."""
+        congestion = self.congested.get(subscriber)
+        if congestion is None or publisher.origin != "client":
+            return
+        if subscriber.backlog_bytes <= self.ceiling_bytes(subscriber):
+            return
+        if congestion.allowance.covers(publisher.client_id, message.topic_name, congestion.cost_of(message)):
+            return
+        # A publisher without a session may be a single HTTP request.
+        is_new = publisher.session is None or self._arrivals.get(publisher, 0) >= congestion.number
+        if is_new or self._is_relay(publisher.session):
+            raise queue_full_error(subscriber.client_id, subscriber.describe_full_limit())
+
+    def use_allowances(self, publisher: Publisher, message: Message) -> None:
+        """Remove from `overflowed` the subscribers whose allowance covers the message just routed."""
+        for subscriber in tuple(self.overflowed):
+            congestion = self.congested[subscriber]
+            cost = congestion.cost_of(message)
+            if congestion.allowance.try_use(publisher.client_id, message.topic_name, cost):
+                self.overflowed.remove(subscriber)
+
+    def delay_acknowledgement(self, publisher: Publisher) -> asyncio.Future[Any] | None:
         """Return the future that the acknowledgement of the message just routed must wait for, if any."""
-        if publisher is None:  # it has no session, so it cannot be a relay
-            return self._wait_for(self.overflowed, WITHHOLD_LEVEL)
-        congestion = self.congested.get(publisher)
+        session = publisher.session
+        if session is None:
+            return self._wait_for(publisher, self.overflowed, WITHHOLD_LEVEL)
+        congestion = self.congested.get(session)
         if congestion is not None and congestion.needs_acknowledgements:
             return None
-        level = RELAY_WITHHOLD_LEVEL if self._is_relay(publisher) else WITHHOLD_LEVEL
-        futures = self._add_waiters(self.overflowed, level)
+        level = RELAY_WITHHOLD_LEVEL if self._is_relay(session) else WITHHOLD_LEVEL
+        futures = self._add_waiters(publisher, self.overflowed, level)
         if not futures:
             return None
-        self._withheld[publisher] = futures
+        self._withheld[session] = futures
         delay = asyncio.gather(*futures)
-        delay.add_done_callback(lambda _: self._end_withholding(publisher, futures))
+        delay.add_done_callback(lambda _: self._end_withholding(session, futures))
         return delay
 
-    def _end_withholding(self, publisher: Backlog, futures: list[asyncio.Future[None]]) -> None:
-        if self._withheld.get(publisher) is futures:  # a later connection may have its own
-            del self._withheld[publisher]
+    def _end_withholding(self, session: Backlog, futures: list[asyncio.Future[None]]) -> None:
+        if self._withheld.get(session) is futures:  # a later connection may have its own
+            del self._withheld[session]
 
-    def delay_reading(self, publisher: Backlog | None) -> asyncio.Future[Any] | None:
+    def delay_reading(self, publisher: Publisher) -> asyncio.Future[Any] | None:
         """Return the future to wait for before reading the publisher's next packet, if any."""
-        if publisher is not None and self._is_relay(publisher):
+        if self._is_relay(publisher.session):
             return None
-        return self._wait_for(self.overflowed, PAUSE_LEVEL)
+        return self._wait_for(publisher, self.overflowed, PAUSE_LEVEL)
 
-    def delay_program(self) -> asyncio.Future[Any] | None:
+    def delay_program(self, publisher: Publisher) -> asyncio.Future[Any] | None:
         """Return the future that `Broker.publish` must wait for after routing, if any."""
         # The caller may be a hook that runs in a subscriber's own read loop.
         readable = {subscriber for subscriber in self.overflowed if not subscriber.waits_for_broker}
-        return self._wait_for(readable, WITHHOLD_LEVEL)
+        return self._wait_for(publisher, readable, WITHHOLD_LEVEL)
 
-    def _wait_for(self, subscribers: set[Backlog], level: float) -> asyncio.Future[Any] | None:
-        futures = self._add_waiters(subscribers, level)
+    def _wait_for(
+        self, publisher: Publisher, subscribers: set[Backlog], level: float
+    ) -> asyncio.Future[Any] | None:
+        futures = self._add_waiters(publisher, subscribers, level)
         return asyncio.gather(*futures) if futures else None
 
-    def _add_waiters(self, subscribers: set[Backlog], level: float) -> list[asyncio.Future[None]]:
+    def _add_waiters(
+        self, publisher: Publisher, subscribers: set[Backlog], level: float
+    ) -> list[asyncio.Future[None]]:
         """Wait for the present excess only, so that later publishers cannot starve this one."""
         futures: list[asyncio.Future[None]] = []
+        name = publisher.client_id or PROGRAM_NAME
         for subscriber in subscribers:
             excess = subscriber.backlog_bytes - int(level * subscriber.limit_bytes)
             if excess > 0:
                 congestion = self.congested[subscriber]
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                heapq.heappush(congestion.waiters, (congestion.drained_bytes + excess, id(future), future))
+                waiter = (congestion.drained_bytes + excess, id(future), future, name)
+                heapq.heappush(congestion.waiters, waiter)
                 futures.append(future)
+                self._report_slowdown(name, subscriber)
         return futures
+
+    def _report_slowdown(self, publisher_id: str, subscriber: Backlog) -> None:
+        self.slowdown_count += 1
+        key = (publisher_id, subscriber.client_id)
+        slowdown = self.slowdowns.pop(key, None) or Slowdown()
+        slowdown.count += 1
+        slowdown.last_at = self._clock()
+        self.slowdowns[key] = slowdown
+        if len(self.slowdowns) > MAX_SLOWDOWNS:
+            del self.slowdowns[next(iter(self.slowdowns))]
+        self._log.log(
+            logging.WARNING, "slow", key,
+            "slowing publisher %s because client %s has a full queue (%s)",
+            quote(publisher_id), quote(subscriber.client_id), subscriber.describe_full_limit(),
+        )  # fmt: skip
+
+    def waiting(self) -> set[tuple[str, str]]:
+        """Return the client ID of each publisher that is waiting now, paired with the subscriber's."""
+        return {
+            (publisher_id, subscriber.client_id)
+            for subscriber, congestion in self.congested.items()
+            for _, _, future, publisher_id in congestion.waiters
+            if not future.done()
+        }
 
     def release_all(self) -> None:
         """Let every waiting publisher continue, because the broker is stopping."""

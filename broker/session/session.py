@@ -414,7 +414,7 @@ class Session(SessionQueue):
         over_limit = self.message_bytes > 0 and self.message_bytes + cost > context.maximum_queued_bytes
         if over_limit and context.queue_full == "slow_publishers" and self.inflight.used_slots:
             # A client with a full queue must still be able to publish.
-            over_limit = self.message_bytes + cost > context.flow.relay_ceiling_bytes
+            over_limit = self.message_bytes + cost > context.flow.ceiling_bytes(self)
         if over_limit or not context.budget.try_reserve(cost):
             return False
         self.message_bytes += cost

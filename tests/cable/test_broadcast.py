@@ -124,17 +124,21 @@ async def test_no_offset_is_shown_before_its_commit(tmp_path):
 @run_async
 async def test_broadcasts_wait_for_a_slow_mqtt_subscriber():
     async with serve(sections={"limits": Limits(maximum_queued_bytes=20_000)}) as server:
-        mqtt = await server.mqtt("s")
+        mqtt = await server.mqtt("#")
 
         async def send():
             for number in range(100):
                 assert await server.post({"stream": "s", "data": f"{number:5000}"}) == 201
 
         sending = asyncio.create_task(send())
-        await until(lambda: server.broker._core.flow.congested)
+        await until(server.broker._core.flow.waiting)
+        assert await server.post({"stream": "door", "data": "-1"}) == 201, "a light broadcast does not wait"
         assert not sending.done()
-        for number in range(100):
+        received = []
+        for _ in range(101):
             packet = await mqtt.expect(Publish)
-            assert int(packet.payload) == number
+            received.append(int(packet.payload))
             mqtt.send(Puback(packet.packet_id))
+        received.remove(-1)
+        assert received == list(range(100))
         await sending

@@ -201,10 +201,35 @@ def test_slow_subscriber_slows_only_its_publishers_and_loses_nothing(cluster, to
         time.sleep(0.5)
         first.connect("other").publish("fast", "passes", 1)
         fast.expect("PUBLISH", payload="passes")
+        for node in (first, second):
+            node.connect().publish("slow/door", "open", 1)
         assert not sent[30].done()
         slow.auto_ack = True
-        assert payloads(slow, len(messages)) == messages
+        assert [each for each in payloads(slow, len(messages) + 2) if each != b"open"] == messages
         sent[-1].result()
+
+
+def test_relays_on_different_nodes_do_not_deadlock(cluster):
+    cluster.settings["limits.maximum_queued_bytes"] = 100_000
+    relays = {name: cluster.node().connect(name, receive_maximum=5) for name in "ab"}
+    for name, relay in relays.items():
+        relay.subscribe(name, qos=1)
+    messages = [bytes([number]) * 10_000 for number in range(60)]
+
+    def exchange(relay, topic):
+        for packet_id, payload in enumerate(messages, 1):
+            relay.send(wire.publish(topic, payload, qos=1, packet_id=packet_id))
+            time.sleep(0.005)  # lets the reports of the full queues arrive
+        received = []
+        for _ in range(2 * len(messages)):
+            packet = relay.recv()
+            if packet.name == "PUBLISH":
+                received.append(packet.payload)
+                relay.send(wire.puback(packet.packet_id))
+        return received
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(exchange, relays.values(), "ba")) == [messages, messages]
 
 
 @pytest.mark.full

@@ -7,6 +7,7 @@ from tests.support.peer import Clock, Peer, memory_broker, run_async
 
 MAXIMUM = 10_000
 EXCESS = 20
+HEAVY = bytes(3 << 20)  # more than a publisher may add to a full queue without waiting
 
 
 async def start_reading(broker, **options):
@@ -24,7 +25,8 @@ async def fill(broker, count=MAXIMUM):
 async def send_excess(broker):
     peer = Peer(broker)
     await peer.connect("p")
-    peer.send(*(Publish("t", b"excess", 1, packet_id=number + 1) for number in range(EXCESS)))
+    bodies = [HEAVY] + [b"excess"] * (EXCESS - 1)
+    peer.send(*(Publish("t", body, 1, packet_id=number + 1) for number, body in enumerate(bodies)))
     return peer
 
 
@@ -38,7 +40,7 @@ async def test_publisher_waits_for_the_program(event):
         peer = await send_excess(broker)
         await peer.expect_nothing()
         if event == "read":
-            for _ in range(2 * EXCESS):
+            for _ in range(MAXIMUM // 10):
                 await anext(messages)
         elif event == "close":
             messages.close()
@@ -48,7 +50,7 @@ async def test_publisher_waits_for_the_program(event):
         for _ in range(EXCESS):
             await peer.expect(Puback)
     assert not broker.stats.dropped
-    assert [each.payload async for each in messages].count(b"excess") == EXCESS
+    assert len([each async for each in messages if each.payload]) == EXCESS
 
 
 @pytest.mark.parametrize(

@@ -173,7 +173,9 @@ async def test_stalled_subscriber_blocks_publishers_only_until_the_timeout(from_
         await broker.sweep()
         await publishing
         assert broker.stats.dropped == {"queue_full": 30}
-        stalled, dropped = caplog.messages
+        slowed, stalled, dropped = caplog.messages
+        assert ("'$program'" if from_program else "'p'") in slowed
+        assert "'stuck'" in slowed and f"limits.maximum_queued_bytes = {LIMIT}" in slowed
         assert "'stuck'" in stalled and "limits.stall_timeout" in stalled
         assert "'stuck'" in dropped and f"limits.maximum_queued_bytes = {LIMIT}" in dropped
 
