@@ -174,8 +174,8 @@ class Logs:
             self.delete(name)
             if restart:
                 self.open(name).is_on_demand = log.is_on_demand
-        for client in self.clients.with_cursor_on(name):
-            self.clients.delete_cursor(client, name)
+            for client in self.clients.with_cursor_on(name):
+                self.clients.delete_cursor(client, name)
         await self.sync()
 
     def delete(self, name: str) -> bool:

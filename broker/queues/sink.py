@@ -185,7 +185,7 @@ class LogSink(TopicSink):
         if type(source) is StreamPublisher:
             return MATCHED if append.is_history else Receipt(True, append.batch)
         if not append.logs:
-            return UNMATCHED
+            return MATCHED
         properties = position_properties(append)
         if not append.is_history or append.pending is None:
             return Receipt(True, append.batch, None, properties)

@@ -166,7 +166,8 @@ async def test_failing_disk_leaves_a_gap_instead_of_refusing(tmp_path, monkeypat
             for topic_name in ("s/1", "s/1", "s/new"):
                 assert not await client.publish(topic_name, b"x", qos)
                 await live.expect(Publish)
-            assert pairs(await client.append("s/1")) == {}
+            answer = await client.append("s/1")
+            assert (answer.reason_code, pairs(answer)) == (0, {})
         await recovered(broker)
         await until(lambda: not gauge(broker, "logs/bytes"))
         assert gauge(broker, "logs/unrecorded") == 4
@@ -185,8 +186,8 @@ async def test_acknowledgement_shows_no_offset_if_the_commit_fails(tmp_path):
         client = await connect(machine.broker)
         await client.append("s/1")
         with broken_disk(machine.broker):
-            answer = await client.append("s/1")
-        assert (answer.reason_code, pairs(answer)) == (0, {})
+            answers = [await client.append("s/1") for _ in range(2)]
+        assert [(answer.reason_code, pairs(answer)) for answer in answers] == [(0, {})] * 2
 
 
 @pytest.mark.parametrize("kill", [False, True])
