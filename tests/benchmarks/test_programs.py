@@ -93,6 +93,15 @@ def test_growth_measures_each_series() -> None:
     assert all(float(row[1]) > 0 for row in mine)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(("part", "row_count"), [("growth", 3), ("drain", 2), ("bystander", 4)])
+def test_backlog_measures_each_part(part: str, row_count: int) -> None:
+    require_tool("mosquitto")
+    _, _, *body = rows(run("backlog", part, "--scale", "0.01", "--rounds", "1"))
+    assert len(body) == row_count
+    assert all(float(row[3]) > 0 for row in body)
+
+
 def test_the_generator_sees_a_server_that_speaks_something_else() -> None:
     """Plain MQTT where WebSocket is wanted: an answer of the generator's own, and exit status 2."""
     done = subprocess.run(
