@@ -6,6 +6,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
+from broker.errors import MqttError
+from broker.refusals import Refusals
+
 SYS_PREFIX: Final = "$SYS/broker/"
 
 
@@ -39,6 +42,7 @@ class Stats:
         "messages_sent",
         "publish_received",
         "publish_sent",
+        "refusals",
         "started_at",
     )
 
@@ -46,6 +50,7 @@ class Stats:
         self.started_at = started_at
         self.connections = 0
         self.connections_refused = 0
+        self.refusals = Refusals()
         self.bytes_received = 0
         self.bytes_sent = 0
         self.messages_received = 0
@@ -62,6 +67,11 @@ class Stats:
         self.dropped[reason] += 1
         self.drops += 1
 
+    def refuse(self, now: float, address: str, client_id: str, error: MqttError) -> None:
+        """Count one refused connection."""
+        self.connections_refused += 1
+        self.refusals.record(now, address, client_id, error)
+
 
 def sys_values(stats: Stats, gauges: Mapping[str, object], now: float) -> dict[str, str]:
     """Return the value of each `$SYS/broker/` topic. *gauges* adds current values, such as table sizes."""
@@ -77,6 +87,7 @@ def sys_values(stats: Stats, gauges: Mapping[str, object], now: float) -> dict[s
         "publish/messages/sent": stats.publish_sent,
         "publish/messages/dropped": stats.drops,
         **{f"dropped/{reason}": count for reason, count in sorted(stats.dropped.items())},
+        **{f"refused/{cause}": count for cause, count in sorted(stats.refusals.counts.items())},
         **gauges,
     }
     return {SYS_PREFIX + name: str(value) for name, value in values.items()}

@@ -31,12 +31,18 @@ class SysTopics(Service, FilterProvider):
 
     def gauges(self) -> dict[str, int | str]:
         core = self._core
-        return {
+        values: dict[str, int | str] = {
             "subscriptions/count": core.tree.count,
             "retained messages/count": len(core.retained),
             "store/messages/bytes": core.budget.used,
+            "store/messages/limit_bytes": core.shortage.usage(on_disk=False)[1],
+            "publishers/slowed": len({publisher_id for publisher_id, _ in core.flow.waiting()}),
+            "publishers/slowdowns": core.flow.slowdown_count,
             **core.journal.gauges(),
         }
+        if core.shortage.disk is not None:
+            values["store/disk/limit_bytes"] = core.shortage.usage(on_disk=True)[1]
+        return values
 
     def initial_messages(self, topic_filter: str) -> list[Message]:
         values = current_values(self._core)

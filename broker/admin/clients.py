@@ -151,7 +151,7 @@ class ClientRoutes:
             "connected": session.connected,
             "subscriptions": len(session.subscriptions),
             "queued": session.queued_count,
-            "message_bytes": session.message_bytes,
+            "message_bytes": session.backlog_bytes,
             "expiry_interval": session.expiry_interval,
             "expires_in": None if expires_at == NEVER else max(0, round(expires_at - self._core.clock())),
         }

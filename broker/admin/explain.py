@@ -173,13 +173,13 @@ class Explainer:
 
     def _check_queue(self, session: Session, cost: int) -> Iterator[Finding]:
         context = session.context
-        if session.can_send and not session.message_bytes:
+        if session.can_send and not session.backlog_bytes:
             return
         too_many = session.queued_count >= context.maximum_queued_messages
-        if too_many or session.message_bytes + cost > context.maximum_queued_bytes:
+        if too_many or session.backlog_bytes + cost > session.limit_bytes:
             policy = context.queue_full
             slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
-            evicts = policy == "drop_oldest" and cost <= context.maximum_queued_bytes
+            evicts = policy == "drop_oldest" and cost <= session.limit_bytes
             text = f"Its queue is full ({session.describe_full_limit()}, limits.queue_full = {policy})."
             yield Finding("delay" if slows or evicts else "problem", "queue_full", text, ADVICE["queue_full"])
         elif session.connected and not session.can_send:

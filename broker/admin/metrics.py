@@ -8,9 +8,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from broker.config import VERSION
+from broker.refusals import CAUSES_BY_SETTING
+from broker.session.session import Session
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 MAX_QUEUE_SERIES = 1000
+MAX_CLIENT_ID_CHARACTERS = 128
 LABEL_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 # The metric name and help text of each topic. Names that end in _total are counters.
@@ -30,6 +33,19 @@ METRICS = {
     "subscriptions/count": ("subscriptions", "Subscriptions to ordinary topics."),
     "retained messages/count": ("retained_messages", "Retained messages."),
     "store/messages/bytes": ("memory_used_bytes", "Memory counted against capacity.maximum_bytes."),
+    "store/messages/limit_bytes": (
+        "memory_stored_limit_bytes",
+        "Memory use at which stored data stops growing.",
+    ),
+    "store/disk/used_bytes": ("disk_used_bytes", "Data in the store."),
+    "store/disk/limit_bytes": ("disk_stored_limit_bytes", "Disk use at which stored data stops growing."),
+    "store/disk/free_bytes": ("disk_free_bytes", "How much more the store can take."),
+    "store/disk/file_bytes": ("disk_file_bytes", "Size of the store's files."),
+    "backlogs/count": ("backlogs", "Sessions with queued or unacknowledged messages."),
+    "backlogs/bytes": ("backlogs_bytes", "Sum of the backlogs of all sessions."),
+    "backlogs/largest_bytes": ("backlogs_largest_bytes", "Size of the largest backlog."),
+    "publishers/slowed": ("publishers_slowed", "Publishers that wait for a slow subscriber."),
+    "publishers/slowdowns": ("publisher_slowdowns_total", "Times that a publisher had to wait."),
     "store/commits": ("store_commits_total", "Transactions committed to the store."),
     "store/rows": ("store_rows_total", "Rows written to the store."),
     "store/failures": ("store_failures_total", "Failed writes to the store."),
@@ -79,6 +95,7 @@ def render(
     """Return the body of /metrics. *values* are keyed by their topic below `$SYS/broker/`."""
     families = []
     drops: dict[str, float] = dict.fromkeys(drop_reasons, 0)  # rate() misses a series' first sample
+    refusals: dict[str, float] = dict.fromkeys(CAUSES_BY_SETTING.values(), 0)
     states: dict[str, float] = {}
     others: dict[str, float] = {}
     bridges: dict[str, dict[str, float]] = {level: {} for level in BRIDGE_METRICS}
@@ -93,6 +110,8 @@ def render(
             families.append(_single(*METRICS[topic], value))
         elif topic.startswith("dropped/"):
             drops[topic.removeprefix("dropped/")] = value
+        elif parent == "refused":
+            refusals[level] = value
         elif parent.startswith("bridges/") and level in bridges:
             bridges[level][parent.removeprefix("bridges/")] = value
         elif topic != "publish/messages/dropped":
@@ -105,11 +124,26 @@ def render(
         _single("cpu_seconds_total", "CPU time of the broker's process.", time.process_time()),
         _labelled("build_info", "The broker's version.", "version", {VERSION: 1}),
         _labelled("messages_dropped_total", "Messages dropped or refused.", "reason", drops),
+        _labelled("clients_refused_total", "Connections refused, by cause.", "cause", refusals),
         _labelled("writable", "Whether the store or the message log can be written.", "part", states),
         _labelled("queue_lag_messages", "Backlog of a queue's slowest consumer.", "queue", queue_lags),
         _labelled("sys_value", "Other numbers below $SYS/broker/, such as those of hooks.", "topic", others),
     ]
     return "".join(families)
+
+
+def render_backlogs(largest: Sequence[Session]) -> str:
+    """Return the metrics of the sessions with the largest backlogs, which come first in *largest*."""
+    # If two shortened client IDs are equal, the larger backlog is shown.
+    sessions = {session.client_id[:MAX_CLIENT_ID_CHARACTERS]: session for session in reversed(largest)}
+    sizes = {name: session.backlog_bytes for name, session in sessions.items()}
+    limits = {name: session.limit_bytes for name, session in sessions.items()}
+    counts = {name: session.queued_count for name, session in sessions.items()}
+    return (
+        _labelled("session_backlog_bytes", "Size of one of the largest backlogs.", "client_id", sizes)
+        + _labelled("session_limit_bytes", "Size at which that backlog is full.", "client_id", limits)
+        + _labelled("session_queued_messages", "Messages queued in that backlog.", "client_id", counts)
+    )
 
 
 def render_nodes(name: str, state: str, nodes: Sequence[Mapping[str, Any]]) -> str:

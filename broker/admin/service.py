@@ -10,6 +10,7 @@ from dataclasses import replace
 from importlib import resources
 from math import inf
 
+from broker.admin.capacity import CapacityRoutes
 from broker.admin.clients import ClientRoutes
 from broker.admin.controls import Controls
 from broker.admin.drops import DropHistory
@@ -86,10 +87,12 @@ class AdminService(Service):
         core = self._core
         queues = next(each for each in core.services if isinstance(each, QueueService))
         mqtt_server = next(each for each in core.services if isinstance(each, MqttServer))
-        self._status = StatusRoutes(core, self._broker, mqtt_server, queues.logs)
+        capacity = CapacityRoutes(core, mqtt_server)
+        self._status = StatusRoutes(core, self._broker, mqtt_server, queues.logs, capacity)
         self._routes = RouteTable(
             [
                 self._status,
+                capacity,
                 ClientRoutes(core, self._broker, self._pager),
                 MessageRoutes(core, self._broker, self._pager),
                 QueueRoutes(queues, self._pager),

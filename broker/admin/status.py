@@ -6,6 +6,7 @@ import math
 from operator import itemgetter
 
 from broker.admin import metrics
+from broker.admin.capacity import CapacityRoutes
 from broker.admin.controls import Controls
 from broker.admin.drops import drop_causes
 from broker.admin.nodes import known_nodes
@@ -35,20 +36,25 @@ STATUS = record(
     version=STRING,
     uptime=NUMBER,
     problem=nullable(STRING),
+    warnings=array(STRING),
     listeners=array(STRING),
     memory_limit=INTEGER,
     values={"type": "object", "additionalProperties": {"type": ["number", "string"]}},
     drops=array(record(reason=STRING, count=INTEGER, cause=STRING)),
 )
+READINESS = in_cluster(record(status=STRING), nodes=INTEGER, warnings=array(STRING))
 
 
 class StatusRoutes:
-    def __init__(self, core: Core, broker: Controls, mqtt_server: MqttServer, logs: Logs) -> None:
+    def __init__(
+        self, core: Core, broker: Controls, mqtt_server: MqttServer, logs: Logs, capacity: CapacityRoutes
+    ) -> None:
         self._core = core
         self._cluster = core.cluster
         self._broker = broker
         self._mqtt_server = mqtt_server
         self._logs = logs
+        self._capacity = capacity
         self._drop_causes = drop_causes(core.config)
 
     @route("GET", "/health", record(status=STRING), public=True)
@@ -56,14 +62,20 @@ class StatusRoutes:
         """Succeed as long as the broker's event loop responds."""
         return {"status": "ok"}
 
-    @route("GET", "/ready", in_cluster(record(status=STRING), nodes=INTEGER), public=True)
+    @route("GET", "/ready", READINESS, public=True)
     async def get_readiness(self) -> Json:
-        """Succeed if the broker accepts clients and can write to its store. `nodes` counts live nodes."""
+        """Succeed if the broker accepts clients and can write to its store. `nodes` counts live nodes.
+
+        `warnings` is present if memory or disk is short, or if there is no room for new clients.
+        """
         if problem := self._problem():
             raise HttpError(503, problem)
-        if self._cluster is None:
-            return {"status": "ready"}
-        return {"status": "ready", "nodes": sum(node["state"] == "live" for node in self._nodes())}
+        result: Json = {"status": "ready"}
+        if self._cluster is not None:
+            result["nodes"] = sum(node["state"] == "live" for node in self._nodes())
+        if warnings := self._capacity.warnings():
+            result["warnings"] = warnings
+        return result
 
     @route("GET", f"{API}/nodes", record(items=array(NODE)))
     async def list_nodes(self) -> Json:
@@ -75,6 +87,7 @@ class StatusRoutes:
         """Return the statistics in the Prometheus text format."""
         lags = await lags_by_queue(self._logs)
         text = metrics.render(self._values(), self._drop_causes, lags, self._core.budget.maximum)
+        text += metrics.render_backlogs(self._mqtt_server.backlogs.largest())
         if self._cluster is not None:
             text += metrics.render_nodes(self._cluster.name, self._cluster.state, self._nodes())
         return Response(200, text.encode(errors="replace"), [("Content-Type", metrics.CONTENT_TYPE)])
@@ -89,6 +102,7 @@ class StatusRoutes:
             "version": VERSION,
             "uptime": core.clock() - core.stats.started_at,
             "problem": self._problem(),
+            "warnings": self._capacity.warnings(),
             "listeners": self._broker.addresses,
             "memory_limit": core.budget.maximum,
             "values": self._values(),
@@ -130,10 +144,13 @@ class StatusRoutes:
 
     def _problem(self) -> str | None:
         if self._cluster is not None:
-            return self.transition() or self._cluster.problem()
-        return "the store cannot be written" if self._core.journal.failure else self.transition()
+            return self.transition() or self._cluster.problem() or self._capacity.problem()
+        if self._core.journal.failure:
+            return "the store cannot be written"
+        return self.transition() or self._capacity.problem()
 
     def _values(self) -> dict[str, float | str]:
+        self._mqtt_server.backlogs.refresh()
         values = current_values(self._core)
         return {topic.removeprefix(SYS_PREFIX): _parse_number(text) for topic, text in values.items()}
 

@@ -123,7 +123,7 @@ class Admission:
 
     def _report(self, refusal: MqttError) -> None:
         core = self._hub.core
-        core.stats.connections_refused += 1
+        core.stats.refuse(core.clock(), self._socket.peer.address, "", refusal)
         core.access.log_refusal(self._socket.peer, "cable", refusal.reason, str(refusal))
 
 

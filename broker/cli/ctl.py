@@ -20,10 +20,12 @@ import unicodedata
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+from broker.cli import ctl_capacity
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
 from broker.errors import ConfigError
@@ -60,6 +62,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         return action
 
     add_action("status", "show the statistics", _status)
+    add_action("capacity", ctl_capacity.SUMMARY, partial(ctl_capacity.show_capacity, _table))
     add_action("nodes", "list the nodes of the cluster", _nodes)
     for name, (summary, _) in LISTS.items():
         add = add_action(name, summary, _list).add_argument

@@ -139,6 +139,11 @@ class Access:
         """Return the ClientIDs of all connected clients. Do not await while iterating."""
         return chain(self._mqtt_clients, self._gateway_clients)
 
+    @property
+    def client_count(self) -> int:
+        """The number of connected clients of all front ends."""
+        return len(self._mqtt_clients) + len(self._gateway_clients)
+
     # ---- front ends other than MQTT
 
     async def connect(
@@ -172,7 +177,7 @@ class Access:
             self.check_quota(connect.client_id, client.user_name)
             self.check_login(client)
         except MqttError as refusal:
-            self._stats.connections_refused += 1
+            self._stats.refuse(self._clock(), peer.address, client.client_id, refusal)
             self.log_refusal(peer, client.client_id, refusal.reason, str(refusal))
             self._hooks.on_connack(client.info, refusal.reason, False)
             raise
@@ -343,7 +348,7 @@ class Access:
         if client_id in self.reserved_client_ids:
             raise ClientIdentifierNotValid("the ClientID is reserved for the broker's own use")
         maximum = self._capacity.maximum_connections
-        if len(self._mqtt_clients) + len(self._gateway_clients) >= maximum:
+        if self.client_count >= maximum:
             raise QuotaExceeded(f"too many connections (capacity.maximum_connections = {maximum})")
         per_user = self._capacity.maximum_connections_per_user
         if per_user and user_name is not None and self.users[user_name] >= per_user:

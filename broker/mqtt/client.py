@@ -669,7 +669,7 @@ class Client:
         connack = encode_connack_refusal(
             error, self._requested_version(), self.options.maximum_packet_size, self._context.protocol
         )
-        self._context.stats.connections_refused += 1
+        self._context.stats.refuse(self._context.clock(), self.peer.address, self.client_id, error)
         self.phase = CLOSED
         self._set_close_reason(error)
         if connack:

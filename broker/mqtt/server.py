@@ -10,7 +10,7 @@ from typing import Any
 
 from broker.core.rate_limits import limits_input
 from broker.core.service import Service
-from broker.errors import QuotaExceeded, ServerShuttingDown
+from broker.errors import MqttError, QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import ResumedCoroutine
 from broker.log_limiter import LogLimiter, quote
@@ -29,6 +29,7 @@ from broker.mqtt.state import MqttState
 from broker.mqtt.sweep_schedule import SweepSchedule
 from broker.packet.reader import Readers, TopicNames
 from broker.session.session import Session
+from broker.session.survey import BacklogSurvey
 from broker.transport.base import Connection, Peer
 
 log = logging.getLogger("broker")
@@ -53,6 +54,7 @@ class MqttServer(Service):
         core.sessions.context.watch_client = self._schedule.watch
         self._addresses = core.access.addresses
         self._refusal_log = LogLimiter(log, core.clock)
+        self.backlogs = BacklogSurvey(core.sessions)
         self.accepting = False
         self.interrupted_sessions: list[Session] = []  # connected at the last crash; detached by `start`
         self.loop_iteration = core.loop_iteration
@@ -111,6 +113,7 @@ class MqttServer(Service):
             if session.disconnect_slow:
                 session.disconnect_slow = False
                 client.end(QuotaExceeded("the session's queue is full"))
+        self.backlogs.sweep(now)
         return due_session_tasks(self._core, now)
 
     def gauges(self) -> dict[str, int | str]:
@@ -120,6 +123,9 @@ class MqttServer(Service):
             "clients/connected": connected,
             "clients/disconnected": total - connected,
             "clients/total": total,
+            "backlogs/count": self.backlogs.result.count,
+            "backlogs/bytes": self.backlogs.result.total_bytes,
+            "backlogs/largest_bytes": self.backlogs.result.largest_bytes,
         }
 
     async def wait_for_cleanup(self, client: Client) -> None:
@@ -145,8 +151,7 @@ class MqttServer(Service):
         per_host = capacity.maximum_connections_per_address
         too_many = len(self._tasks) >= capacity.maximum_connections + MAX_OVERFLOW_CONNECTIONS
         if too_many or (per_host and self._host_is_full(_host(peer), per_host)) or not self.accepting:
-            core.stats.connections_refused += 1
-            self._log_refusal(peer, too_many)
+            self._report_refusal(peer, too_many)
             connection.abort()
             return
         client = Client(connection, self._context)
@@ -160,16 +165,19 @@ class MqttServer(Service):
         if connection.has_unread():
             client.left()
 
-    def _log_refusal(self, peer: Peer, broker_is_full: bool) -> None:
-        """Log why a connection is closed before anything is read from it."""
+    def _report_refusal(self, peer: Peer, broker_is_full: bool) -> None:
+        """Log and count a connection that is closed before anything is read from it."""
         level = logging.WARNING
+        error: MqttError
         if self.accepting:
             setting = "maximum_connections" if broker_is_full else "maximum_connections_per_address"
             limit = getattr(self._core.config.capacity, setting)
-            cause = f"too many connections (capacity.{setting} = {limit})"
+            error = QuotaExceeded(f"too many connections (capacity.{setting} = {limit})")
         else:
             level = logging.INFO
-            cause = "the broker is shutting down"
+            error = ServerShuttingDown("the broker is shutting down")
+        self._core.stats.refuse(self._core.clock(), peer.address, "", error)
+        cause = str(error)
         self._refusal_log.log(level, cause, _host(peer), "refused %s: %s", peer.address, cause)
 
     def _host_is_full(self, host: str, per_host: int) -> bool:

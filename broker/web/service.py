@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from broker.core.service import Service
-from broker.errors import ConfigError, MqttError, ReasonCode
+from broker.errors import ConfigError, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.cancellation import cancel_task
 from broker.transport.base import Peer, RawConnection
 from broker.transport.http11 import HttpError, Request
@@ -69,7 +69,7 @@ class WebService(SocketGroup, Service):
         else:
             return
         core.stats.connections += 1
-        core.stats.connections_refused += 1
+        core.stats.refuse(core.clock(), peer.address, "", QuotaExceeded(f"limit reached ({setting})"))
         raise HttpError(503, "The broker cannot accept the connection now.", detail=setting)
 
     def sweep(self, now: float) -> Iterable[Coroutine[Any, Any, None]]:

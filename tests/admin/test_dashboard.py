@@ -6,6 +6,7 @@ import pytest
 
 from broker.packet.packets import Publish
 from tests.admin.support import TOKEN
+from tests.support.peer import Peer
 from tests.support.tools import require_tool
 
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -31,6 +32,41 @@ def browser():
     program = require_tool("chromium", "chromium-browser", "google-chrome")
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=program, args=BROWSER_FLAGS)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (375, "dark")])
+def test_capacity_page(start, browser, tmp_path, width, scheme):
+    from playwright.sync_api import expect
+
+    limits = ["limits.maximum_queued_bytes=200000", "limits.stall_timeout=600", "capacity.maximum_sessions=4"]
+    site = start(f"store.path={tmp_path / 'broker.db'}", "capacity.maximum_bytes=2000000", *limits)
+    site.connect("archive", "news", offline=True)
+    site.connect("x" * 300, "news", offline=True)
+    site.publish_all(["news"] * 30, bytes(3000), qos=1)
+    site.connect(MARKUP, "frames")
+    camera = site.connect("camera")
+
+    async def overload():
+        camera.send(Publish("frames", bytes(220_000), 1, packet_id=1))
+        await Peer(site.broker).connect(f"late {MARKUP}")
+
+    site.run(overload())
+    page = browser.new_page(viewport={"width": width, "height": 800}, color_scheme=scheme)
+    complaints = []
+    for event in ("console", "pageerror", "dialog"):
+        page.on(event, lambda complaint: complaints.append(complaint))
+    page.goto(f"{site.broker.http_address}/#capacity")
+    expect(page.locator("#disk-usage")).to_contain_text("Stored data stops growing at")
+    expect(page.locator("#capacity-backlogs tbody tr")).to_have_count(3)
+    expect(page.locator("#capacity-slowed")).to_contain_text(f"camera{MARKUP}")
+    expect(page.locator("#capacity-refused")).to_contain_text("sessions1")
+    expect(page.locator("#capacity-recently_refused")).to_contain_text(f"late {MARKUP}")
+    expect(page.locator("#error:visible, #warnings:visible")).to_contain_text("capacity.maximum_sessions")
+    page.screenshot(path=tmp_path / "capacity.png", full_page=True)
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+    assert page.locator("main img").count() == 0
+    assert not complaints
 
 
 @pytest.mark.full

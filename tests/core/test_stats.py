@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker.errors import NotAuthorized
 from broker.stats import Stats, sys_values
 
 NAMES = {
@@ -17,6 +18,7 @@ NAMES = {
     "publish/messages/dropped": "12",
     "dropped/offline": "9",
     "dropped/queue_full": "3",
+    "refused/not_authorized": "2",
     "clients/connected": "10",
     "version": "pybroker 1",
 }
@@ -24,7 +26,9 @@ NAMES = {
 
 def counted() -> Stats:
     stats = Stats(100.0)
-    stats.connections, stats.connections_refused = 1, 2
+    stats.connections = 1
+    for _ in range(2):
+        stats.refuse(100.0, "127.0.0.1:1", "c", NotAuthorized())
     stats.bytes_received, stats.bytes_sent = 3, 4
     stats.messages_received, stats.messages_sent = 5, 6
     stats.publish_received, stats.publish_sent = 7, 8
@@ -53,5 +57,5 @@ def test_every_counter_is_told() -> None:
     """One that is added later must not be forgotten in `$SYS`."""
     told = {*sys_values(counted(), {}, 100.0).values()}
     for name in counters(counted()):
-        value = getattr(counted(), name)
+        value = counted().refusals.counts if name == "refusals" else getattr(counted(), name)
         assert name == "started_at" or str(value if isinstance(value, int) else value.total()) in told

@@ -39,7 +39,7 @@ const OFFLINE = {
     ["User", session => session.user_name, "optional"],
     ["Subscriptions", session => count(session.subscriptions), "number optional"],
     ["Queued", session => count(session.queued), "number"],
-    ["Memory", session => bytes(session.message_bytes), "number optional"],
+    ["Size", session => bytes(session.message_bytes), "number optional"],
     ["Expires in", session => (session.expires_in === null ? "never" : duration(session.expires_in)), "number"],
   ],
 };

@@ -1,15 +1,16 @@
 // Switches pages, signs in, and refreshes the visible page about once a second.
 
 import { get, setToken } from "./api.js";
+import * as capacity from "./capacity.js";
 import * as clients from "./clients.js";
-import { byId, onSubmit } from "./dom.js";
+import { byId, html, onSubmit, render } from "./dom.js";
 import * as explain from "./explain.js";
 import * as nodes from "./nodes.js";
 import * as overview from "./overview.js";
 import * as queues from "./queues.js";
 import * as topics from "./topics.js";
 
-const PAGES = { overview, clients, topics, queues, explain };
+const PAGES = { overview, clients, topics, queues, capacity, explain };
 const REFRESH_MS = 1000;
 const MAX_REFRESH_MS = 4000;
 
@@ -31,11 +32,13 @@ function showPage() {
   wake?.();
 }
 
-function showState(text, level, error) {
+function showState(text, level, error, warnings = []) {
   byId("state").textContent = text;
   byId("state").className = `badge ${level}`;
   byId("error").textContent = error;
   byId("error").hidden = !error;
+  render(byId("warnings"), warnings.map(warning => html("p", {}, `Warning: ${warning}.`)));
+  byId("warnings").hidden = !warnings.length;
 }
 
 async function refresh() {
@@ -45,7 +48,7 @@ async function refresh() {
     overview.record(status);
     await PAGES[currentPage()].refresh?.(status);
     if (status.problem) showState("Not ready", "problem", `Not ready: ${status.problem}.`);
-    else showState("Ready", "ok", "");
+    else showState("Ready", status.warnings.length ? "warning" : "ok", "", status.warnings);
   } catch (error) {
     if (error.status === 401) {
       needsToken = true;

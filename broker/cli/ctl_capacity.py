@@ -1,0 +1,32 @@
+"""`pybroker ctl capacity`: what is filling up, and who is slowed or refused because of it."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from broker.admin.remote import RemoteBroker
+
+Table = Callable[[Sequence[Mapping[str, Any]], Sequence[str]], list[str]]
+
+SUMMARY = "show memory and disk use, the largest backlogs, slowed publishers and refused clients"
+# The title and the columns of each list.
+SECTIONS = {
+    "backlogs": ("Largest backlogs", "client_id connected queued bytes limit_bytes"),
+    "slowed": ("Slowed publishers", "publisher subscriber waiting count seconds_ago"),
+    "refused": ("Refused clients", "cause count seconds_ago"),
+    "recently_refused": ("Recently refused", "client_id address seconds_ago text"),
+}
+
+
+def show_capacity(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> tuple[Any, list[str]]:
+    capacity = broker.call("GET", "/capacity")
+    lines = [f"warning: {text}" for text in capacity["warnings"]]
+    usage = [{"resource": name, **capacity[name]} for name in ("memory", "disk") if capacity[name]]
+    lines += table(usage, ["resource", "used_bytes", "limit_bytes", "maximum_bytes"])
+    for key, (title, columns) in SECTIONS.items():
+        items = capacity[key]
+        lines += ["", f"{title}:", *table(items, columns.split())] if items else ["", f"{title}: none"]
+    return capacity, lines
