@@ -556,8 +556,8 @@ class PublishPipeline:
             self._overflowed.difference_update(self.program_backlogs)
             throttle = self._flow.delay_program(source)
         elif source.origin == "client":
-            throttle = self._throttle(source)
             pause = self._flow.delay_reading(source)
+            throttle = self._throttle(source)
             if pause is not None:
                 hold = combine_holds(hold, Hold(reading=pause))
         return Receipt(receipt.matched, receipt.batch, hold, receipt.properties, receipt.message, throttle)

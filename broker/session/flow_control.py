@@ -44,6 +44,8 @@ RELAY_WITHHOLD_LEVEL: Final = 1.5
 # Room above that level for the messages that publishers had sent before they were slowed.
 CEILING_MARGIN_BYTES: Final = 32 << 20
 MESSAGE_OVERHEAD_BYTES: Final = 300  # the Python objects of a waiting message
+# A waiting HTTP request holds its socket even if the caller has left, so none is added to this many waiters.
+MAX_WAITERS: Final = 2000
 MAX_SLOWDOWNS: Final = 100
 PROGRAM_NAME: Final = "$program"  # stands for `Broker.publish` and the admin API, which have no client ID
 
@@ -146,8 +148,8 @@ class FlowControl:
         # sweep. `observe` collects the same for the next one.
         self._progress: dict[Backlog, tuple[int, float]] = {}
         self._next_progress: dict[Backlog, tuple[int, float]] = {}
-        # The futures that each publisher's withheld acknowledgements wait for.
-        self._withheld: dict[Backlog, list[asyncio.Future[None]]] = {}
+        # By session, the connection whose acknowledgements are withheld and the futures that they wait for.
+        self._withheld: dict[Backlog, tuple[Publisher, list[asyncio.Future[None]]]] = {}
         # The subscribers that the latest routed message left over their limit. The router resets this.
         self.overflowed: set[Backlog] = set()
         self._congestion_count = 0
@@ -281,9 +283,7 @@ class FlowControl:
         idle_seconds = now - congestion.progressed_at
         if idle_seconds >= self._stall_timeout / 2 and subscriber in self._withheld:
             congestion.needs_acknowledgements = True
-            for future in self._withheld[subscriber]:
-                if not future.done():
-                    future.set_result(None)
+            self._release_acknowledgements(subscriber)
         if idle_seconds >= self._stall_timeout and congestion.waiters:
             congestion.release(True)
             self._log.log(
@@ -307,7 +307,16 @@ class FlowControl:
             self._arrivals[publisher] = self._congestion_count
 
     def connection_closed(self, publisher: Publisher) -> None:
+        """Stop waiting on behalf of a connection, which would keep it in memory."""
         self._arrivals.pop(publisher, None)
+        session = publisher.session
+        if session in self._withheld and self._withheld[session][0] is publisher:
+            self._release_acknowledgements(session)
+
+    def _release_acknowledgements(self, session: Backlog) -> None:
+        for future in self._withheld[session][1]:
+            if not future.done():
+                future.set_result(None)
 
     def _is_relay(self, session: Backlog | None) -> bool:
         if session is None:
@@ -319,7 +328,8 @@ class FlowControl:
         congestion = self.congested.get(subscriber)
         if congestion is None or publisher.origin != "client":
             return
-        if subscriber.backlog_bytes <= self.ceiling_bytes(subscriber):
+        is_crowded = publisher.session is None and len(congestion.waiters) >= MAX_WAITERS
+        if subscriber.backlog_bytes <= self.ceiling_bytes(subscriber) and not is_crowded:
             return
         if congestion.allowance.covers(publisher.client_id, message.topic_name, congestion.cost_of(message)):
             return
@@ -348,19 +358,25 @@ class FlowControl:
         futures = self._add_waiters(publisher, self.overflowed, level)
         if not futures:
             return None
-        self._withheld[session] = futures
+        self._withheld[session] = (publisher, futures)
         delay = asyncio.gather(*futures)
         delay.add_done_callback(lambda _: self._end_withholding(session, futures))
         return delay
 
     def _end_withholding(self, session: Backlog, futures: list[asyncio.Future[None]]) -> None:
-        if self._withheld.get(session) is futures:  # a later connection may have its own
+        withheld = self._withheld.get(session)
+        if withheld is not None and withheld[1] is futures:  # a later connection may have its own
             del self._withheld[session]
 
     def delay_reading(self, publisher: Publisher) -> asyncio.Future[Any] | None:
-        """Return the future to wait for before reading the publisher's next packet, if any."""
+        """Return the future to wait for before reading the publisher's next packet, if any.
+
+        Call this before `delay_acknowledgement`.
+        """
         if self._is_relay(publisher.session):
             return None
+        if publisher in self._arrivals and publisher.session not in self._withheld:
+            return None  # it may leave after one message, and a paused connection would stay open
         return self._wait_for(publisher, self.overflowed, PAUSE_LEVEL)
 
     def delay_program(self, publisher: Publisher) -> asyncio.Future[Any] | None:

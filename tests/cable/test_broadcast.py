@@ -121,6 +121,25 @@ async def test_no_offset_is_shown_before_its_commit(tmp_path):
         assert (await mqtt.expect(Publish)).payload == b"kept"
 
 
+@pytest.mark.parametrize(("bound", "value"), [("CEILING_MARGIN_BYTES", 20_000), ("MAX_WAITERS", 5)])
+@run_async
+async def test_broadcasts_that_do_not_wait_are_refused(monkeypatch, bound, value):
+    monkeypatch.setattr(f"broker.session.flow_control.{bound}", value)
+    async with serve(sections={"limits": Limits(maximum_queued_bytes=20_000)}) as server:
+        await server.mqtt("#")
+        flow = server.broker._core.flow
+        requests = []
+        while not server.broker.stats.dropped:
+            assert len(requests) < 20
+            before = flow.slowdown_count
+            requests.append(asyncio.create_task(server.post({"stream": "s", "data": "x" * 5000})))
+            await until(lambda before=before: requests[-1].done() or flow.slowdown_count > before)
+        assert await requests.pop() == 503
+        assert await server.post({"stream": "door", "data": "open"}) == 201
+        for request in requests:
+            request.cancel()
+
+
 @run_async
 async def test_broadcasts_wait_for_a_slow_mqtt_subscriber():
     async with serve(sections={"limits": Limits(maximum_queued_bytes=20_000)}) as server:

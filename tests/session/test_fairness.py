@@ -92,7 +92,7 @@ async def test_light_publisher_does_not_wait(cause, light):
         await Endpoint(broker).start("viewer", "#")
         sensor = await connect(broker, "sensor", Version.MQTT_3_1_1 if light == "MQTT 3" else Version.MQTT_5)
         _running = await cause(broker)
-        while not broker._core.flow.waiting():
+        while not broker._core.flow.slowdown_count:
             await turns()
         await turns(50)
         for _ in range(10):
@@ -111,7 +111,7 @@ async def test_light_publisher_does_not_wait_when_a_shortage_has_lowered_the_lim
         await Endpoint(broker).start("viewer", "#")
         sensor = await connect(broker, "sensor")
         _running = await camera(broker)
-        while not broker._core.flow.waiting():
+        while not broker._core.flow.slowdown_count:
             await turns()
         for _ in range(10):
             assert await sensor.publish("door", b"open", 1) == 0
@@ -156,6 +156,8 @@ async def test_publisher_that_reconnects_instead_of_waiting_is_refused(client_id
         await new_connections(broker, map(str, itertools.count()), bytes(size), count, client_id)
         assert CEILING < backlog(broker) < CEILING + 2 * size + 1000
         assert list(broker.stats.dropped) == ["refused"]
+        await turns(20)
+        assert list(broker.clients) == ["viewer"] and not broker._core.flow.waiting()
         await viewer.consume(count - broker.stats.drops)
 
 
@@ -178,6 +180,18 @@ async def test_established_publishers_wait_even_above_the_ceiling():
         await turns(50)
         await viewer.consume(10)
         assert [(await each.expect(Puback)).reason_code for each in publishers] == [0] * 10
+
+
+@run_async
+async def test_new_connection_that_ignores_withheld_acknowledgements_is_paused():
+    async with make_broker() as broker:
+        await Endpoint(broker).start("viewer", "#")
+        await new_connections(broker, count=55)
+        before = backlog(broker)
+        _running = await camera(broker)
+        await turns(100)
+        assert 2 * len(FRAME) < backlog(broker) - before < 3 * len(FRAME)
+        assert not broker.stats.dropped
 
 
 @pytest.mark.parametrize("limit", [100_000, 2_000_000])
