@@ -13,6 +13,8 @@ from broker.topic.match import match
 from broker.topic.name import split_share
 
 MAX_CACHED_TOPICS = 10_000  # Topic Names whose level is remembered
+# A failed batch is retried with the one that collected meanwhile. After that, nothing in it can be refused.
+REFUSING_ATTEMPTS = 2
 
 
 class RetainedStore(Protocol):

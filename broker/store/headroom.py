@@ -147,6 +147,12 @@ class Headroom:
             db.execute("PRAGMA temp_store = DEFAULT")
             self.measure(db)
 
+    @property
+    def is_exhausted(self) -> bool:
+        """True if the WAL cannot be checkpointed, or is too small to be of use. Only more space helps."""
+        held = self.reserve.size
+        return self.growth_bytes > held or held + size_of(self._path + "-wal") < self.size // 16
+
     def missing_bytes(self) -> int:
         """Return how much must be freed for a store without any headroom to work again."""
         _, free = system.volume_space(os.path.dirname(self._path))

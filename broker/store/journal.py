@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
 from broker.packet.message import Message
 from broker.store.base import (
+    REFUSING_ATTEMPTS,
     Batch,
     CommitWaiter,
     DurableStore,
@@ -88,6 +89,7 @@ class Journal:
         self.failure: StoreError | None = None
         # The failure that operators were told of. On a full volume it outlasts the commits that still fit.
         self._reported_failure: StoreError | None = None
+        self._failures_in_a_row = 0
         self._recovery_timer: asyncio.TimerHandle | None = None
         # Called with the error when writes start failing, and with None when they recover.
         self.on_status_change: Callable[[StoreError | None], None] = lambda failure: None
@@ -537,6 +539,7 @@ class Journal:
     def _fail(self, number: int, failure: StoreError, changes: Changes) -> None:
         self.failures += 1
         first = self.failure is None
+        self._failures_in_a_row = 1 if first else self._failures_in_a_row + 1
         if self._reported_failure is None or (first and not failure.full):
             log.error("%s; until it can be written again, requests that need the store are refused", failure)
             self.on_status_change(failure)
@@ -558,7 +561,9 @@ class Journal:
         self._failed_holders.clear()
         # Retry immediately the first time. A commit whose sync failed stays in the file until the next
         # one replaces it, and a crash would bring the refused changes back.
-        asyncio.get_running_loop().call_later(0 if first else RETRY_SECONDS, self._hand_over)
+        # On a full disk, the batch may fit as soon as the refused changes have left it.
+        at_once = first or (self.disk.is_full and self._failures_in_a_row <= REFUSING_ATTEMPTS)
+        asyncio.get_running_loop().call_later(0 if at_once else RETRY_SECONDS, self._hand_over)
 
     def _report_recovery(self) -> None:
         """Report that the store works again. If its volume was full, wait until it has room."""

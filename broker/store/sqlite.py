@@ -15,7 +15,7 @@ from typing import Any
 from broker import system
 from broker.errors import StoreError
 from broker.store import chunk_queries, splitting, vacuum
-from broker.store.base import Batch, Fsync, LogPoint, Row, StoreClock, Table
+from broker.store.base import REFUSING_ATTEMPTS, Batch, Fsync, LogPoint, Row, StoreClock, Table
 from broker.store.budget import DiskSpace
 from broker.store.database import (
     check_format,
@@ -70,7 +70,7 @@ class SqliteStore:
         self._identity = (0, 0)
         self._folder_changed = 0
         self._wal_pages = 0  # estimated growth since the last checkpoint
-        self._failing = False  # the last batch could not be written
+        self._failures = 0  # batches in a row that could not be written
         self._needs_wal_rewrite = False  # a sync may have failed
 
     # ---- opening
@@ -87,9 +87,12 @@ class SqliteStore:
         except BaseException as error:
             self._close_all()
             if isinstance(error, StoreError) and error.full:
-                advice = f"free {self._headroom.missing_bytes()} bytes on its volume and start again"
-                raise StoreError(f"{error}; {advice}", full=True) from None
+                raise self._with_advice(error) from None
             raise
+
+    def _with_advice(self, error: StoreError) -> StoreError:
+        advice = f"the store has no headroom left: free {self._headroom.missing_bytes()} bytes on its volume"
+        return StoreError(f"{error}; {advice}", full=True)
 
     def _open(self) -> StoreClock | None:
         self._disconnect()  # from an attempt that ran out of space
@@ -231,7 +234,7 @@ class SqliteStore:
         """See DurableStore. If the files were removed, recreate them before reporting success."""
         try:
             with translate_errors(self.path):
-                if self._failing or self._needs_wal_rewrite:
+                if self._failures or self._needs_wal_rewrite:
                     self._restore_removed_files()
                 if self._needs_wal_rewrite:
                     self._rewrite_wal()
@@ -239,10 +242,12 @@ class SqliteStore:
                 if batch.clock is not None or self._folder_changed != self._folder_time():
                     self._restore_removed_files()
         except StoreError as error:
-            self._failing = True
+            self._failures += 1
             self._needs_wal_rewrite |= not error.full
+            if error.full and self._headroom.is_exhausted:
+                raise self._with_advice(error) from None
             raise
-        self._failing = False
+        self._failures = 0
         self._checkpoint_if_due()
 
     def _write(self, batch: Batch) -> None:
@@ -250,8 +255,8 @@ class SqliteStore:
             return
         db = self._connection
         headroom = self._headroom
-        # What is left of a failed batch could not be refused.
-        with headroom.in_use(db, last_quarter=self._failing or not splitting.adds_payloads(batch)):
+        cannot_be_refused = self._failures >= REFUSING_ATTEMPTS or not splitting.adds_payloads(batch)
+        with headroom.in_use(db, last_quarter=cannot_be_refused):
             headroom.make_room(db)
             if self._try_commit(batch):
                 return
@@ -292,7 +297,7 @@ class SqliteStore:
     def _commit(self, batch: Batch) -> None:
         db = self._connection
         self._set_fsync(batch.fsync)
-        statements = list(batch_statements(batch, self._failing))
+        statements = list(batch_statements(batch, probe=self._failures > 0))
         size = sum(each.size for each in statements)
         row_pages = sum(len({number // ROWS_PER_PAGE for number in rows}) for rows in batch.rows.values())
         self._wal_pages += 4 + row_pages + size // PAGE_BYTES
@@ -369,7 +374,7 @@ class SqliteStore:
             if surplus is None or not surplus.size or self._needs_wal_rewrite:
                 return self._measure_at - now
             if is_idle or now >= self._shrink_at:
-                self._shrink(surplus.take(self._headroom.size // 8))
+                self._shrink(surplus)
                 self._shrink_at = now + SHRINK_PAUSE_FACTOR * (time.monotonic() - now)
         except (sqlite3.Error, OSError, StoreError) as error:  # the next commit reports a lasting problem
             log.debug("%s: upkeep failed: %s", self.path, error)
@@ -377,17 +382,22 @@ class SqliteStore:
             return MEASURE_SECONDS
         return IDLE_SECONDS
 
-    def _shrink(self, size: int) -> None:
-        """Return *size* bytes of free pages to the file system."""
+    def _shrink(self, surplus: vacuum.Surplus) -> None:
+        """Return one step of free pages to the file system."""
         db = self._connection
         self._set_fsync(Fsync.NEVER)
+        pages = surplus.take(self._headroom.size // 8) // PAGE_BYTES
+        began = time.monotonic()
         try:
-            vacuum.shrink(db, size // PAGE_BYTES)
+            vacuum.shrink(db, pages)
         except sqlite3.Error as error:
             if not self._headroom.reserve.is_lack_of_space(error):
                 raise
             self._headroom.make_room(db)
-        else:
+            return
+        surplus.record_step(time.monotonic() - began)
+        self._wal_pages += 4 + pages
+        if not surplus.size or self._wal_pages * PAGE_BYTES >= vacuum.MAX_STEP_BYTES:
             self._checkpoint()
 
     # ---- files removed while in use
@@ -455,7 +465,7 @@ class SqliteStore:
         """See DurableStore."""
         try:
             with translate_errors(self.path):
-                if self._db is not None and not self._failing:
+                if self._db is not None and not self._failures:
                     self._set_fsync(Fsync.ALWAYS)
                     self._headroom.reserve.spend_on(partial(self._record_clean_stop, self._db))
         finally:

@@ -13,7 +13,9 @@ from broker.store.headroom import MIN_HEADROOM_BYTES
 log = logging.getLogger("broker.store")
 
 INCREMENTAL = 2  # PRAGMA auto_vacuum
-STEP_BYTES = 1 << 20
+MIN_STEP_BYTES = 16 << 10
+MAX_STEP_BYTES = 1 << 20
+STEP_SECONDS = 0.005  # steps are sized to take about this long
 KEPT_FREE_BYTES = 1 << 20  # are not worth returning
 UNUSED_SECONDS = 5.0  # pages are returned once they have been free for this long
 MAX_CONVERTED_BYTES = 32 << 20  # an older store with more data is not rewritten at start-up
@@ -73,6 +75,7 @@ class Surplus:
 
     def __init__(self) -> None:
         self.size = 0  # bytes to return
+        self._step_bytes = MIN_STEP_BYTES
         self._lowest_free_bytes = 0  # in this period
         self._period_ends_at = 0.0
 
@@ -88,7 +91,12 @@ class Surplus:
 
     def take(self, most_bytes: int) -> int:
         """Return the size of the next step, and count it as done."""
-        size = min(self.size, most_bytes, STEP_BYTES)
+        size = min(self.size, most_bytes, self._step_bytes)
         self.size -= size
         self._lowest_free_bytes -= size
         return size
+
+    def record_step(self, seconds: float) -> None:
+        """Adapt the size of the steps. SQLite searches its free pages for each one, so many make it slow."""
+        wanted = self._step_bytes * 2 if seconds < STEP_SECONDS else self._step_bytes // 2
+        self._step_bytes = max(MIN_STEP_BYTES, min(wanted, MAX_STEP_BYTES))

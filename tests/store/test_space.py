@@ -124,10 +124,10 @@ def test_file_shrinks_in_steps_and_can_be_salvaged(
     write_store(path, rows, {M: dict.fromkeys(range(1, 201))})
     expected = found_in(path)
     with opened(path) as store:
-        for _ in range(20):
+        for _ in range(1000):
             before = path.stat().st_size
             store.maintain(is_idle=True)
-            assert before - path.stat().st_size <= vacuum.STEP_BYTES + PAGE
+            assert before - path.stat().st_size <= 2 * vacuum.MAX_STEP_BYTES + PAGE
         assert path.stat().st_size <= store.disk.used_bytes + vacuum.KEPT_FREE_BYTES
     assert verify(str(path)).problems == []
     assert found_in(path) == expected
