@@ -379,6 +379,10 @@ class PublishPipeline:
         if acknowledged:
             if self._journal.failure is not None and (needs_store or self._would_be_stored(message)):
                 self._journal.check_writable()
+            # After PUBREC it is too late to refuse, and a payload that does not fit would block all commits.
+            has_no_room = message.qos == 2 and message.payload and not self._journal.has_room(message.size)
+            if has_no_room and (needs_store or self._would_be_stored(message)):
+                raise self._journal.full_error()
             if needs_check(self._context, message):
                 route = self._router.recipients(message.topic_name)
                 check_room(self._context, route, message, source)

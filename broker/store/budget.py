@@ -99,12 +99,13 @@ class ByteBudget:
 class DiskSpace:
     """The store's use of its volume. The journal and its writer thread keep these figures up to date."""
 
-    __slots__ = ("file_bytes", "free_bytes", "is_full", "unwritten_bytes", "used_bytes")
+    __slots__ = ("file_bytes", "free_bytes", "is_full", "room_bytes", "unwritten_bytes", "used_bytes")
 
     def __init__(self) -> None:
         self.file_bytes = 0  # all of the store's files
         self.used_bytes = 0  # stored data, without the free pages of the file
         self.free_bytes = 1 << 60  # how much more can be stored without using the store's headroom
+        self.room_bytes = 1 << 60  # the most new payload that a commit may add, with part of the headroom
         self.is_full = False  # `free_bytes` reached 0, and has not clearly risen since
         self.unwritten_bytes = 0  # payloads in batches that have not been committed yet
 

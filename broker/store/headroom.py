@@ -78,10 +78,11 @@ class Headroom:
         free = max(0, free + held_before - held) if is_complete else 0
         spare = free + held + wal_bytes - self.growth_bytes
 
-        kept = self.size // 2 if self._may_use_last_quarter else self.size * 3 // 4
         # New pages take space twice, in the WAL and in the database, and the WAL also holds changed pages.
         sure_to_fit = held - self.growth_bytes + free // 3
-        growth = max(0, min(spare - kept, sure_to_fit))
+        usual_growth = max(0, min(spare - self.size * 3 // 4, sure_to_fit))
+        utmost_growth = max(0, min(spare - self.size // 2, sure_to_fit))
+        growth = utmost_growth if self._may_use_last_quarter else usual_growth
         self.free_page_bytes = pages.free_bytes
         self.room_bytes = pages.free_bytes + growth
         most_pages = min(pages.total + growth // pages.size, (1 << 31) - 1)
@@ -93,6 +94,7 @@ class Headroom:
         disk.file_bytes = file_bytes + wal_bytes + held
         disk.used_bytes = pages.used_bytes
         disk.free_bytes = max(0, spare + pages.free_bytes - largest - self.wal_limit_bytes)
+        disk.room_bytes = pages.free_bytes + usual_growth
         self._report_change()
 
     def expect(self, db: sqlite3.Connection, size: int) -> None:
@@ -105,6 +107,7 @@ class Headroom:
         """Add a commit of about *size* bytes to the figures, until they are measured again."""
         self._disk.used_bytes += size
         self._disk.free_bytes = max(0, self._disk.free_bytes - size)
+        self._disk.room_bytes = max(0, self._disk.room_bytes - size)
 
     def _report_change(self) -> None:
         disk = self._disk

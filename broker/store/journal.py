@@ -25,6 +25,7 @@ from broker.store.base import (
     Table,
 )
 from broker.store.budget import DiskSpace
+from broker.store.database import full_error
 from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread
@@ -596,6 +597,15 @@ class Journal:
         """Raise StoreUnavailable while the store cannot be written."""
         if self.failure is not None:
             raise StoreUnavailable(self.failure)
+
+    def has_room(self, size: int) -> bool:
+        """Return True if a payload of *size* bytes can be stored, besides those that wait for a commit."""
+        return size + self.disk.unwritten_bytes <= self.disk.room_bytes
+
+    def full_error(self) -> StoreUnavailable:
+        """Return the error to raise for a payload that has no room."""
+        assert self.store is not None
+        return StoreUnavailable(full_error(self.store.path))
 
 
 class FutureWaiter:

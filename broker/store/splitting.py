@@ -18,14 +18,16 @@ from broker.store.statements import TRIMMED_CHUNKS
 Rows = dict[int, Row | None]
 
 PAYLOAD_TABLES = (Table.MESSAGE, Table.RUN)
-# The columns that refer to the rows of each payload table.
-REFERENCES = {
-    target: [(table, target.sql_name) for table in Table if target.sql_name in column_names(table)]
-    for target in PAYLOAD_TABLES
+# The tables whose rows refer to a payload, and the column that does. IDs are unique across tables.
+HOLDERS = {
+    table: column
+    for table in Table
+    for column in column_names(table)
+    if column in ("will", "message", "run", "content")
 }
-# A held message may move to a queue, where no row shows that it is the same one.
-HOLDER_TABLES = sorted({table for each in REFERENCES.values() for table, _ in each} - {Table.HELD})
-REFERENCES[Table.MESSAGE].append((Table.SESSION, "will"))
+# Their deletions belong to larger changes: a will is published, and a held message may move to a queue.
+INSEPARABLE_TABLES = (Table.SESSION, Table.HELD)
+ID_COUNT_COLUMNS = ("count", "packets")  # a holder of several messages reserves one ID for each
 
 _AMONG = "id IN (SELECT value FROM json_each(?))"
 
@@ -44,37 +46,28 @@ def final_deletions(db: sqlite3.Connection, batch: Batch) -> Iterator[tuple[Tabl
             Table.CHUNK,
             {number: None for (number,) in db.execute(TRIMMED_CHUNKS, [json.dumps(batch.trims)])},
         )
-    written_ids = sorted(number for table in HOLDER_TABLES for number, _ in _written(batch, table))
-    written_messages = {
-        row.values[column_names(table).index("message") - len(COLUMNS[table][0])]
-        for table in HOLDER_TABLES
-        if "message" in column_names(table)
-        for _, row in _written(batch, table)
-    }
-    for table in HOLDER_TABLES:
-        count = "max(count, 1)" if "count" in column_names(table) else "1"
-        message = "message" if "message" in column_names(table) else "NULL"
-        stored = db.execute(
-            f"SELECT id, id + {count}, {message} FROM {table.sql_name} WHERE {_AMONG}",
-            [_deleted(batch, table)],
-        )
-        # A part's successors take the IDs that it reserved. A redistributed delivery keeps its message.
+    written_ids = sorted(number for table in HOLDERS for number, _ in _written(batch, table))
+    needed_payloads = {number for table in HOLDERS for number in _payloads_of_written(batch, table)}
+    for table, column in HOLDERS.items():
+        if table in INSEPARABLE_TABLES:
+            continue
+        count = next((name for name in column_names(table) if name in ID_COUNT_COLUMNS), "1")
+        query = f"SELECT id, id + max({count}, 1), {column} FROM {table.sql_name} WHERE {_AMONG}"
+        # A row that takes over keeps the payload, or uses the IDs that the deleted row reserved.
         final: Rows = {
             first: None
-            for first, end, message_id in stored
-            if bisect_left(written_ids, first) == bisect_left(written_ids, end)
-            and not (message_id and message_id in written_messages)
+            for first, end, payload in db.execute(query, [_deleted(batch, table)])
+            if payload not in needed_payloads
+            and bisect_left(written_ids, first) == bisect_left(written_ids, end)
         }
         yield table, final
+    unused = " AND ".join(
+        f"(id IN (SELECT {column} FROM {table.sql_name})) IS NOT 1" for table, column in HOLDERS.items()
+    )
     for table in PAYLOAD_TABLES:
-        unused = " AND ".join(
-            f"(id IN (SELECT {column} FROM {holder.sql_name})) IS NOT 1"
-            for holder, column in REFERENCES[table]
-        )
-        stored = db.execute(
-            f"SELECT id FROM {table.sql_name} WHERE {_AMONG} AND {unused}", [_deleted(batch, table)]
-        )
-        yield table, {number: None for (number,) in stored}
+        query = f"SELECT id FROM {table.sql_name} WHERE {_AMONG} AND {unused}"
+        stored = db.execute(query, [_deleted(batch, table)])
+        yield table, {number: None for (number,) in stored if number not in needed_payloads}
 
 
 def split_payloads(batch: Batch, room_bytes: int) -> tuple[dict[Table, Rows], Batch]:
@@ -93,6 +86,11 @@ def split_payloads(batch: Batch, room_bytes: int) -> tuple[dict[Table, Rows], Ba
 
 def _written(batch: Batch, table: Table) -> Iterator[tuple[int, Row]]:
     return ((number, row) for number, row in batch.rows.get(table, {}).items() if row is not None)
+
+
+def _payloads_of_written(batch: Batch, table: Table) -> Iterator[int | None]:
+    index = column_names(table).index(HOLDERS[table]) - len(COLUMNS[table][0])
+    return (row.values[index] for _, row in _written(batch, table))
 
 
 def _deleted(batch: Batch, table: Table) -> str:

@@ -133,6 +133,18 @@ def test_store_frees_a_volume_that_is_full(
         until(lambda: scene.file_bytes() < 2 * MIB, "the file shrinks", 4 * WAIT)
 
 
+def test_qos_2_backlog_drains_from_a_full_volume(new_scene: NewScene) -> None:
+    scene = new_scene()
+    scene.start()
+    scene.session("holder", "t", qos=2)
+    scene.volume.fill()
+    until(lambda: scene.gauge("store/disk/free_bytes") == "0", "the store notices")
+    sender = Sender(scene.client("sender"), "t", 20_000)
+    assert [sender.send(qos=2) for _ in range(30)][-1] == FULL
+    drain(scene, sender)
+    assert scene.gauge("store/failures") == "0"
+
+
 def test_volume_that_another_program_fills_is_reported_once(new_scene: NewScene) -> None:
     scene = new_scene()
     scene.start()
