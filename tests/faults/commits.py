@@ -2,6 +2,7 @@
 
 Batches of all levels put and delete rows. When one is committed that survives power loss, it is noted of each
 row since the last one that it is there (+) or gone (-), and before a batch that both may be true now (~).
+Now and then the file shrinks, which moves pages.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import time
 from pathlib import Path
 
 from broker.errors import StoreError
+from broker.store import sqlite, vacuum
 from broker.store.base import Batch, Fsync, Row, StoreClock, Table
 from broker.store.sqlite import SqliteStore
 from tests.faults.recording import NOTES
@@ -25,6 +27,7 @@ AGAIN = 0.01  # seconds until a batch that failed is tried again
 def main(path: str, seed: int) -> None:
     """Ends like a process that is killed."""
     rng = random.Random(seed)
+    sqlite.MEASURE_SECONDS = vacuum.UNUSED_SECONDS = vacuum.KEPT_FREE_BYTES = 0
     notes = os.open(path + NOTES, os.O_CREAT | os.O_APPEND | os.O_WRONLY)
     store = opened(path)
     os.write(notes, f"{OPEN}\n".encode())
@@ -48,6 +51,9 @@ def main(path: str, seed: int) -> None:
         if batch.fsync is Fsync.ALWAYS:
             os.write(notes, (" ".join(done) + "\n").encode())
             done.clear()
+        if number % 10 == 0:
+            store.maintain(is_idle=True)  # finds the free pages
+            store.maintain(is_idle=True)  # returns them
     os._exit(0)
 
 
