@@ -279,6 +279,12 @@ class Recorder:
         few = 2 * (self.next - self.taken) <= terms.maximum_records
         return few and 2 * self.waiting_bytes <= terms.maximum_bytes
 
+    def _is_behind(self) -> bool:
+        """Return True if the queue is a quarter full. Compressing could then cost records."""
+        terms = self.terms
+        many = 4 * (self.next - self.taken) > terms.maximum_records
+        return many or 4 * self.waiting_bytes > terms.maximum_bytes
+
     def _group(self, lines: list[bytes], at: int) -> None:
         if lines:
             self._groups.append(Group(b"".join(lines), len(lines), at))
@@ -358,6 +364,8 @@ class Recorder:
         if unsynced and (overdue or self.wanted > self.synced):
             self._sync()
         if self._segment is segment:
+            if self._is_behind():
+                segment.skip_compression()
             segment.compress()
             if segment.size >= terms.segment_bytes or now - self._opened_at >= terms.segment_seconds:
                 self._close()

@@ -204,6 +204,12 @@ class Segment:
     def _give_up_compression(self, error: OSError) -> None:
         """The plain file serves as well."""
         log.warning("%s stays as it is, without compression: %s", self.path, error)
+        self.skip_compression()
+
+    def skip_compression(self) -> None:
+        """Publish this segment as a plain file."""
+        if self._compressor is None:
+            return
         self._compressor = None
         self._to_compress = []
         if self._part is not None:

@@ -66,6 +66,21 @@ def test_every_record_once_and_in_order(tmp_path: Path, fsync: str, gz: bool) ->
     assert made.bytes > 5000 * 50
 
 
+@pytest.mark.parametrize(("queued", "suffix"), [(10, ".gz"), (40, ".jsonl")])
+def test_writer_that_is_behind_does_not_compress(tmp_path: Path, queued: int, suffix: str) -> None:
+    disk = trouble()
+    disk.write_error = errno.EIO
+    with recording(tmp_path, disk=disk, gz=True, maximum_records=100) as made:
+        made.put(record(0))
+        until(lambda: disk.failures > 0)
+        for n in range(queued):
+            made.put(record(1 + n))
+        disk.write_error = 0
+        until(lambda: made.written == 1 + queued)
+    assert [path.suffix for path, _ in closed_segments(tmp_path, "messages")] == [suffix]
+    assert offsets(tmp_path) == list(range(1 + queued))
+
+
 def test_a_segment_is_closed_when_it_is_old(tmp_path: Path) -> None:
     with recording(tmp_path, segment_seconds=0.01) as made:
         made.put(record(0))
