@@ -75,7 +75,7 @@ def test_store_dump(capsys: pytest.CaptureFixture[str], store: Path) -> None:
 
 
 def test_store_dump_prints_rows_before_damage(capsys: pytest.CaptureFixture[str], store: Path) -> None:
-    damage(store, 5)
+    damage(store, 6)
     assert main(["store", "dump", str(store)]) == 1
     captured = capsys.readouterr()
     assert '"subscription"' in captured.out and '"message", "id"' not in captured.out
@@ -111,11 +111,11 @@ def test_store_salvage(capsys: pytest.CaptureFixture[str], store: Path, tmp_path
 
 
 def test_store_salvage_with_damage(capsys: pytest.CaptureFixture[str], store: Path, tmp_path: Path) -> None:
-    damage(store, 6)
+    damage(store, 7)
     assert main(["store", "salvage", str(store), str(tmp_path / "new.db")]) == 1
     out = capsys.readouterr().out
     assert "delivery: 0 rows copied\n" in out
-    assert "lost: delivery: page 6 cannot be read (unexpected page type 0xff): rows from the first to" in out
+    assert "lost: delivery: page 7 cannot be read (unexpected page type 0xff): rows from the first to" in out
     assert "lost: message: 2 rows dropped because each is unreferenced" in out
     assert main(["store", "verify", str(tmp_path / "new.db")]) == 0
 
