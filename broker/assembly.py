@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from broker.acl.hook import AclFile
@@ -13,12 +14,14 @@ from broker.broadcast.service import BroadcastService
 from broker.cable.service import CableService
 from broker.channels.service import ChannelService
 from broker.config import VERSION, Config
+from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
 from broker.core.access import Access
 from broker.core.housekeeping import Housekeeping
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
 from broker.core.rate_limits import TakeoverLimiter
 from broker.core.read_permissions import ReadPermissions
+from broker.core.revocation import check_paged_messages
 from broker.core.router import DropCallback, Router
 from broker.core.service import Service
 from broker.core.state import Core
@@ -42,9 +45,11 @@ from broker.queues.service import QueueService
 from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
 from broker.session.manager import SessionManager
+from broker.session.pager import Pager
 from broker.session.restore import Restore
 from broker.session.session import Session
 from broker.stats import Stats
+from broker.store.backlog_queries import read_restored_contents, read_totals
 from broker.store.base import DurableStore, parse_fsync_policy
 from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
@@ -153,6 +158,7 @@ def build_core(
         budget,
         journal,
         2 * OBJECT_OVERHEAD_BYTES,
+        shortage,
     )
     flow = FlowControl(budget, clock, limits.maximum_queued_bytes, limits.stall_timeout)
     drop_log = DropLog(config, clock)
@@ -171,13 +177,18 @@ def build_core(
         flow=flow,
         clock=clock,
         budget=budget,
+        shortage=shortage,
         dropped=dropped,
         overhead=OBJECT_OVERHEAD_BYTES,
         maximum_queued_messages=limits.maximum_queued_messages or UNLIMITED_MESSAGES,
-        maximum_queued_bytes=limits.maximum_queued_bytes,
+        maximum_queued_bytes=int(limits.maximum_queued_bytes),
+        maximum_stored_bytes=maximum_stored_bytes(limits),
+        maximum_qos2_3x=maximum_qos2_3x(limits),
         queue_full=limits.queue_full,
         queue_qos_0=limits.queue_qos_0,
     )
+    pager = Pager(journal, context) if journal.has_store else None
+    context.pager = pager
     sessions = SessionManager(context)
     read_permissions = ReadPermissions(hooks, access, tree, clock) if hooks.has_user_may_receive else None
     router = Router(
@@ -211,6 +222,7 @@ def build_core(
         notes=NoteStore(budget, journal, OBJECT_OVERHEAD_BYTES),
         router=router,
         sessions=sessions,
+        pager=pager,
         flow=flow,
         users=access.users,
         dropped=dropped,
@@ -255,7 +267,8 @@ async def open_store(core: Core) -> list[Session]:
     """
     journal = core.journal
     hooks = core.hooks
-    if journal.store is None:
+    pager = core.pager
+    if journal.store is None or pager is None:
         return []
     if journal.started:
         raise BrokerError("a broker with a store starts once; make another one for the same file")
@@ -264,11 +277,24 @@ async def open_store(core: Core) -> list[Session]:
         hooks.on_store_failed(failure) if failure else hooks.on_store_recovered()
     )
     journal.still_held = hooks.still_held
+    pager.check_permissions = partial(check_paged_messages, core)
+    pager.offer_shared = core.router.offer_shared
     journal.start(stored_clock, core.wall)
+    backlogs = await journal.query(read_totals)
+    paged_ids = await journal.query(read_restored_contents) if backlogs else None
     restore = Restore(
-        journal.store, journal, core.sessions, core.subscriptions.restore, core.retained, core.notes
+        journal.store,
+        journal,
+        core.sessions,
+        core.subscriptions.restore,
+        core.retained,
+        core.notes,
+        paged_ids,
     )
     for _ in restore.steps():
         await asyncio.sleep(0)
+    for backlog in backlogs:
+        pager.restore(backlog, restore.session_of(backlog.session))
     restore.finish()
+    await pager.relieve_memory(core.sessions)
     return restore.connected

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.config import Config
+from broker.config.limits import maximum_stored_bytes
 from broker.errors import MqttError
 from broker.log_limiter import LogLimiter, quote
 from broker.packet.message import Message
@@ -28,12 +29,16 @@ def drop_explanations(config: Config) -> dict[str, str]:
         return ", ".join(f"{section}.{name} = {value}" for name, value in values.items() if value)
 
     queue = settings("limits", "maximum_queued_messages", "maximum_queued_bytes", "queue_full")
+    stored_bytes = maximum_stored_bytes(config.limits)
+    if config.store.path not in ("", ":memory:") and stored_bytes != config.limits.maximum_queued_bytes:
+        queue += f"; {stored_bytes} bytes for a persistent session"
     outbound = settings("limits", "maximum_outbound_packets", "maximum_outbound_bytes")
     retained = settings("capacity", "maximum_retained_messages", "maximum_retained_bytes")
     return {
         "queue_full": f"its queue is full ({queue})",
         "outbound_full": f"it reads QoS 0 messages too slowly ({outbound})",
         "memory": f"memory limit reached ({settings('capacity', 'maximum_bytes')})",
+        "disk_full": "the disk is nearly full, so the largest backlogs have stopped growing (store.path)",
         "offline": "QoS 0 messages are not queued for offline sessions (limits.queue_qos_0)",
         "expired": "the message expired (its Message Expiry Interval, or limits.message_expiry_interval)",
         "packet_too_large": "the message exceeds the Maximum Packet Size that the client set in CONNECT",

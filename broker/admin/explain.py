@@ -38,6 +38,7 @@ ADVICE = {
     "queue_full": "Let the client catch up, or raise that limit.",
     "outbound_full": "Make the client read faster, or publish and subscribe at QoS 1.",
     "memory": "Delete unused sessions and retained messages, or raise capacity.maximum_bytes.",
+    "disk_full": "Free disk space, or delete unused sessions and queues; `pybroker ctl capacity` lists them.",
     "offline": "Reconnect the client. To queue meanwhile, use QoS 1 on both sides or set limits.queue_qos_0.",
     "expired": "Publish with a longer Message Expiry Interval, or let the client read sooner.",
     "packet_too_large": "Raise the client's Maximum Packet Size, or publish smaller messages.",
@@ -180,7 +181,7 @@ class Explainer:
             policy = context.queue_full
             slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
             evicts = policy == "drop_oldest" and cost <= session.limit_bytes
-            text = f"Its queue is full ({session.describe_full_limit()}, limits.queue_full = {policy})."
+            text = f"Its queue is full ({session.describe_full_limit(cost)}, limits.queue_full = {policy})."
             yield Finding("delay" if slows or evicts else "problem", "queue_full", text, ADVICE["queue_full"])
         elif session.connected and not session.can_send:
             yield _slow_client(session)

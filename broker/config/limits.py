@@ -25,6 +25,19 @@ from broker.config.schema import (
 QueuePolicy = Literal["slow_publishers", "refuse", "drop_newest", "drop_oldest", "disconnect"]
 
 
+
+class Default(int):
+    """A default that has exceptions. The same number, given explicitly, has none."""
+
+    __slots__ = ()
+
+
+DEFAULT_QUEUED_BYTES = Default(64 * MIB)
+DEFAULT_STORED_BYTES = 1024 * MIB
+DEFAULT_SEND_WINDOW = Default(10_000)
+DEFAULT_QOS_2_WINDOW_3X = 20  # mosquitto, as a bridge, discards the QoS 2 messages beyond this many
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits(Section):
     """Limits for each client and session."""
@@ -83,8 +96,9 @@ class Limits(Section):
     takeover_period: Timeout = 60.0
     """The period over which `maximum_takeovers` is counted."""
 
-    outbound_receive_maximum: PositiveUInt16 = 10_000
-    """Unacknowledged QoS 1 and 2 messages that the broker sends to a client, unless it asks for fewer."""
+    outbound_receive_maximum: PositiveUInt16 = DEFAULT_SEND_WINDOW
+    """Unacknowledged QoS 1 and 2 messages that the broker sends to a client, unless it asks for fewer.
+    Unless you set this, an MQTT 3 client gets at most 20 unfinished QoS 2 messages."""
     outbound_topic_alias_maximum: UInt16 = 64
     """Number of Topic Aliases that the broker uses for a client that allows them."""
     maximum_outbound_packets: Count = 0
@@ -95,9 +109,9 @@ class Limits(Section):
     maximum_queued_messages: Count = 0
     """Hard limit on the number of messages in a session's queue. Reaching it drops or refuses messages
     without slowing publishers. 0 means no limit."""
-    maximum_queued_bytes: Size = 64 * MIB
-    """Size at which a session's queue is full. Each queued or unacknowledged message counts as its size plus
-    300 bytes."""
+    maximum_queued_bytes: Size = DEFAULT_QUEUED_BYTES
+    """Size at which a session's queue is full. Unless you set this, a persistent session in a store holds
+    1 GiB. Each queued or unacknowledged message counts as its size plus 300 bytes."""
     queue_full: QueuePolicy = "slow_publishers"
     """What happens when a session's queue is full. See [overload.md](overload.md#full-queues)."""
     stall_timeout: Timeout = 30.0
@@ -113,6 +127,18 @@ class Limits(Section):
     """Time that a client has to send each further KiB of an unfinished packet."""
     send_timeout: Timeout = 30.0
     """A client that neither reads nor acknowledges waiting data for this long is disconnected."""
+
+
+def maximum_stored_bytes(limits: Limits) -> int:
+    """Return the limit of a queue that continues on disk."""
+    configured = limits.maximum_queued_bytes
+    return DEFAULT_STORED_BYTES if isinstance(configured, Default) else configured
+
+
+def maximum_qos2_3x(limits: Limits) -> int:
+    """Return how many unfinished QoS 2 messages an MQTT 3 client may be sent."""
+    configured = limits.outbound_receive_maximum
+    return DEFAULT_QOS_2_WINDOW_3X if isinstance(configured, Default) else configured
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,7 +161,7 @@ class Capacity(Section):
     """Total size of retained messages. Further ones are refused with 0x97."""
     maximum_bytes: Size = 1024 * MIB
     """Memory budget for connections, sessions, queues and retained messages. See
-    [overload.md](overload.md#the-memory-budget)."""
+    [overload.md](overload.md#the-order-of-giving-way)."""
     hook_timeout: Timeout = 10.0
     """Time limit for one call of an async hook."""
     fast_lane: bool = True

@@ -28,6 +28,7 @@ from broker.config.cluster import Cluster as Cluster
 from broker.config.dedup import Dedup as Dedup
 from broker.config.http import Http as Http
 from broker.config.limits import Capacity as Capacity
+from broker.config.limits import Default
 from broker.config.limits import Limits as Limits
 from broker.config.log import Log as Log
 from broker.config.message_log import MessageLog as MessageLog
@@ -176,4 +177,8 @@ def changed_settings(config: Config) -> dict[str, Any]:
     """Return the values in *config* that differ from the defaults, by dotted key."""
     default = Config(listen=()) if config.listeners else Config()
     values = {key: attrgetter(key)(config) for key in every_setting()}
-    return {key: value for key, value in values.items() if value != attrgetter(key)(default)}
+    return {key: value for key, value in values.items() if _differs(value, attrgetter(key)(default))}
+
+
+def _differs(value: Any, default: Any) -> bool:
+    return bool(value != default) or isinstance(value, Default) != isinstance(default, Default)

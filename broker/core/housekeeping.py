@@ -14,13 +14,15 @@ SUSPENDED_AFTER_SECONDS = 0.5  # waking this late means that the process was not
 
 
 class Housekeeping(Service):
-    """Calls `begin_sweep` every `capacity.sweep_interval` seconds."""
+    """Calls `begin_sweep` every `capacity.sweep_interval` seconds, and lets the pager work."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
+        if self._core.pager is not None:
+            self._core.pager.start()
         if self._core.config.capacity.sweep_interval:
             self._task = asyncio.create_task(self._run())
 
@@ -30,6 +32,8 @@ class Housekeeping(Service):
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
+        if self._core.pager is not None:
+            await self._core.pager.stop()
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -56,6 +60,8 @@ def begin_sweep(core: Core) -> list[asyncio.Task[None]]:
     core.retained.clean_expired(now)
     core.sessions.drop_expired_messages(now)
     core.journal.record_clock_jump()
+    if core.pager is not None:
+        core.pager.sweep()
     tasks = []
     for service in core.services:
         for work in service.sweep(now):

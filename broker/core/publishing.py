@@ -409,7 +409,11 @@ class PublishPipeline:
         route = self._router.recipients(message.topic_name)
         subscribers = [subscription.subscriber for subscription in route.direct]
         subscribers += [member for group in route.groups for member, _ in group]
-        return any(isinstance(each, Session) and each.state_recorder is not None for each in subscribers)
+        sessions = (
+            each for each in subscribers if isinstance(each, Session) and each.state_recorder is not None
+        )
+        # An offline session without room drops the message, and must not keep it from the others.
+        return any(session.connected or session.has_room(message) for session in sessions)
 
     async def _take_after_hook(
         self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks, changes: int

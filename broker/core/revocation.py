@@ -38,7 +38,7 @@ def refresh_permissions(core: Core, client_id: str | None = None) -> None:
         for session in sessions:
             if session.will is not None:
                 save_will_permission(core, session)
-            if checks_reads and session.message_bytes:
+            if checks_reads and session.backlog_bytes:
                 session.ensure_optional().recheck = Recheck.ALL_HOOKS
                 if session.connected:
                     _remove_unreadable(core, session, Recheck.ALL_HOOKS)
@@ -48,7 +48,7 @@ def refresh_permissions(core: Core, client_id: str | None = None) -> None:
 
 def mark_restored_session(core: Core, session: Session) -> None:
     """Have the stored messages checked, because the rules may have changed while the broker was stopped."""
-    if core.router.read_permissions is not None and session.message_bytes:
+    if core.router.read_permissions is not None and session.backlog_bytes:
         session.ensure_optional().recheck = Recheck.USER
 
 
@@ -63,7 +63,15 @@ def check_resumed_session(core: Core, session: Session, previous_user_name: str 
         _remove_unreadable(core, session, recheck)
 
 
+def check_paged_messages(core: Core, session: Session, recheck: int) -> None:
+    """Remove the messages that have just returned from the disk and that the client may not read."""
+    _remove_unreadable(core, session, Recheck(recheck))
+
+
 def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> None:
+    disk_queue = session.optional.disk_queue
+    if disk_queue is not None:  # its messages are checked as they are read
+        disk_queue.recheck = max(disk_queue.recheck, recheck)
     refused = {
         topic_name
         for topic_name in session.unsent_topics()

@@ -10,10 +10,12 @@ from broker.core.fan_out import FanOut
 from broker.core.read_permissions import ReadPermissions
 from broker.hook.hooks import Hooks
 from broker.packet.message import Message, Retained
+from broker.session.delivery import Delivery
+from broker.session.disk_queue import Handover
 from broker.session.flow_control import FlowControl
 from broker.session.session import Session
 from broker.store.base import RetainedStore
-from broker.topic.shared import Choice, SharedGroup
+from broker.topic.shared import Choice, MemberReadiness, SharedGroup
 from broker.topic.subscription import Subscriber, Subscription
 from broker.topic.tree import Route, SubscriptionTree
 
@@ -157,6 +159,24 @@ class Router:
                 leaver.requeue(delivery)
             else:
                 self._dropped(leaver.client_id, delivery.message, "no_shared_member")
+
+    def offer_shared(self, leaver: Session, delivery: Delivery) -> Handover:
+        """Like `redistribute_shared`, for a message on disk, which can wait until a member has room."""
+        message = delivery.message.original or delivery.message
+        group = self.tree.group(delivery.shared_filter)
+        others = [] if group is None else group.others(leaver)
+        readiness = {
+            member.turn(message, subscription)
+            for member, subscription in others
+            if self.may_receive(member, message.topic_name)
+        }
+        if readiness.isdisjoint((MemberReadiness.READY, MemberReadiness.FULL)):
+            if MemberReadiness.CONGESTED in readiness:
+                return Handover.LATER
+            if group is not None and leaver in group:
+                return Handover.KEPT
+        self.redistribute_shared(leaver, [delivery])
+        return Handover.GONE
 
     def pass_to_other_member(self, leaver: Any, delivery: Any) -> bool:
         """Give a shared delivery to another member of its group. Return False if none can take it."""

@@ -20,6 +20,7 @@ from broker.hook.hooks import Hooks
 from broker.packet.packets import Connect
 from broker.session.flow_control import FlowControl
 from broker.session.manager import SessionManager
+from broker.session.pager import Pager
 from broker.session.session import Session
 from broker.stats import Stats
 from broker.store.budget import ByteBudget, Shortage
@@ -52,6 +53,7 @@ class Core:
     notes: NoteStore
     router: Router
     sessions: SessionManager
+    pager: Pager | None  # None without a store
     flow: FlowControl
     users: Counter[str]  # connections by User Name, counted by `access`
     dropped: DropCallback  # logs and counts a dropped message, and calls the observers

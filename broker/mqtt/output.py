@@ -39,6 +39,7 @@ FLUSH_THRESHOLD_BYTES: Final = 256 * 1024  # a larger burst is written before th
 MAX_UNREAD_CONTROL_BYTES: Final = 64 * 1024
 LOW_MEMORY_UNREAD_CONTROL_BYTES: Final = 1024
 MAX_GATED_ACKS: Final = 4096
+MAX_UNWRITTEN_BYTES: Final = 8 << 20  # of all publishers, while this client waits for the disk
 
 MAX_HELD_RUN_LENGTH: Final = 256  # a run is copied whenever it grows
 MAX_WITHHELD_BYTES: Final = 5 * 65535  # one acknowledgement for every Packet Identifier
@@ -294,7 +295,7 @@ class OutputQueue:
             packets[-2:] = [b"".join(packets[-2:])]
             state.joined_count += 1
         state.blocked_bytes += size
-        self._context.budget.reserve(size)
+        self._context.budget.reserve_output(size)
         limits = self._context.limits
         unsent_bytes = self._queued_bytes + self._connection.pending()
         too_many_packets = 0 < limits.maximum_outbound_packets <= len(packets) + state.joined_count
@@ -302,7 +303,7 @@ class OutputQueue:
 
     def _release_blocked(self) -> None:
         if self.backpressure is not NO_BACKPRESSURE:
-            self._context.budget.release(self.backpressure.blocked_bytes)
+            self._context.budget.reserve_output(-self.backpressure.blocked_bytes)
             self.backpressure.blocked_bytes = 0
             self.backpressure.joined_count = 0
 
@@ -337,6 +338,9 @@ class OutputQueue:
         limit = LOW_MEMORY_UNREAD_CONTROL_BYTES if self._context.budget.is_low else MAX_UNREAD_CONTROL_BYTES
         if state.control_bytes > limit:
             return True
+        journal = self._context.journal
+        if journal.disk.unwritten_bytes > MAX_UNWRITTEN_BYTES and state.gate and journal.failure is None:
+            return state.gate[-1].data[0] & TYPE_MASK != PUBLISH
         if state.gate is None or state.gated_bytes <= MAX_GATED_ACKS:  # too few bytes to be worth counting
             return False
         acks_in_runs = sum(entry.run_length for entry in state.gate if entry.data[0] in REFUSABLE_ACKS)
@@ -395,7 +399,7 @@ class OutputQueue:
             return False
         last.data += data
         state.gated_bytes += len(data)
-        self._context.budget.used += len(data)
+        self._context.budget.reserve_output(len(data))
         return True
 
     def cork(self, batch: int) -> None:
@@ -472,7 +476,7 @@ class OutputQueue:
 
     def _adjust_gated_bytes(self, change: int) -> None:
         self._ensure_backpressure().gated_bytes += change
-        self._context.budget.reserve(change)
+        self._context.budget.reserve_output(change)
 
     def _open_gate(self, committed_batch: int) -> None:
         """Send gate entries in order, up to the first that still has to wait."""
@@ -560,7 +564,7 @@ class OutputQueue:
         if pending_bytes or self.backpressure is not NO_BACKPRESSURE:
             state = self._ensure_backpressure()
             if pending_bytes != state.pending_reserved_bytes:
-                self._context.budget.reserve(pending_bytes - state.pending_reserved_bytes)
+                self._context.budget.reserve_output(pending_bytes - state.pending_reserved_bytes)
                 state.pending_reserved_bytes = pending_bytes
         return pending_bytes
 
@@ -597,7 +601,7 @@ class OutputQueue:
                     self._unblock()
                 elif feeds := self.backpressure.retained_feeds:
                     await self._run_feeds(feeds)
-                elif not self._connection.pending():
+                elif not self._reserve_pending():
                     return
         finally:
             self._ensure_backpressure().write_loop_running = False
@@ -665,7 +669,7 @@ class OutputQueue:
         self.release_acknowledgements()
         state.gate = None
         state.cork_batch = 0
-        self._context.budget.release(state.gated_bytes + state.pending_reserved_bytes)
+        self._context.budget.reserve_output(-state.gated_bytes - state.pending_reserved_bytes)
         state.gated_bytes = 0
         state.pending_reserved_bytes = 0
         if state.retained_feeds is not None:

@@ -177,9 +177,21 @@ def _keep_session(core: MqttState, session: Session, closed_at: float) -> Awaita
     sent = session.pop_unacknowledged_shared() if core.config.protocol.shared_unacknowledged == "move" else []
     if sent or not _is_only_member(core, session):
         core.router.redistribute_shared(session, [*sent, *session.pop_queued_shared()])
+    if session.optional.disk_queue is not None:
+        session.move_shared_on_disk(_groups_with_connected_members(core, session))
     if session.will is not None and session.will_due <= core.clock():
         return publish_will(core, session)
     return None
+
+
+def _groups_with_connected_members(core: MqttState, session: Session) -> list[str]:
+    """Return the filters of the session's shared subscriptions in which another member is connected."""
+    return [
+        topic_filter
+        for topic_filter, subscription in session.subscriptions.items()
+        if subscription.share_name
+        and any(getattr(member, "connected", True) for member, _ in core.tree.group(topic_filter) or ())
+    ]
 
 
 def _is_only_member(core: MqttState, session: Session) -> bool:

@@ -9,7 +9,7 @@ from broker.packet.message import Message
 from broker.session.context import SessionContext
 from broker.session.flow_control import Publisher, queue_full_error
 from broker.session.session import Session
-from broker.store.budget import SMALL_MESSAGE_BYTES
+from broker.store.budget import MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES
 from broker.topic.subscription import Subscription
 from broker.topic.tree import Route
 
@@ -40,21 +40,23 @@ def check_room(context: SessionContext, route: Route[Any], message: Message, pub
         members = _protected_sessions(context, [subscription for _, subscription in group], message)
         if len(members) == len(group) > 0:
             recipients.append(
-                min(members, key=lambda member: (not member.has_room(message), member.message_bytes))
+                min(members, key=lambda member: (not member.has_room(message), member.backlog_bytes))
             )
+    cost = message.size + context.overhead
     for session in recipients:
         if context.queue_full == "refuse":
             if not session.has_room(message):
-                raise queue_full_error(session.client_id, session.describe_full_limit())
+                raise queue_full_error(session.client_id, session.describe_full_limit(cost))
         else:
             context.flow.check_ceiling(publisher, session, message)
-    cost = message.size + context.overhead
     # A client that keeps up is sent a small message however little memory is left.
-    needed = sum(
-        cost
+    holders = sum(
+        not session.uses_disk
+        and (session.message_bytes > 0 or cost > SMALL_MESSAGE_BYTES or not session.connected)
         for session in recipients
-        if session.message_bytes or cost > SMALL_MESSAGE_BYTES or not session.connected
     )
+    shared_bytes = len(message.payload) if message.size >= MIN_SHARED_BYTES else 0
+    needed = holders and shared_bytes + holders * (cost - shared_bytes)
     budget = context.budget
     fits = budget.has_room(needed) if context.queue_full == "refuse" else budget.has_reserve(needed)
     if needed and not fits:

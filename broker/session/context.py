@@ -11,7 +11,7 @@ from broker.packet.packets import Pubrel
 from broker.session.delivery import Delivery
 from broker.session.flow_control import FlowControl
 from broker.session.runs import QueuedRun, RunRecorder
-from broker.store.budget import ByteBudget
+from broker.store.budget import ByteBudget, Shortage
 from broker.topic.subscription import Subscription
 
 NEVER: Final = float("inf")  # a deadline that is not set
@@ -109,6 +109,20 @@ class SessionRecorder(Protocol):
     def delete_held(self, packet_id: int, message: Message) -> None: ...
 
 
+class SessionPager(Protocol):
+    """Keeps the end of a long queue on disk. `Pager` documents the methods."""
+
+    def append_delivery(self, session: Any, delivery: Delivery) -> None: ...
+
+    def append_run(self, session: Any, run: QueuedRun, stored: Any) -> Any: ...
+
+    def refill(self, session: Any) -> None: ...
+
+    def wake(self, session: Any) -> None: ...
+
+    def discard(self, session: Any) -> None: ...
+
+
 def ignore(subject: object) -> None:
     """Do nothing. This is the default of callbacks that are set later."""
 
@@ -119,6 +133,7 @@ class SessionContext:
 
     clock: Callable[[], float]
     budget: ByteBudget
+    shortage: Shortage
     flow: FlowControl
     dropped: Callable[[str, Message | None, str], None]  # called with client_id, message and reason
     # Called with a session whose `queue_expires_at` has changed.
@@ -128,6 +143,9 @@ class SessionContext:
     overhead: int = 0  # bytes budgeted for the Python objects around each message or subscription
     maximum_queued_messages: int = 1000
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages
+    maximum_stored_bytes: int = 1 << 26  # the same, for a session whose queue continues on disk
+    pager: SessionPager | None = None  # None without a store
+    maximum_qos2_3x: int = 65535  # unfinished QoS 2 messages to an MQTT 3 client, which cannot set a limit
     queue_full: str = "drop_newest"
     queue_qos_0: bool = False
     connection_generation: int = 0  # incremented when a subscriber attaches or detaches, to expire caches

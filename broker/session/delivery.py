@@ -70,6 +70,7 @@ class Delivery:
     row_id: int
     batch: int  # the journal batch of the latest change
     sequence: int  # position in the session's sending order
+    is_shared: bool  # the memory budget counts its content once for all holders
 
     # Written out because mypyc does not compile a generated __init__.
     def __init__(
@@ -98,6 +99,7 @@ class Delivery:
         self.row_id = 0
         self.batch = 0
         self.sequence = sequence
+        self.is_shared = False
 
     @property
     def published_topic(self) -> str:

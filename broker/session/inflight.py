@@ -13,7 +13,7 @@ Both kinds are tracked either individually or in runs (see `runs.py`). This modu
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, ClassVar, Final
@@ -47,7 +47,7 @@ class Inflight:
 
     __slots__ = (
         "_held", "_held_tail", "_qos1_tail", "_sequence", "_unused_to", "ack_count", "entries", "held_run",
-        "last_packet_id", "qos1_runs", "qos2_runs", "resend", "used_slots", "window",
+        "last_packet_id", "qos1_runs", "qos2_count", "qos2_runs", "resend", "used_slots", "window",
     )  # fmt: skip
 
     is_shared_empty: ClassVar[bool] = False
@@ -59,6 +59,7 @@ class Inflight:
         self.qos1_runs: SentRun | None = None
         self._qos1_tail: SentRun | None = None
         self.qos2_runs: SentQos2Runs | None = None
+        self.qos2_count = 0  # unfinished, in entries and runs
         self._sequence = 0  # of the latest message; orders entries and runs relative to each other
         self.ack_count = 0  # for flow control; `qos2_runs` counts its own PUBRECs while it exists
         self.last_packet_id = last_packet_id
@@ -170,7 +171,11 @@ class Inflight:
         self._sequence += 1
         delivery.packet_id = packet_id
         delivery.sequence = self._sequence
-        delivery.state = WAIT_PUBACK if delivery.qos == 1 else WAIT_PUBREC
+        if delivery.qos == 1:
+            delivery.state = WAIT_PUBACK
+        else:
+            delivery.state = WAIT_PUBREC
+            self.qos2_count += 1
         if entries is NO_ENTRIES:
             self._add_entry(delivery)
         else:
@@ -211,6 +216,8 @@ class Inflight:
         if not self.entries:
             self.entries = NO_ENTRIES
         delivery.state = DONE
+        if delivery.qos == 2:
+            self.qos2_count -= 1
         if delivery.holds_slot:
             delivery.holds_slot = False
             self.used_slots -= 1
@@ -222,9 +229,16 @@ class Inflight:
         return chain(self.qos1_runs or (), self.qos2_runs or ())
 
     def start_queued_run(
-        self, queue: deque[Delivery | QueuedRun], version: Version, overhead: int
+        self,
+        queue: deque[Delivery | QueuedRun],
+        version: Version,
+        overhead: int,
+        unshare: Callable[[Delivery], None],
     ) -> SentRun | None:
-        """Move deliveries from the front of *queue* into a new run. Return None if too few qualify."""
+        """Move deliveries from the front of *queue* into a new run. Return None if too few qualify.
+
+        The run has its own copy of the content, so *unshare* is called for each shared delivery.
+        """
         limit = min(self.window - self.used_slots, self.count_free_ids(), MAX_RUN_MESSAGES)
         if len(queue) < MIN_RUN_MESSAGES or limit < MIN_RUN_MESSAGES:
             return None
@@ -244,7 +258,9 @@ class Inflight:
         if len(messages) < MIN_RUN_MESSAGES:
             return None
         for _ in messages:
-            queue.popleft()
+            taken = queue.popleft()
+            if isinstance(taken, Delivery) and taken.is_shared:
+                unshare(taken)
         packet_id = self.next_packet_id()
         packets = numbered_packets(messages, version, packet_id)
         sent_at = 0.0  # unused, because none of the messages expires
@@ -267,6 +283,7 @@ class Inflight:
         if self.qos2_runs is None:
             self.qos2_runs = SentQos2Runs()
         self.qos2_runs.add(run)
+        self.qos2_count += run.count
         self._take_ids_and_slots(run)
 
     def _take_ids_and_slots(self, run: SentRun) -> None:
@@ -296,6 +313,7 @@ class Inflight:
         assert runs is not None
         self.used_slots -= count
         self.ack_count += count
+        self.qos2_count -= count
         cost = runs.on_pubcomp(count)
         if runs.awaiting_pubcomp is None and runs.awaiting_pubrec is None:
             self.ack_count += runs.pubrec_count
@@ -391,6 +409,8 @@ class Inflight:
     def restore(self, delivery: Delivery) -> None:
         """Add a stored delivery. Deliveries and runs must be restored in their original sending order."""
         self._add_entry(delivery)
+        if delivery.qos == 2:
+            self.qos2_count += 1
         self.last_packet_id = delivery.packet_id
         self._sequence += 1
         delivery.sequence = self._sequence

@@ -12,7 +12,7 @@ the row when it closes the batch. Several changes within one batch therefore cos
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from broker.packet.message import Message
 from broker.session.context import NEVER
@@ -162,6 +162,13 @@ class SessionRecord:
         stored.parts.append(part)
         return part
 
+    def add_acknowledged_run(self, run: QueuedRun, stored: StoredRun | None) -> StoredRunPart:
+        """Like `add_run`, for queued messages that were stored before, so that they cannot be revoked."""
+        stored = stored or StoredRun(self.journal, run)
+        part = StoredRunPart(self, stored, self.journal.new_id(run.count), 0, run.count, packet_id=0, batch=0)
+        part.save(new=True)
+        return part
+
     # ---- incoming QoS 2 messages
 
     def add_held(self, packet_id: int, message: Message) -> None:
@@ -183,7 +190,7 @@ class StoredRun:
 
     __slots__ = (
         "client_id", "count", "id", "is_v5", "journal", "packet_id_offset", "packet_size", "packets",
-        "parts", "references",
+        "paged", "parts", "references",
     )  # fmt: skip
 
     def __init__(self, journal: Journal, run: QueuedRun, row_id: int = 0) -> None:
@@ -197,6 +204,7 @@ class StoredRun:
         self.packet_id_offset = run.packet_id_offset
         self.references = 0
         self.parts: list[StoredRunPart] = []  # each recipient's original part, for `revoke`
+        self.paged: list[Any] = []  # likewise, the RecentEntry of each recipient whose queue is on disk
         self.id = row_id or journal.new_id()
         if not row_id:
             journal.put(Table.RUN, self.id, run_row, self, new=True)
@@ -204,16 +212,19 @@ class StoredRun:
 
     def revoke(self) -> list[Message]:
         """Cancel the unsent deliveries after a failed write. Return all messages of the run."""
-        for part in self.parts:
+        for part in (*self.parts, *self.paged):
             part.revoke()
         packets = decode_publishes(self.packets, self.is_v5)
         return [Message(packet.topic_name, packet.payload, 1, client_id=self.client_id) for packet in packets]
 
-    def remove_reference(self) -> None:
-        """Record that a part was deleted, and delete this row with the last one."""
+    def remove_reference(self, keep_row: bool = False) -> None:
+        """Record that a part was deleted. The rest is as in `Journal.remove_reference`."""
         self.references -= 1
         if self.references == 0:
-            self.journal.delete(Table.RUN, self.id)
+            if self.journal.referenced:
+                self.journal.referenced.pop(self.id, None)
+            if not keep_row:
+                self.journal.delete(Table.RUN, self.id)
 
 
 class StoredRunPart:

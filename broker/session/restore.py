@@ -1,15 +1,16 @@
 """Rebuilds sessions, retained messages and notes from the store at startup [MQTT5 4.1].
 
-Each table is read after the tables it refers to. Limits are not applied, because everything in the store
-may have been acknowledged. A row that is invalid or refers to a missing row, as after a salvage, is
-logged and deleted.
+The backlogs on disk are not read. Each other table is read after the tables it refers to. Limits are not
+applied, because everything in the store may have been acknowledged. A row that is invalid or refers to a
+missing row, as after a salvage, is logged and deleted.
 """
 
 from __future__ import annotations
 
 import heapq
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import islice
 from operator import itemgetter
 
 from broker.errors import MqttError
@@ -20,9 +21,10 @@ from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.manager import SessionManager
 from broker.session.record import SessionRecord, StoredRun, StoredRunPart
-from broker.session.runs import QueuedRun
+from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, publishers_of
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.session.will import PendingWill
+from broker.store.backlog_queries import RESTORED_CONTENTS
 from broker.store.base import DurableStore, Row, Table
 from broker.store.journal import Journal, MessageRecord
 from broker.store.notes import NoteStore
@@ -47,7 +49,10 @@ class Restore:
         add_subscription: Callable[[Session, Subscription], object],
         retained: MemoryRetainedStore,
         notes: NoteStore,
+        paged_ids: Collection[int] | None = None,
     ) -> None:
+        """*paged_ids* is the result of `read_restored_contents`, or None if the store has no backlogs."""
+        self._paged_ids = paged_ids
         self._store = store
         self._journal = journal
         self._sessions = sessions
@@ -95,15 +100,25 @@ class Restore:
             self._journal.delete(table, row_id)
         for record in self._outdated_records:
             record.save_session()
+        paged_ids = self._paged_ids or ()
         for row_id, message in self._messages.items():
             if not message.record.references:
                 self._journal.delete(Table.MESSAGE, row_id)
+            elif row_id in paged_ids:
+                self._journal.referenced[row_id] = message
         for row_id, run in self._runs.items():
             if not run.stored_run.references:
                 self._journal.delete(Table.RUN, row_id)
+            elif row_id in paged_ids:
+                self._journal.referenced[row_id] = run.stored_run
         log.info(
             "%s: %d sessions, %d retained messages", self._store.path, len(self._records), len(self._retained)
         )
+
+    def session_of(self, row_id: int) -> Session | None:
+        """Return the persistent session that was read from this row, if there is one."""
+        record = self._records.get(row_id)
+        return record.session if record is not None and record.is_persistent else None
 
     def _ordered_rows(self, tables: Iterable[Table]) -> Iterator[tuple[Table, int, Row]]:
         """Yield rows table by table. Deliveries and parts share the queues, so they are merged by row ID."""
@@ -114,7 +129,8 @@ class Restore:
                 yield from self._rows(table)
 
     def _rows(self, table: Table) -> Iterator[tuple[Table, int, Row]]:
-        for row_id, row in self._store.read(table):
+        condition = "1" if self._paged_ids is None else RESTORED_CONTENTS.get(table, "1")
+        for row_id, row in self._store.read(table, condition):
             yield table, row_id, row
 
     def _reference_message(self, row_id: int) -> Message:
@@ -212,7 +228,7 @@ class Restore:
         )
         delivery.record = record
         delivery.row_id = row_id
-        session.reserve_bytes(delivery.message.size + session.context.overhead)
+        session.reserve_delivery(delivery)
         if is_in_flight:
             session.ensure_inflight().restore(delivery)
         else:
@@ -235,7 +251,7 @@ class Restore:
             session.reserve_bytes(run.cost)
             session.ensure_inflight().restore_run(run.to_sent_run(run.is_v5, packet_id))
         else:
-            session.enqueue_run(run)
+            session.enqueue_run(run, is_shared=count == stored_run.count)
 
     def _read_held(self, row_id: int, row: Row) -> None:
         session_id, packet_id, message_id = row.values
@@ -282,6 +298,9 @@ class RestoredRun:
         end_index = first_index + count
         packets = run.packets[self._offsets[first_index] : self._offsets[end_index]]
         cost = self._sizes_before[end_index] - self._sizes_before[first_index] + count * overhead
+        client_id = run.client_id
+        if PUBLISHER_SEPARATOR in client_id:
+            client_id = PUBLISHER_SEPARATOR.join(islice(publishers_of(client_id, first_index), count))
         return QueuedRun(
-            packets, count, run.is_v5, run.client_id, cost, overhead, run.packet_size, run.packet_id_offset
+            packets, count, run.is_v5, client_id, cost, overhead, run.packet_size, run.packet_id_offset
         )

@@ -17,7 +17,7 @@ because a session usually has only one and a deque would be much larger.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, Final, Protocol
 
 from broker.packet.enums import Version
@@ -40,6 +40,8 @@ MAX_RUN_MESSAGES: Final = 512
 MAX_RUN_BYTES: Final = 128 * 1024  # may be exceeded by one message
 
 PUBREL_BYTES: Final = 4
+# The `client_id` of a run with several publishers names one for each packet. No ClientID contains this.
+PUBLISHER_SEPARATOR: Final = "\0"
 
 
 class RunRecorder(Protocol):
@@ -129,10 +131,15 @@ class SentRun:
         packets = decode_publishes(self.packets, self.is_v5)
         unacknowledged = islice(packets, self.acked_count, self.acked_count + self.count)
         shared_filters = self.shared_filters or {}
+        publishers = publishers_of(self.client_id, self.acked_count)
         for index, packet in enumerate(unacknowledged):
             properties = packet.properties
             message = Message(
-                packet.topic_name, packet.payload, packet.qos, properties=properties, client_id=self.client_id
+                packet.topic_name,
+                packet.payload,
+                packet.qos,
+                properties=properties,
+                client_id=next(publishers),
             )
             interval = properties.get("message_expiry_interval")
             message.expires_at = None if interval is None else self.sent_at + interval
@@ -205,6 +212,13 @@ class SentQos2Runs:
             yield from run.deliveries(WAIT_PUBREC)
 
 
+def publishers_of(client_id: str, first_index: int = 0) -> Iterator[str]:
+    """Iterate over the publishers of a run's packets, given the `client_id` of the run."""
+    if PUBLISHER_SEPARATOR in client_id:
+        return iter(client_id.split(PUBLISHER_SEPARATOR)[first_index:])
+    return repeat(client_id)
+
+
 def decode_publishes(packets: bytes, is_v5: bool) -> Iterator[Publish]:
     """Decode the packets of a run, which have already been validated."""
     reader = PacketReader(strict=False, from_client=False)
@@ -219,8 +233,8 @@ class QueuedRun:
     """
 
     __slots__ = (
-        "_start", "client_id", "cost", "count", "is_v5", "overhead", "packet_id_offset", "packet_size",
-        "packets", "stored_part",
+        "_start", "client_id", "cost", "count", "is_shared", "is_v5", "overhead", "packet_id_offset",
+        "packet_size", "packets", "stored_part",
     )  # fmt: skip
 
     def __init__(
@@ -244,12 +258,22 @@ class QueuedRun:
         self.packet_size = packet_size  # 0 unless the run is uniform
         self.packet_id_offset = packet_id_offset  # within each packet of a uniform run
         self.stored_part: RunRecorder | None = None
+        self.is_shared = False  # the memory budget counts `packets` once for all holders
+
+    def copy(self) -> QueuedRun:
+        """Return the same messages for another recipient. The run must not have been split."""
+        return QueuedRun(
+            self.packets, self.count, self.is_v5, self.client_id, self.cost, self.overhead,
+            self.packet_size, self.packet_id_offset,
+        )  # fmt: skip
 
     def extend(self, other: QueuedRun) -> bool:
         """Append another run's messages. Return False if the runs are stored, incompatible or too large."""
         if self.stored_part is not None or other.stored_part is not None:
             return False
-        if self.is_v5 != other.is_v5 or self.client_id != other.client_id:
+        if self.is_shared or other.is_shared or self.is_v5 != other.is_v5:
+            return False
+        if self.client_id != other.client_id or PUBLISHER_SEPARATOR in self.client_id:
             return False
         if self.packet_size != other.packet_size or self.packet_id_offset != other.packet_id_offset:
             return False
@@ -279,6 +303,10 @@ class QueuedRun:
             self.packet_size,
             self.packet_id_offset,
         )
+        if PUBLISHER_SEPARATOR in self.client_id:
+            publishers = self.client_id.split(PUBLISHER_SEPARATOR, count)
+            self.client_id = publishers.pop()
+            front.client_id = PUBLISHER_SEPARATOR.join(publishers)
         self._start = end
         self.count -= count
         self.cost -= cost
@@ -326,8 +354,9 @@ class QueuedRun:
 
     def deliveries(self) -> Iterator[Delivery]:
         """Yield a queued Delivery for each message."""
+        publishers = publishers_of(self.client_id)
         for packet in decode_publishes(self.packets[self._start :], self.is_v5):
-            message = Message(packet.topic_name, packet.payload, 1, client_id=self.client_id)
+            message = Message(packet.topic_name, packet.payload, 1, client_id=next(publishers))
             yield Delivery(message, 1, False)
 
 

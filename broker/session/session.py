@@ -23,9 +23,9 @@ from broker.session.context import NEVER, SessionClient, SessionContext, Session
 from broker.session.delivery import DONE, WAIT_PUBACK, WAIT_PUBCOMP, Delivery
 from broker.session.inflight import empty_inflight
 from broker.session.queue import EMPTY_SESSION_STATE, SessionQueue
-from broker.session.runs import HeldRun, SentRun
+from broker.session.runs import HeldRun, QueuedRun, SentRun
 from broker.session.will import PendingWill
-from broker.store.budget import intern_int
+from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES, intern_int
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription, footprint
 
@@ -42,7 +42,6 @@ class Session(SessionQueue):
         "expiry_interval",
         "fixed_bytes",
         "recorder",
-        "state_recorder",
         "user_name",
         "version",
     )
@@ -56,10 +55,8 @@ class Session(SessionQueue):
         self.expires_at = NEVER  # set only while offline
         self.user_name: str | None = None
         self.version = Version.MQTT_5  # of the latest connection
-        # Stores the will and the deadlines. None if nothing is stored.
+        # Stores the will and the deadlines. None if nothing is stored. `state_recorder` is the same or None.
         self.recorder: SessionRecorder | None = None
-        # The same object if subscriptions and messages are stored too, otherwise None.
-        self.state_recorder: SessionRecorder | None = None
 
     def save(self) -> None:
         """Store the current will, deadlines, user name and expiry interval."""
@@ -103,6 +100,8 @@ class Session(SessionQueue):
         source = self.optional.source
         if source is not None:
             source.detached()
+        if self.optional.disk_queue is not None and self.context.pager is not None:
+            self.context.pager.wake(self)  # it frees the messages that it had kept ready
         return True
 
     # ---- accepting messages for the client
@@ -138,64 +137,97 @@ class Session(SessionQueue):
         """Send the delivery now if possible. Otherwise queue it, or drop it if the limits require that."""
         context = self.context
         budget = context.budget
-        cost = delivery.message.size + context.overhead
-        is_next = not self.queue and not self.inflight.resend and self.can_send
+        message = delivery.message
+        cost = message.size + context.overhead
         if delivery.qos == 0 and budget.is_low:
-            context.dropped(self.client_id, delivery.message, "memory")
+            context.dropped(self.client_id, message, "memory")
             return
-        if not budget.try_reserve(cost) and not self._reserve_from_full_budget(delivery, cost, is_next):
-            context.dropped(self.client_id, delivery.message, "memory")
+        total = self.message_bytes + cost
+        is_next = not self.has_unsent() and self.can_send
+        if is_next and (total > CLIENT_RESERVE_BYTES or total > context.maximum_queued_bytes):
+            # A single message may exceed the session's limit.
+            is_next = not self.message_bytes or total <= min(self.window_bytes, self.maximum_bytes)
+        if is_next and cost > SMALL_MESSAGE_BYTES:
+            is_next = budget.has_room_for_copy(message.payload)
+        if not is_next:
+            self._queue(delivery, cost)
+        elif self._accept(delivery, cost, is_next):
+            self._send(delivery)
+            if budget.used > budget.pressure_from or self.message_bytes > context.maximum_queued_bytes:
+                self._slow_publisher(delivery)
+
+    def _queue(self, delivery: Delivery, cost: int) -> None:
+        context = self.context
+        message = delivery.message
+        if message.expires_at is not None and message.expires_at <= context.clock():
+            context.dropped(self.client_id, message, "expired")
             return
-        was_empty = self.message_bytes == 0  # a single message may exceed the session's limit
-        self.message_bytes += cost
+        if not self._make_room(delivery, cost):
+            return
+        if context.pager is not None and self.must_page(cost):
+            context.pager.append_delivery(self, delivery)
+        elif self._accept(delivery, cost, is_next=False):
+            if not message.qos:
+                # Cached encodings must not stay in the queue. The router clears them only at QoS 1 and 2.
+                delivery.message = message.bare()
+            self.enqueue(delivery)
+        else:
+            return
+        self._slow_publisher(delivery)
+
+    def _accept(self, delivery: Delivery, cost: int, is_next: bool) -> bool:
+        """Reserve and store a delivery that stays in memory. Return False if the budget has no room."""
+        context = self.context
+        budget = context.budget
+        if budget.used + cost > budget.maximum and not self._may_exceed_budget(delivery, cost, is_next):
+            if context.pager is not None and self.uses_disk:
+                context.pager.append_delivery(self, delivery)
+            else:
+                context.dropped(self.client_id, delivery.message, "memory")
+            return False
+        self.reserve_delivery(delivery)
         if self.state_recorder is not None:
             self.state_recorder.add_delivery(delivery)
-        if is_next and (was_empty or self.message_bytes <= context.maximum_queued_bytes):
-            self._send(delivery)
-        elif not self._enqueue_or_drop(delivery):
-            return
-        if self.message_bytes > context.maximum_queued_bytes or budget.used > budget.pressure_from:
-            self._slow_publisher(delivery)
+        return True
 
-    def _reserve_from_full_budget(self, delivery: Delivery, cost: int, is_next: bool) -> bool:
-        """Reserve *cost* by dropping queued QoS 0 messages or by overdrawing. Return False if both fail."""
+    def _may_exceed_budget(self, delivery: Delivery, cost: int, is_next: bool) -> bool:
+        """Return True if the delivery fits after dropping QoS 0 messages, or may use the reserve."""
         budget = self.context.budget
+        if budget.is_shared(delivery.message.payload):
+            cost -= len(delivery.message.payload)
         if self.queued_qos_0:
             for dropped in self._pop_matching(lambda queued: queued.qos == 0):
                 self._drop(dropped, "memory")
-            if budget.try_reserve(cost):
-                return True
-        if is_next and budget.try_overdraw(cost, self.message_bytes):
+        if budget.has_room(cost) or (is_next and budget.may_overdraw(cost, self.message_bytes)):
             return True
-        if budget.has_reserve(cost) and self._may_overflow(delivery.message):
-            budget.reserve(cost)
-            return True
-        return False
+        return budget.has_reserve(cost) and self._may_overflow(delivery.message)
 
     def _slow_publisher(self, delivery: Delivery) -> None:
         flow = self.context.flow
-        if self.context.queue_full != "slow_publishers" or not delivery.qos:
+        if self.context.queue_full != "slow_publishers" or not delivery.qos or self.client is None:
             return
-        if self.message_bytes > flow.limit_bytes and flow.is_consuming(self):
+        if self.backlog_bytes > self.limit_bytes and flow.is_consuming(self):
             flow.overflow(self)
 
     def has_room(self, message: Message) -> bool:
         """Return True if *message* can be sent or queued within this session's limits."""
-        if self.message_bytes == 0 and self.can_send:
+        if self.backlog_bytes == 0 and self.can_send:
             return True
-        return not self._is_full(message.size + self.context.overhead)
+        return not self.exceeds(self._current_limit(message), 1, message.size + self.context.overhead)
 
     def should_defer(self, message: Message, qos: int) -> bool:
         """Return True if a retained message should wait, to leave half of the queue for live messages."""
-        if qos == 0 or (self.can_send and not self.queue and self.message_bytes == 0):
+        if qos == 0 or (self.can_send and self.backlog_bytes == 0):
             return False
         context = self.context
-        if 2 * self.message_bytes + message.size > context.maximum_queued_bytes:
+        if 2 * self.backlog_bytes + message.size > self.maximum_bytes or not self.has_room(message):
             return True
         if not context.budget.has_room(message.size + context.overhead):
             return True
         count_limit = min(MAX_QUEUED_RETAINED, max(1, context.maximum_queued_messages // 2))
-        return self.queued_count >= count_limit and not self.can_send
+        return self.queued_count >= count_limit and (
+            self.optional.disk_queue is not None or not self.can_send
+        )
 
     # ---- sending
 
@@ -206,7 +238,16 @@ class Session(SessionQueue):
         inflight = self.inflight
         # `Inflight.has_free_slot`, inlined because this runs for every message.
         has_free_slot = inflight.used_slots < inflight.window and len(inflight.entries) < MAX_PACKET_ID
+        if inflight.qos2_count and self.free_qos2_slots <= 0:
+            return False
         return client is not None and has_free_slot and not client.full
+
+    @property
+    def free_qos2_slots(self) -> int:
+        """How many more QoS 2 messages may be unfinished, apart from the Receive Maximum."""
+        if self.version is Version.MQTT_5:
+            return MAX_PACKET_ID
+        return self.context.maximum_qos2_3x - self.inflight.qos2_count
 
     def send_pending(self) -> None:
         """Send as much as the client can take: resends first, then the queue."""
@@ -215,6 +256,8 @@ class Session(SessionQueue):
         while self.queue and not self.inflight.resend and self.can_send:
             if self.client is not None and self.client.publish_queued_run(self):
                 continue
+            if self._waits_for_memory(self.queue[0]):
+                break
             delivery = self._pop_next()
             expires_at = delivery.message.expires_at
             if expires_at is not None and expires_at <= self.context.clock():
@@ -222,9 +265,17 @@ class Session(SessionQueue):
             else:
                 self._send(delivery)
                 delivery.message.forget_frames()
-        source = self.optional.source
-        if source is not None:
-            source.resume()
+        optional = self.optional
+        if optional.disk_queue is not None and self.context.pager is not None:
+            self.context.pager.refill(self)
+        if optional.source is not None:
+            optional.source.resume()
+
+    def _waits_for_memory(self, entry: Delivery | QueuedRun) -> bool:
+        """Return True if the socket must not get its copy of a large message yet. The sweep tries again."""
+        if not isinstance(entry, Delivery) or entry.message.size <= SMALL_MESSAGE_BYTES:
+            return False
+        return not self.context.budget.has_room_for_copy(entry.message.payload)
 
     def _send(self, delivery: Delivery) -> None:
         """Send a delivery for the first time. Requires `can_send`."""
@@ -269,8 +320,10 @@ class Session(SessionQueue):
             inflight.resend.popleft()
             client.send(Pubrel(delivery.packet_id), _uncommitted_batch(delivery))
             return True
-        if inflight.used_slots >= inflight.window:
+        if inflight.used_slots >= inflight.window or self._waits_for_memory(delivery):
             return False
+        if self.free_qos2_slots < 0 and inflight.used_slots >= self.context.maximum_qos2_3x:
+            return False  # an earlier connection had a larger window
         inflight.resend.popleft()
         inflight.take_slot(delivery)
         retain = delivery.retain and _keeps_retain_flag(delivery, client)
@@ -337,7 +390,7 @@ class Session(SessionQueue):
             return None
         if delivery.state is DONE:
             self._release(delivery)
-            if self.queue or self.inflight.resend:
+            if self.has_unsent():
                 self.send_pending()
         elif delivery.record is not None:
             delivery.record.update_delivery(delivery)
@@ -350,7 +403,7 @@ class Session(SessionQueue):
         """Apply a final acknowledgement that the caller has already validated, and refill the window."""
         self.inflight.finish(delivery)
         self._release(delivery)
-        if self.queue or self.inflight.resend:
+        if self.has_unsent():
             self.send_pending()
         source = self.optional.source
         if source is not None:
@@ -361,7 +414,7 @@ class Session(SessionQueue):
     @property
     def has_backlog(self) -> bool:
         """True while messages wait to be sent or resent. They go before those of a DeliverySource."""
-        return bool(self.queue or self.inflight.resend)
+        return self.has_unsent()
 
     def track(self, delivery: Delivery) -> None:
         """Put a delivery in flight without sending or storing it.
@@ -495,7 +548,7 @@ class Session(SessionQueue):
                 return MemberReadiness.REFUSES
             if qos == 0:
                 return MemberReadiness.FULL if self.client.full else MemberReadiness.READY
-            if self.can_send and not self.queue and self.has_room(message):
+            if self.can_send and not self.queued_count and self.has_room(message):
                 return MemberReadiness.READY
         if qos == 0:
             return MemberReadiness.REFUSES
@@ -521,7 +574,10 @@ class Session(SessionQueue):
         delivery = Delivery(
             removed.message, removed.qos, removed.retain, removed.subscription_ids, removed.shared_filter
         )
-        self.reserve_bytes(delivery.message.size + self.context.overhead)
+        if self.optional.disk_queue is not None and self.context.pager is not None:
+            self.context.pager.append_delivery(self, delivery)
+            return
+        self.reserve_delivery(delivery)
         if self.state_recorder is not None:
             self.state_recorder.add_delivery(delivery)
         self.enqueue(delivery)

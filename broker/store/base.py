@@ -77,6 +77,7 @@ class Table(IntEnum):
     QUEUE_CLIENT = 12
     CURSOR = 13
     SESSION_STATE = 14
+    BACKLOG = 15
 
     @property
     def sql_name(self) -> str:
@@ -128,8 +129,8 @@ class DurableStore(Protocol):
     def open(self) -> StoreClock | None:
         """Lock, check and migrate the store. Return the last recorded clock. Raise StoreError."""
 
-    def read(self, table: Table) -> Iterable[tuple[int, Row]]:
-        """Return all rows of *table* in ID order."""
+    def read(self, table: Table, condition: str = "1") -> Iterable[tuple[int, Row]]:
+        """Return the rows of *table* that meet an SQL *condition*, in ID order."""
 
     def last_id(self, table: Table) -> int:
         """Return the highest row ID of *table*, or 0, without reading the table."""

@@ -5,7 +5,8 @@ and all of the disk except a reserve. Within that share, `Shortage` applies one 
 
 1. Stream history is deleted once three quarters of the share are used.
 2. A backlog stops growing at four times the room that is left, so the largest ones stop first.
-3. When no room is left, queues and retained messages are refused.
+3. When no room is left, appends to queues are refused.
+4. Retained messages and the backlogs of connected clients may use the first part of the reserve too.
 
 The rest is for connections, live traffic and sessions that keep up. If they fill the memory too, the
 thresholds of `ByteBudget` apply. docs/overload.md describes what clients see at each stage.
@@ -22,6 +23,10 @@ SMALL_MESSAGE_BYTES: Final = 4096  # a client without a backlog always gets a me
 MAX_INTERNED_INTS: Final = 4096
 MAX_LIVE_DISK_BYTES: Final = 256 << 20  # an eighth of the disk is kept from stored data, up to this much
 BACKLOG_ROOM_FACTOR: Final = 4
+MIN_SHARED_BYTES: Final = 128  # smaller messages count for each recipient, as the objects around them do
+WIDELY_SHARED_BYTES: Final = 1 << 20  # the size of all copies from which they are made only as memory allows
+MAX_WINDOW_BYTES: Final = 16 << 20
+OFFLINE_WINDOW_BYTES: Final = 64 << 10
 
 _interned_ints: dict[int, int] = {}
 
@@ -36,18 +41,24 @@ def intern_int(number: int) -> int:
 class ByteBudget:
     """Counts reserved bytes. When a reservation fails, the caller refuses or drops, and reports it."""
 
-    __slots__ = ("_critical_threshold", "low_threshold", "maximum", "pressure_from", "used")
+    __slots__ = (
+        "_critical_threshold", "_shared", "low_threshold", "maximum", "output_bytes", "pressure_from", "used",
+    )  # fmt: skip
 
     def __init__(self, maximum: int) -> None:
         self.maximum = maximum
         self.used = 0
+        self.output_bytes = 0  # the part of `used` that waits for sockets
+        self._shared: dict[
+            int, list[int]
+        ] = {}  # the number of holders and the size of an object, by its `id`
         self.pressure_from = maximum - maximum // 4  # above this, publishers wait for slow subscribers
         self.low_threshold = maximum - maximum // 8
         self._critical_threshold = maximum - maximum // 16
 
     @property
     def is_low(self) -> bool:
-        """True if at most an eighth is left. QoS 0 messages that would have to wait are dropped."""
+        """True if at most an eighth is left. Waiting QoS 0 messages and new persistent sessions give way."""
         return self.used >= self.low_threshold
 
     @property
@@ -77,12 +88,15 @@ class ByteBudget:
 
     def try_overdraw(self, size: int, backlog_bytes: int) -> bool:
         """Reserve *size* bytes beyond the maximum for a client that keeps up, or return False."""
-        may_use_reserve = backlog_bytes <= CLIENT_RESERVE_BYTES and self.has_reserve(size)
-        is_guaranteed = backlog_bytes == 0 and size <= SMALL_MESSAGE_BYTES
-        if not (may_use_reserve or is_guaranteed):
+        if not self.may_overdraw(size, backlog_bytes):
             return False
         self.used += size
         return True
+
+    def may_overdraw(self, size: int, backlog_bytes: int) -> bool:
+        """Return True if `try_overdraw` would succeed."""
+        may_use_reserve = backlog_bytes <= CLIENT_RESERVE_BYTES and self.has_reserve(size)
+        return may_use_reserve or (backlog_bytes == 0 and size <= SMALL_MESSAGE_BYTES)
 
     def reserve(self, size: int) -> None:
         """Reserve *size* bytes even if they do not fit, for state that must not be lost."""
@@ -90,6 +104,43 @@ class ByteBudget:
 
     def release(self, size: int) -> None:
         self.used -= size
+
+    def reserve_output(self, size: int) -> None:
+        """Reserve *size* bytes that wait for a socket. A negative size releases them."""
+        self.used += size
+        self.output_bytes += size
+
+    def share(self, data: object, size: int) -> int:
+        """Add a holder of *data*, which must keep it alive. Return the bytes already reserved for it."""
+        entry = self._shared.get(id(data))
+        if entry is None:
+            self._shared[id(data)] = [1, size]
+            return 0
+        entry[0] += 1
+        return entry[1]
+
+    def unshare(self, data: object) -> int:
+        """Remove a holder of *data*. Return the bytes that stay reserved for the others."""
+        entry = self._shared[id(data)]
+        entry[0] -= 1
+        if entry[0]:
+            return entry[1]
+        del self._shared[id(data)]
+        return 0
+
+    def is_shared(self, data: object) -> bool:
+        """Return True if *data* is already counted."""
+        return id(data) in self._shared
+
+    def is_widely_shared(self, data: object) -> bool:
+        """Return True if a copy of *data* for each holder would take much memory."""
+        entry = self._shared.get(id(data))
+        return entry is not None and (entry[0] - 1) * entry[1] > WIDELY_SHARED_BYTES
+
+    def has_room_for_copy(self, data: object) -> bool:
+        """Return False if *data* should be sent only when sockets have taken some of the earlier copies."""
+        is_short = self.output_bytes > self.maximum // 8 and self.used > self.maximum // 2
+        return not (is_short and self.is_widely_shared(data))
 
     def limit_error(self) -> QuotaExceeded:
         """Return the error to raise when something does not fit."""
@@ -156,9 +207,32 @@ class Shortage:
         """Evict history if something other than stored data has taken the room."""
         self.room(on_disk=self.disk is not None)
 
-    def backlog_limit(self, on_disk: bool) -> int:
-        """Return the size at which a backlog must stop growing now."""
-        return BACKLOG_ROOM_FACTOR * self.room(on_disk)
+    def live_room(self, on_disk: bool) -> int:
+        """Like `room`, for connected clients. They may also use the first part of the reserve."""
+        disk = self.disk
+        if disk is None or not on_disk:
+            reserve_left = self._budget.pressure_from - self._budget.used
+        else:
+            reserve = min((disk.used_bytes + disk.free_bytes) // 8, MAX_LIVE_DISK_BYTES)
+            reserve_left = disk.free_bytes - disk.unwritten_bytes - reserve // 2
+        return max(self.room(on_disk), reserve_left)
+
+    def backlog_limit(self, on_disk: bool, is_connected: bool, size: int = 0) -> int:
+        """Return the largest backlog to which *size* bytes may be added now. It is negative if none is."""
+        if is_connected:
+            return max(CLIENT_RESERVE_BYTES, BACKLOG_ROOM_FACTOR * (self.live_room(on_disk) - size))
+        return BACKLOG_ROOM_FACTOR * (self.room(on_disk) - size)
+
+    def window_bytes(self, is_connected: bool) -> int:
+        """Return how much of a stored backlog its session may keep in memory."""
+        budget = self._budget
+        if not is_connected:
+            return OFFLINE_WINDOW_BYTES if budget.used < min(budget.maximum // 64, MAX_WINDOW_BYTES) else 0
+        ample = (self._stored_memory_bytes - budget.used) // 16
+        scarce = (budget.low_threshold - budget.used) // 1024
+        # Messages in the window are written when they enter it, and must fit on the disk.
+        disk_bytes = max(CLIENT_RESERVE_BYTES, self.live_room(on_disk=True) // 2)
+        return max(0, min(MAX_WINDOW_BYTES, max(ample, scarce), disk_bytes))
 
     def check_room(self, size: int, on_disk: bool) -> None:
         """Raise QuotaExceeded unless *size* more bytes of stored data fit."""

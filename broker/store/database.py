@@ -65,11 +65,11 @@ def tables_in(db: sqlite3.Connection) -> list[Table]:
     return tables_of(format_of(db))
 
 
-def read_rows(db: sqlite3.Connection, table: Table) -> Iterator[tuple[int, Row]]:
-    """Yield the rows of *table* in ID order."""
+def read_rows(db: sqlite3.Connection, table: Table, condition: str = "1") -> Iterator[tuple[int, Row]]:
+    """Yield the rows of *table* that meet an SQL *condition*, in ID order."""
     width = len(COLUMNS[table][0])
     for number, *cells in db.execute(
-        f"SELECT id, {', '.join(column_names(table))} FROM {table.sql_name} ORDER BY id"
+        f"SELECT id, {', '.join(column_names(table))} FROM {table.sql_name} WHERE {condition} ORDER BY id"
     ):
         yield number, Row(tuple(cells[width:]), tuple(cells[:width]))
 

@@ -56,7 +56,7 @@ class MessageRecord:
     __slots__ = ("id", "journal", "references")
 
     def __init__(self, journal: Journal, number: int) -> None:
-        self.journal = journal  # a hook may keep a message longer than the broker lives
+        self.journal: Journal | None = journal  # a hook may keep a message longer than the broker lives
         self.id = number
         self.references = 0
 
@@ -98,8 +98,9 @@ class Journal:
         self.commits = self.rows = self.failures = 0
         self.participant: Participant | None = None
         self.disk = DiskSpace() if store is None else store.disk
-        # The messages and runs that something in memory refers to, by row ID. A row that is read again
-        # must share the object, so that it keeps one reference count.
+        self.on_commit: Callable[[], None] = lambda: None  # unlike a waiter, it does not hasten a commit
+        # The messages and runs that both a `backlog` row and something in memory may refer to, by row ID.
+        # A row that is read again must share the object, so that it keeps one reference count.
         self.referenced: dict[int, Any] = {}
         self._in_progress_bytes = 0  # the part of `disk.unwritten_bytes` in the batch that is being written
         self._trims: dict[int, int] = {}  # see `Batch.trims`
@@ -252,14 +253,9 @@ class Journal:
             number = self._last_id = self._last_id + 1
             record = message.record = MessageRecord(self, number)
             self.put(MESSAGE, number, self._message_row, message, new=True)
-            self.referenced[number] = message
             self.disk.unwritten_bytes += message.size
         elif record.references == 0:  # released and referenced again, as at PUBREL
-            loaded = self.referenced.setdefault(record.id, message)
-            if loaded.record is record:
-                self._put_again(record, message)
-            else:
-                record = message.record = loaded.record
+            self._put_again(record, message)
         record.references += 1
         return record.id  # type: ignore[no-any-return]
 
@@ -279,7 +275,8 @@ class Journal:
         record = message.record
         record.references -= 1
         if record.references == 0:
-            self.referenced.pop(record.id, None)
+            if self.referenced and self.referenced.pop(record.id, None) is not None:
+                record.journal = None  # the row may outlive this object, so a new reference needs its own
             if not keep_row:
                 self.delete(MESSAGE, record.id)
 
@@ -455,6 +452,8 @@ class Journal:
         now = self._clock()
         batch = Batch(self.open_batch, self._fsync, trims=self._trims)
         self._trims = {}
+        if self.referenced:
+            self._cancel_referenced_deletions()
         batch.rows = {table: encode_changes(changes) for table, changes in self._open.items() if changes}
         if self._clock_record_due or now - self._clock_recorded_at >= CLOCK_RECORD_SECONDS:
             batch.clock = StoreClock(now + self.clock_offset, self._wall())
@@ -468,6 +467,14 @@ class Journal:
         self._fsync = Fsync.NEVER
         self.open_batch += 1
         return batch
+
+    def _cancel_referenced_deletions(self) -> None:
+        """Keep the rows that one session has released and another has since read from its backlog."""
+        for table in (MESSAGE, Table.RUN):
+            changes = self._open[table]
+            for number in self.referenced.keys() & changes.keys():
+                if changes[number] is None:
+                    del changes[number]
 
     def _yield_gil(self) -> None:
         """Release the GIL briefly and repeatedly while the writer has work.
@@ -511,6 +518,7 @@ class Journal:
             self.pending_batch = 0
         if self.participant is not None:
             self.participant.commit(number)
+        self.on_commit()
         self._notify_waiters(lambda waiter: waiter.on_commit(number))
 
     def _notify_waiters(self, notify: Callable[[CommitWaiter], bool]) -> None:
@@ -554,9 +562,9 @@ class Journal:
                 self.open_batch += 1
                 self.pending_batch = self.open_batch
             self.participant.roll_back(error)
-        for table in (Table.DELIVERY, Table.RETAINED):
+        for table in (Table.DELIVERY, Table.BACKLOG, Table.RETAINED):
             for _, source in filter(None, changes[table].values()):
-                if not isinstance(source, int):  # see `retained_row`
+                if not isinstance(source, int) and source.message is not None:  # see `retained_row`
                     self._failed_holders.setdefault(source.message.record, []).append(source)
         self._notify_waiters(lambda waiter: waiter.on_commit_failed(number, error))
         self._failed_holders.clear()

@@ -27,7 +27,7 @@ MIN_FLEET_WAITERS = 32  # in one sample
 MAX_FLEET_WAITS = 8  # by one waiter in one sample
 
 DELIVERY_TABLES = (Table.DELIVERY, Table.PART)
-PACED_TABLES = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, *DELIVERY_TABLES})
+PACED_TABLES = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, Table.BACKLOG, *DELIVERY_TABLES})
 
 
 class CommitPacer:

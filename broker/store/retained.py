@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 from broker.errors import QuotaExceeded
 from broker.packet.message import Message, Plain, Retained, as_message, plain_size, retained_size
 from broker.store.base import Row, Table
-from broker.store.budget import ByteBudget
+from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.rows import encoded_message_row, new_row
 from broker.topic.index import TopicIndex
@@ -60,6 +60,7 @@ class MemoryRetainedStore:
         budget: ByteBudget,
         journal: Journal | None = None,
         overhead: int = 0,
+        shortage: Shortage | None = None,
     ) -> None:
         self._journal = journal if journal is not None and journal.has_store else None
         self._row_ids: dict[str, int] = {}  # by topic name
@@ -68,6 +69,7 @@ class MemoryRetainedStore:
         self._maximum_messages = maximum_messages
         self._maximum_bytes = maximum_bytes
         self._budget = budget
+        self._shortage = shortage or Shortage(budget)
         self._overhead = overhead  # bytes budgeted per message, in addition to its size
         self._index: TopicIndex[tuple[int, Retained]] = TopicIndex()  # of (sequence, message)
         self._deadlines: list[tuple[float, int, str]] = []  # a heap of (expires_at, sequence, topic name)
@@ -137,12 +139,16 @@ class MemoryRetainedStore:
             raise _store_full_error("maximum_retained_messages", self._maximum_messages)
         if growth > 0 and self.size + growth > self._maximum_bytes:
             raise _store_full_error("maximum_retained_bytes", self._maximum_bytes)
-        if growth > 0 and not self._budget.has_room(growth + is_new * self._overhead):
-            raise self._budget.limit_error()
+        if growth > 0:
+            for on_disk in (False, True):
+                if growth + is_new * self._overhead > self._shortage.live_room(on_disk):
+                    raise self._shortage.limit_error(on_disk)
 
     def free_slots(self, size: int) -> int:
         """Return how many messages that total *size* bytes `put_encoded` may store. If 0, use `put`."""
-        free_bytes = self._budget.maximum - self._budget.used - size
+        free_bytes = (
+            min(self._shortage.live_room(on_disk=False), self._shortage.live_room(on_disk=True)) - size
+        )
         if self.size + size > self._maximum_bytes or free_bytes < 0:
             return 0
         return min(self._maximum_messages - len(self._index), free_bytes // (self._overhead or 1))

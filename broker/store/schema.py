@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker.store.base import Table
 
 APPLICATION_ID = 0x50794272  # "PyBr"
-FORMAT = 3  # PRAGMA user_version
+FORMAT = 4  # PRAGMA user_version
 
 # The BLOB columns of each table, then the others. No two tables have the same sequence of types, so
 # salvage can tell which table a page belongs to when the tree above it is lost.
@@ -66,17 +66,51 @@ COLUMNS: dict[Table, tuple[tuple[str, ...], tuple[str, ...]]] = {
     Table.QUEUE_CLIENT: ((), ("name TEXT", "user_name TEXT", "persistent INTEGER", "defined_at REAL")),
     Table.CURSOR: ((), ("client TEXT", "log_name TEXT", "epoch TEXT", "acked INTEGER", "outstanding TEXT")),
     Table.SESSION_STATE: (("value BLOB",), ("key TEXT", "encoding INTEGER")),
+    Table.BACKLOG: (
+        (),
+        (
+            *("session INTEGER", "content INTEGER", "run_length INTEGER", "cost INTEGER", "qos INTEGER"),
+            *("retain INTEGER", "requested INTEGER", "identifiers TEXT", "share TEXT"),
+            *("topic_name TEXT", "mark TEXT", "expires_at REAL"),
+        ),
+    ),
 }
 
 # The format that introduced each table, if later than 1.
 ADDED_IN_FORMAT = {
     **dict.fromkeys((Table.NOTE, Table.RUN, Table.PART), 2),
     **dict.fromkeys((Table.LOG, Table.CHUNK, Table.QUEUE_CLIENT, Table.CURSOR, Table.SESSION_STATE), 3),
+    Table.BACKLOG: 4,
 }
 
 CHUNK_INDEX = "CREATE INDEX chunk_order ON chunk (log, last_offset, last_position, last_ms)"
 RENEW_EPOCHS = "UPDATE log SET epoch = lower(hex(randomblob(8)))"
 META_TABLE = "CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID"
+
+# Triggers keep a total for each session, so that a start need not read the backlogs.
+BACKLOG_INDEXES = (
+    "CREATE INDEX backlog_order ON backlog (session)",
+    "CREATE INDEX backlog_content ON backlog (content)",
+    "CREATE INDEX backlog_expiry ON backlog (session, expires_at) WHERE expires_at IS NOT NULL",
+    "CREATE TABLE backlog_total (session INTEGER PRIMARY KEY, messages INTEGER, cost INTEGER, "
+    "qos_0_messages INTEGER, qos_0_cost INTEGER) WITHOUT ROWID",
+    """CREATE TRIGGER backlog_added AFTER INSERT ON backlog BEGIN
+        INSERT INTO backlog_total VALUES (
+            new.session, max(1, new.run_length), new.cost, new.qos = 0, (new.qos = 0) * new.cost
+        ) ON CONFLICT (session) DO UPDATE SET
+            messages = messages + excluded.messages, cost = cost + excluded.cost,
+            qos_0_messages = qos_0_messages + excluded.qos_0_messages,
+            qos_0_cost = qos_0_cost + excluded.qos_0_cost;
+    END""",
+    """CREATE TRIGGER backlog_removed AFTER DELETE ON backlog BEGIN
+        UPDATE backlog_total SET
+            messages = messages - max(1, old.run_length), cost = cost - old.cost,
+            qos_0_messages = qos_0_messages - (old.qos = 0),
+            qos_0_cost = qos_0_cost - (old.qos = 0) * old.cost
+        WHERE session = old.session;
+        DELETE FROM backlog_total WHERE session = old.session AND messages <= 0;
+    END""",
+)
 
 
 def column_names(table: Table) -> tuple[str, ...]:
@@ -100,6 +134,7 @@ def create_statements() -> list[str]:
         META_TABLE,
         *tables,
         CHUNK_INDEX,
+        *BACKLOG_INDEXES,
         f"PRAGMA application_id = {APPLICATION_ID}",
         f"PRAGMA user_version = {FORMAT}",
     ]
@@ -126,5 +161,11 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
         "outstanding TEXT)",
         "CREATE TABLE session_state (id INTEGER PRIMARY KEY, value BLOB, key TEXT, encoding INTEGER)",
         "CREATE INDEX chunk_order ON chunk (log, last_offset, last_position, last_ms)",
+    ),
+    4: (
+        "CREATE TABLE backlog (id INTEGER PRIMARY KEY, session INTEGER, content INTEGER, run_length INTEGER, "
+        "cost INTEGER, qos INTEGER, retain INTEGER, requested INTEGER, identifiers TEXT, share TEXT, "
+        "topic_name TEXT, mark TEXT, expires_at REAL)",
+        *BACKLOG_INDEXES,
     ),
 }

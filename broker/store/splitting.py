@@ -27,7 +27,6 @@ HOLDERS = {
 }
 # Their deletions belong to larger changes: a will is published, and a held message may move to a queue.
 INSEPARABLE_TABLES = (Table.SESSION, Table.HELD)
-ID_COUNT_COLUMNS = ("count", "packets")  # a holder of several messages reserves one ID for each
 
 _AMONG = "id IN (SELECT value FROM json_each(?))"
 
@@ -51,8 +50,12 @@ def final_deletions(db: sqlite3.Connection, batch: Batch) -> Iterator[tuple[Tabl
     for table, column in HOLDERS.items():
         if table in INSEPARABLE_TABLES:
             continue
-        count = next((name for name in column_names(table) if name in ID_COUNT_COLUMNS), "1")
-        query = f"SELECT id, id + max({count}, 1), {column} FROM {table.sql_name} WHERE {_AMONG}"
+        count = "count" if table is Table.PART else "1"  # a part reserves one ID for each message
+        query = f"SELECT id, id + {count}, {column} FROM {table.sql_name} WHERE {_AMONG}"
+        if table is Table.BACKLOG:  # its messages may have been copied into a new run of the same session
+            windows = (Table.DELIVERY, Table.PART)
+            sessions = {int(row.values[0]) for each in windows for _, row in _written(batch, each)}
+            query += f" AND session NOT IN ({', '.join(map(str, sessions))})"
         # A row that takes over keeps the payload, or uses the IDs that the deleted row reserved.
         final: Rows = {
             first: None

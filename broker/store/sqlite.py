@@ -202,10 +202,10 @@ class SqliteStore:
 
     # ---- reading
 
-    def read(self, table: Table) -> Iterable[tuple[int, Row]]:
-        """Yield all rows in ID order. Uses its own connection, so the writer thread may be running."""
+    def read(self, table: Table, condition: str = "1") -> Iterable[tuple[int, Row]]:
+        """Yield rows in ID order. Uses its own connection, so the writer thread may be running."""
         with translate_errors(self.path), contextlib.closing(connect(self.path, "ro")) as db:
-            yield from read_rows(db, table)
+            yield from read_rows(db, table, condition)
 
     def last_id(self, table: Table) -> int:
         """See DurableStore. Like `read`, it may be called while the writer thread runs."""

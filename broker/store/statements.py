@@ -41,7 +41,9 @@ def batch_statements(batch: Batch, probe: bool = False) -> Iterator[Statement]:
         meta += ["time", batch.clock.time, "wall", batch.clock.wall]
     if meta:
         yield Statement(f"REPLACE INTO meta VALUES {', '.join(['(?, ?)'] * (len(meta) // 2))}", meta)
-    for table, changes in batch.rows.items():
+    # Backlog rows go first, because they decide whether the content that they refer to may be deleted.
+    for table in sorted(batch.rows, key=Table.BACKLOG.__ne__):
+        changes = batch.rows[table]
         deleted = [number for number, row in changes.items() if row is None]
         if len(deleted) < len(changes):
             yield from _put_statements(table, changes, len(changes) - len(deleted))
@@ -91,11 +93,16 @@ def _put_sql(table: Table, rows: int, full: bool) -> str:
     """Return SQL that inserts or replaces *rows* rows. Unless *full*, rows with a NULL ID are padding."""
     columns = ("id", *column_names(table))
     row = f"({', '.join('?' * len(columns))})"
-    into = f"REPLACE INTO {table.sql_name} ({', '.join(columns)})"
+    # A backlog row never changes, and replacing one would count it twice.
+    verb = "INSERT OR IGNORE" if table is Table.BACKLOG else "REPLACE"
+    into = f"{verb} INTO {table.sql_name} ({', '.join(columns)})"
     values = f"VALUES {', '.join([row] * rows)}"
     return f"{into} {values}" if full else f"{into} SELECT * FROM ({values}) WHERE column1 IS NOT NULL"
 
 
 @cache
 def _delete_sql(table: Table) -> str:
-    return f"DELETE FROM {table.sql_name} WHERE id IN (SELECT value FROM json_each(?))"
+    sql = f"DELETE FROM {table.sql_name} WHERE id IN (SELECT value FROM json_each(?))"
+    if table in (Table.MESSAGE, Table.RUN):
+        sql += f" AND NOT EXISTS (SELECT 1 FROM backlog WHERE content = {table.sql_name}.id)"
+    return sql

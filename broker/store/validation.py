@@ -6,13 +6,12 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import Any
 
 from broker.errors import MqttError
-from broker.packet.enums import Version
-from broker.packet.packets import Publish
+from broker.packet.properties import text_size
 from broker.packet.raw import packet_bounds
-from broker.packet.reader import PacketReader
 from broker.store.base import Row, Table
 from broker.store.chunks import decode_chunk
 from broker.store.rows import message_of
@@ -25,6 +24,8 @@ TYPES: dict[str, type] = {"TEXT": str, "INTEGER": int, "REAL": float, "BLOB": by
 MAY_BE_NULL = {"user_name", "ends_at", "will", "will_due", "expires_at"}
 FLAG, ID = (0, 1), (1, LAST_ID)
 MAX_RUN_PACKETS = 65535
+MAX_CACHED_TOPIC_BYTES = 256
+PUBLISH_QOS_1 = 0x32
 RANGES: dict[str, tuple[int, int]] = {
     "version": (3, 5),
     "qos": (0, 2),
@@ -35,7 +36,9 @@ RANGES: dict[str, tuple[int, int]] = {
     "expiry_interval": (0, 0xFFFFFFFF),
     "will_delay": (0, 0xFFFFFFFF),
     **dict.fromkeys(("whole", "connected", "no_local", "retain_as_published", "retain", "requested"), FLAG),
-    **dict.fromkeys(("session", "message", "will", "run"), ID),
+    **dict.fromkeys(("session", "message", "will", "run", "content"), ID),
+    "run_length": (0, MAX_RUN_PACKETS),
+    "cost": (0, LAST_ID),
     "five": FLAG,
     "size": (0, 268_435_460),
     "place": (0, 65542),
@@ -114,41 +117,96 @@ def _check_subscription(row: Row) -> None:
 
 def _check_delivery(row: Row) -> None:
     _, _, qos, _, _, identifiers, share, packet_id, state = row.values
-    if not re.fullmatch(r"([1-9][0-9]{0,8}(,[1-9][0-9]{0,8})*)?", identifiers):
-        raise ValueError("identifiers is not a list of Subscription Identifiers")
-    if any(int(part) > RANGES["identifier"][1] for part in identifiers.split(",") if part):
-        raise ValueError("identifiers contains a value out of range")
+    check_backlog_options(qos, identifiers, share)
     if (qos, state) not in DELIVERY_STATES or (packet_id > 0) != (state > 0):
         raise ValueError(f"QoS {qos}, state {state} and packet identifier {packet_id} are inconsistent")
+
+
+def _check_backlog(row: Row) -> None:
+    _, _, _, _, qos, _, _, identifiers, share, _, mark, _ = row.values
+    check_backlog_options(qos, identifiers, share)
+    if not re.fullmatch(r"(-?[0-9]+(,-?[0-9]+)*)?", mark):
+        raise ValueError("mark is not a list of integers")
+
+
+def check_backlog_options(qos: int, identifiers: str, share: str) -> None:
+    """Raise ValueError or MqttError unless these can be the options of a delivery."""
+    if qos not in (0, 1, 2):
+        raise ValueError(f"qos is out of range: {qos}")
+    if identifiers:
+        if not re.fullmatch(r"[1-9][0-9]{0,8}(,[1-9][0-9]{0,8})*", identifiers):
+            raise ValueError("identifiers is not a list of Subscription Identifiers")
+        if any(int(part) > RANGES["identifier"][1] for part in identifiers.split(",")):
+            raise ValueError("identifiers contains a value out of range")
     if share:
         check_topic_filter(share)
         if not split_share(share)[0]:
             raise ValueError("share is not a shared subscription filter")
 
 
-def _check_run(row: Row) -> None:
-    """Require QoS 1 PUBLISH packets without flags or properties."""
-    (packets,), (count, _, is_v5, size, place) = row.blobs, row.values
-    reader = PacketReader(strict=False, from_client=False)
-    reader.version = Version.MQTT_5 if is_v5 else Version.MQTT_3_1_1
-    number = 0
-    for packet in reader.feed(packets):
-        if not isinstance(packet, Publish) or (packet.qos, packet.dup, packet.retain) != (1, False, False):
-            raise ValueError(f"packet {number} is not a QoS 1 PUBLISH without flags")
-        if packet.properties:
-            raise ValueError(f"packet {number} has properties")
-        check_topic_name(packet.topic_name)
-        number += 1
-    if reader.error is not None or reader.partial or number != count:
-        raise ValueError(f"found {number} complete packets, expected {count}")
-    if size or place:
-        start, end = packet_bounds(packets, 0)
-        topic_end = start + 2 + int.from_bytes(packets[start : start + 2], "big")
-        is_uniform = all(
-            packets[at : at + place] == packets[:place] for at in range(0, len(packets), size or 1)
+def check_message_types(row: Row) -> None:
+    """Raise ValueError or MqttError if a `message` row cannot be sent. Faster than `find_row_problem`."""
+    topic_name, qos, _, client_id, expires_at = row.values
+    is_valid_expiry = expires_at is None or (type(expires_at) is float and math.isfinite(expires_at))
+    are_texts = type(topic_name) is str and type(client_id) is str
+    if not (are_texts and is_valid_expiry and qos in (0, 1, 2) and type(row.blobs[0]) is bytes):
+        raise ValueError("a value has the wrong type or range")
+    check_topic_name(topic_name)
+
+
+def measure_run(row: Row) -> int:
+    """Return the total `Message.size` of a `run` row.
+
+    Raise ValueError or MqttError unless it holds QoS 1 PUBLISH packets without flags or properties.
+    """
+    (packets,) = row.blobs
+    count, client_id, is_v5, packet_size, packet_id_offset = row.values
+    if "\0" in client_id and client_id.count("\0") != count - 1:
+        raise ValueError(f"client_id does not name the publishers of {count} packets")
+    if not (packet_size or packet_id_offset):
+        return _measure_packets(packets, count, is_v5)
+    first = packets[:packet_size]
+    size = _measure_packets(first, 1, is_v5)
+    start, _ = packet_bounds(first, 0)
+    topic_end = start + 2 + (first[start] << 8 | first[start + 1])
+    equal_offsets = [*range(topic_end), *([topic_end + 2] if is_v5 else [])]
+    is_uniform = all(packets[at::packet_size].count(first[at]) == count for at in equal_offsets)
+    if (packet_id_offset, packet_size * count) != (topic_end, len(packets)) or not is_uniform:
+        raise ValueError(
+            f"not all packets have {packet_size} bytes and their identifier at {packet_id_offset}"
         )
-        if (size, place, size * count) != (end, topic_end, len(packets)) or not is_uniform:
-            raise ValueError(f"not all packets have {size} bytes and their identifier at {place}")
+    return size * int(count)
+
+
+def _measure_packets(packets: bytes, count: int, is_v5: int) -> int:
+    size = 0
+    end = 0
+    for number in range(count):
+        offset = end
+        start, end = packet_bounds(packets, offset)
+        if not start + 4 < end <= len(packets):
+            raise ValueError(f"found {number} complete packets, expected {count}")
+        topic_end = start + 2 + (packets[start] << 8 | packets[start + 1])
+        payload_start = topic_end + 2 + is_v5
+        if packets[offset] != PUBLISH_QOS_1 or payload_start > end:
+            raise ValueError(f"packet {number} is not a QoS 1 PUBLISH without flags")
+        if is_v5 and packets[payload_start - 1]:
+            raise ValueError(f"packet {number} has properties")
+        topic = packets[start + 2 : topic_end]
+        size += end - payload_start
+        size += _cached_topic_size(topic) if len(topic) <= MAX_CACHED_TOPIC_BYTES else _topic_size(topic)
+    if end != len(packets):
+        raise ValueError(f"found more than the expected {count} packets")
+    return size
+
+
+def _topic_size(topic: bytes) -> int:
+    topic_name = topic.decode()
+    check_topic_name(topic_name)
+    return text_size(topic_name)
+
+
+_cached_topic_size = lru_cache(1024)(_topic_size)
 
 
 def _check_part(row: Row) -> None:
@@ -180,12 +238,13 @@ def _check_cursor(row: Row) -> None:
         raise ValueError("outstanding contains an offset that is not below acked")
 
 
-_CHECKS: dict[Table, Callable[[Row], None]] = {
+_CHECKS: dict[Table, Callable[[Row], object]] = {
     Table.SUBSCRIPTION: _check_subscription,
     Table.MESSAGE: _check_message,
     Table.DELIVERY: _check_delivery,
     Table.NOTE: _check_note,
-    Table.RUN: _check_run,
+    Table.RUN: measure_run,
+    Table.BACKLOG: _check_backlog,
     Table.PART: _check_part,
     Table.LOG: _check_log,
     Table.CHUNK: _check_chunk,

@@ -201,7 +201,7 @@ async def test_a_new_subscription_ends_the_feed_of_the_old_one(
         ({"maximum_queued_messages": 1}, 20, 1),
         ({"maximum_queued_bytes": 10_000}, 50, 1),
         ({"maximum_queued_bytes": 500}, 5, 1),  # less than one of them takes
-        ({"maximum_bytes": 180_000}, 100, 1),  # nearly all of it is spent by what is retained
+        ({"maximum_bytes": 216_000}, 100, 1),  # retained messages have taken all that they may
     ],
 )
 @run_async
@@ -265,17 +265,17 @@ async def test_expired_messages_of_one_who_is_away_leave_the_budget_to_others() 
         other = await offline(broker, "b", "to/b")
         while not broker.stats.dropped:
             await broker.publish("to/a", b"x" * 10_000, qos=1, properties=SHORT)
-        await broker.publish("to/b", b"y" * 10_000, qos=1)
+        await broker.publish("to/b", b"y" * 40_000, qos=1)
         assert broker.stats.dropped == {"memory": 2} and not other.queue
         clock.now += 4.9
         await broker.sweep()
-        assert message_bytes(broker) > 100_000
+        assert message_bytes(broker) > 80_000
         clock.now += 0.1
         await broker.sweep()
         assert message_bytes(broker) == 0, "nobody had to touch that queue"
-        for _ in range(10):
-            await broker.publish("to/b", b"y" * 10_000, qos=1)
-        assert broker.stats.dropped["memory"] == 2 and len(other.queue) == 10
+        for _ in range(2):
+            await broker.publish("to/b", b"y" * 40_000, qos=1)
+        assert broker.stats.dropped["memory"] == 2 and len(other.queue) == 2
 
 
 @run_async

@@ -532,7 +532,8 @@ async def test_a_thousand_messages_share_their_commits(tmp_path: Path) -> None:
         store = journal_of(machine.broker).store
         assert store is not None
         in_runs = sum(row.values[3] for _, row in store.read(Table.PART))
-        assert len(dict(store.read(Table.DELIVERY))) + in_runs == 1000
+        on_disk = sum(row.values[2] or 1 for _, row in store.read(Table.BACKLOG))
+        assert len(dict(store.read(Table.DELIVERY))) + in_runs + on_disk == 1000
 
 
 # ---- a new name

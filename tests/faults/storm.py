@@ -34,6 +34,7 @@ LONGEST = 10  # times the patience, if something comes all the time
 QUIET = 1.0  # seconds without anything new, after which nothing more is expected
 SHOWN = 5  # breaches of each rule that are printed
 SETTINGS = ("limits.maximum_queued_messages=1000000",)  # nothing may be dropped for want of room
+PAGING = "capacity.maximum_bytes=600kB"  # leaves room for windows of a few dozen messages
 
 
 @dataclass
@@ -48,6 +49,7 @@ class Plan:
     early: float = 0.1  # how many of the kills hit a broker that is still starting
     slow: float = 0.5  # how many of its lives it spends with a slow disk
     stops: float = 0.1  # how many stops in order there are besides, for each kill
+    paging: bool = False  # the sessions keep nearly all of their queues on disk
     patience: float = 30.0  # seconds for what is still missing at the end
 
 
@@ -151,7 +153,9 @@ class Storm:
     def _settings(self) -> list[str]:
         """What this life is like."""
         window = f"limits.outbound_receive_maximum={self.dice.choice(WINDOWS)}"
-        return [window, *([] if self.broker.store == MEMORY else [f"store.fsync={self.dice.choice(LEVELS)}"])]
+        if self.broker.store == MEMORY:
+            return [window]
+        return [window, f"store.fsync={self.dice.choice(LEVELS)}", *([PAGING] if self.plan.paging else [])]
 
     async def _live(self, seconds: float, actors: list[asyncio.Task[None]]) -> None:
         done, _ = await asyncio.wait(actors, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)

@@ -21,15 +21,19 @@ def run(store: str | Path, plan: Plan) -> Report:
 @pytest.mark.full
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_what_was_acknowledged_survives(tmp_path: Path, rounds: int) -> None:
-    plan = Plan(rounds, random.randrange(1 << 32))
+@pytest.mark.parametrize("paging", [False, True])
+def test_what_was_acknowledged_survives(tmp_path: Path, rounds: int, paging: bool) -> None:
+    plan = Plan(rounds, random.randrange(1 << 32), paging=paging)
     report = run(tmp_path / "storm.db", plan)
     assert not report.breaches, f"seed {plan.seed}: {report}"
     assert report.kills >= rounds
 
 
-def test_acknowledged_messages_survive_a_few_kills(tmp_path: Path) -> None:
-    report = run(tmp_path / "storm.db", Plan(3, seed=1, early=0, stops=0, slow=0, shortest=0.6))
+@pytest.mark.parametrize("paging", [False, True])
+def test_acknowledged_messages_survive_a_few_kills(tmp_path: Path, paging: bool) -> None:
+    report = run(
+        tmp_path / "storm.db", Plan(3, seed=1, early=0, stops=0, slow=0, shortest=0.6, paging=paging)
+    )
     assert not report.breaches, report
     assert report.kills == 3
 

@@ -137,7 +137,7 @@ async def test_new_sessions_are_refused_before_the_byte_budget_is_spent() -> Non
         assert (await Peer(broker).connect("late")).reason_code == 0x97
         old = await Peer(broker).connect("away", clean_start=False, properties=KEPT)
         assert (old.reason_code, old.session_present) == (0, True), "its session is here and stays"
-        assert await peer.publish("a", b"x", 1, retain=True) == 0x10, "messages still have room"
+        assert await peer.publish("a", b"x", 1) == 0x10, "messages still have room"
         assert broker.stats.dropped == {}
 
 

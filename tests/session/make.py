@@ -11,7 +11,7 @@ from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
 from broker.session.inflight import Inflight
 from broker.session.session import Session
-from broker.store.budget import ByteBudget
+from broker.store.budget import ByteBudget, Shortage
 from broker.topic.subscription import Subscription
 from tests.support.peer import Clock
 
@@ -81,7 +81,12 @@ class Bench:
     def context(self, **context: Any) -> SessionContext:
         flow = FlowControl(self.budget, self.clock, 1 << 26, 30)
         return SessionContext(
-            clock=self.clock, flow=flow, budget=self.budget, dropped=self._dropped, **context
+            clock=self.clock,
+            flow=flow,
+            budget=self.budget,
+            shortage=Shortage(self.budget),
+            dropped=self._dropped,
+            **context,
         )
 
     def _dropped(self, client_id: str, message: Message | None, reason: str) -> None:

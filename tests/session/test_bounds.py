@@ -106,7 +106,9 @@ def test_exhausted_budget_drops_new_messages() -> None:
 
 def test_low_budget_drops_only_qos_0() -> None:
     bench = Bench(budget=8 * SIZE, queue_qos_0=True)
-    bench.deliver(b"1", b"2", b"3", qos=0)
+    bench.deliver(b"1", qos=0)
+    bench.attach(window=0)
+    bench.deliver(b"2", b"3", qos=0)
     bench.deliver(b"4", b"5", b"6", b"7", qos=1)
     bench.deliver(b"0", qos=0)
     bench.deliver(b"8", qos=1)
@@ -117,7 +119,9 @@ def test_low_budget_drops_only_qos_0() -> None:
 
 def test_exhausted_budget_evicts_queued_qos_0() -> None:
     bench = Bench(budget=4 * SIZE, queue_qos_0=True)
-    bench.deliver(b"a", b"b", qos=0)
+    bench.deliver(b"a", qos=0)
+    bench.attach(window=0)
+    bench.deliver(b"b", qos=0)
     bench.deliver(b"1", b"2", b"3", qos=1)
     assert bench.queued() == [b"1", b"2", b"3"]
     assert bench.drops == [(b"a", "memory"), (b"b", "memory")]

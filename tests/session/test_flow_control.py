@@ -103,7 +103,7 @@ async def test_publishers_are_slowed_before_memory_runs_out():
             publisher.publish("t", sent, window=200), *(each.consume(200) for each in subscribers)
         )
         assert received == [sent] * 4
-        assert await _reason_code(publisher, b"x" * 400_000) == 0x97, "four copies would not fit"
+        assert await _reason_code(publisher, b"x" * 1_200_000) == 0x97, "it does not fit into the reserve"
 
 
 async def _reason_code(endpoint, payload):

@@ -107,7 +107,7 @@ class RestartLaw(RuleBasedStateMachine):
     ) -> None:
         will = None
         if delay is not None:
-            message = Message("a/b", b"will of " + client_id.encode(), 1, retain, properties, client_id)
+            message = Message("a/b", b"will of " + client_id.encode(), 1, retain, {**properties}, client_id)
             will = PendingWill(message, delay)
         self.world.connect(client_id, interval, window, will, supports_retain_as_published)
 
@@ -194,7 +194,7 @@ class RestartLaw(RuleBasedStateMachine):
         for _ in range(count):
             self.sent += 1
             payload = b"" if empty and retain else b"%d" % self.sent
-            message = Message(topic_name, payload, qos, retain, properties, publisher)
+            message = Message(topic_name, payload, qos, retain, {**properties}, publisher)
             if expires is not None:
                 message.expires_at = self.world.clock() + expires
             self.world.publish(message)
@@ -221,7 +221,7 @@ class RestartLaw(RuleBasedStateMachine):
         session = self.session(number)
         if packet_id not in session.inflight.held:
             self.sent += 1
-            message = Message("a", b"held %d" % self.sent, 2, False, properties, session.client_id)
+            message = Message("a", b"held %d" % self.sent, 2, False, {**properties}, session.client_id)
             session.hold(packet_id, message)
 
     @connected

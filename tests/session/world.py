@@ -56,7 +56,7 @@ class World:
         self.links: dict[str, FakeLink] = {}
         self.loop = loop_of(clock)
         config = Config(
-            store=Store(path="fake.db"), limits=Limits(**limits), capacity=Capacity(maximum_bytes=1 << 22)
+            store=Store(path="fake.db"), limits=Limits(**limits), capacity=Capacity(maximum_bytes=1 << 28)
         )
         with mock.patch.object(assembly, "SqliteStore", lambda *_: store):
             self.core: Core = build_core(config, [hook(on_dropped=self._dropped)], clock, self.wall)

@@ -86,6 +86,7 @@ FIXED: Rows = {
     Table.QUEUE_CLIENT: {92: Row(("billing", "ada", 1, NOTED.wall))},
     Table.CURSOR: {93: Row(("billing", "$queue/q", "0123456789abcdef", 2, "[[1,3]]"))},
     Table.SESSION_STATE: {94: Row(("billing", 1), (b"{}",))},
+    Table.BACKLOG: {95: Row((1, 25, 0, 311, 1, 0, 0, "17", "", "house/hall", "7,8", None))},
 }
 
 

@@ -37,11 +37,15 @@ class FakeStore:
         self.opened += 1
         return self.noted
 
-    def read(self, table: Table) -> Iterable[tuple[int, Row]]:
+    def read(self, table: Table, condition: str = "1") -> Iterable[tuple[int, Row]]:
         return sorted(self.rows[table].items())
 
     def last_id(self, table: Table) -> int:
         return max(self.rows[table], default=0)
+
+    def select(self, sql: str, parameters: Any) -> list[Any]:
+        assert not self.rows[Table.BACKLOG], "backlogs need a real store"
+        return []
 
     def write(self, batch: Batch) -> None:
         if self.failure is not None:
@@ -88,6 +92,9 @@ class HandWriter:
         self._idle.clear()
         if self.at_once:
             self._loop.call_soon(self.finish)
+
+    async def query(self, read: Callable[[FakeStore], Any]) -> Any:
+        return read(self._store)
 
     def let_work(self, seconds: float) -> None:
         pass

@@ -114,6 +114,8 @@ async def test_a_broker_goes_on_with_it(old: Path) -> None:
         queued = await reader.expect(Publish)
         assert (queued.topic_name, queued.payload, queued.dup) == ("house/empty", b"", False)
         assert queued.properties["subscription_identifier"] == [17, 17]
+        if written_in(old) > 3:
+            assert (await reader.expect(Publish)).properties["subscription_identifier"] == [17]
         reader.send(Puback(1), Pubrec(2), Pubcomp(3), Puback(queued.packet_id))
         assert (await reader.expect(Pubrel)).packet_id == 2
 

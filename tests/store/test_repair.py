@@ -154,7 +154,7 @@ def test_a_good_store(fixed: Path) -> None:
     made = verdict.facts.pop(1)
     assert made.startswith("created 20") and made.endswith(" UTC")
     assert verdict.facts == [
-        "format 3",
+        "format 4",
         "last written 2023-11-14 22:15:00 UTC",
         "closed properly",
         "session: 3 rows",
@@ -167,6 +167,7 @@ def test_a_good_store(fixed: Path) -> None:
         "run: 2 rows",
         "part: 3 rows",
         *(f"{name}: 1 rows" for name in ("log", "chunk", "queue_client", "cursor", "session_state")),
+        "backlog: 1 rows",
     ]
 
 
@@ -247,6 +248,8 @@ BROKEN = {
     ],
     "DELETE FROM part WHERE id = 82": ["run 71 is unreferenced"],
     "DELETE FROM delivery WHERE id = 31": ["message 23 is unreferenced"],
+    "UPDATE backlog SET content = 70": ["backlog 95 refers to a missing message or run"],
+    "UPDATE backlog SET cost = 1": ["backlog_total 1 does not match the rows of that session"],
 }
 
 

@@ -147,11 +147,11 @@ def test_the_limit_of_bytes() -> None:
 
 
 def test_the_byte_budget_of_the_process() -> None:
-    kept, budget = store(budget=10)
+    kept, budget = store(budget=13)  # retained messages may grow up to three quarters of it
     budget.try_reserve(6)
     kept.put(message("a", b"123"))
     for bad in (message("b"), message("a", b"1234")):
-        with pytest.raises(QuotaExceeded, match="maximum_bytes = 10"):
+        with pytest.raises(QuotaExceeded, match="maximum_bytes = 13"):
             kept.put(bad)
     assert (budget.used, found(kept)) == (10, {"a": b"123"})
     kept.put(message("a", b"321"))
@@ -162,7 +162,7 @@ def test_the_byte_budget_of_the_process() -> None:
 
 
 def test_an_owned_message_goes_above_every_limit() -> None:
-    kept, budget = store(messages=1, size=4, budget=4)
+    kept, budget = store(messages=1, size=4, budget=5)
     kept.put(message("a", b"123"))
     kept.put(message("b", b"12345"), owned=True)
     kept.put(message("a", b"1234567"), owned=True)
@@ -344,7 +344,7 @@ class StoreMachine(RuleBasedStateMachine):
         after = self.model | {name: (payload, expires_at)}
         size, before = self.model_size(after), self.model_size(self.model)
         fits = len(after) <= max(5, len(self.model)) and (
-            size <= before or (size <= 80 and size + self.others <= 120)
+            size <= before or (size <= 80 and size + self.others <= 120 * 3 // 4)
         )
         try:
             self.kept.put(message(name, payload, expires_at), owned=owned)

@@ -47,7 +47,8 @@ def test_the_statements_make_them() -> None:
         for statement in create_statements():
             db.execute(statement)
         made = {name for (name,) in db.execute("SELECT name FROM sqlite_schema")}
-        assert made == {"meta", "chunk_order", *(table.name.lower() for table in Table)}
+        derived = {f"backlog_{name}" for name in ("order", "content", "expiry", "total", "added", "removed")}
+        assert made == {"meta", "chunk_order", *derived, *(table.name.lower() for table in Table)}
         for table in Table:
             info = db.execute(f"PRAGMA table_info({table.name.lower()})").fetchall()
             assert [(name, kind) for _, name, kind, *_ in info] == declared(table)

@@ -62,6 +62,7 @@ STORED = {
     Table.RETAINED: {7: Row((6,))},
     R: {10: Row((9, "sender", 0, 0, 0), (b"packets",))},
     P: {11: part(0, 9)},
+    Table.BACKLOG: {25: Row((2, 4, 0, 301, 1, 0, 0, "", "", "", "", None))},
 }
 
 
@@ -76,6 +77,8 @@ STORED = {
         pytest.param({P: {11: None}, R: {10: None}}, [11, 10], id="run acknowledged"),
         pytest.param({P: {11: None, 15: part(4, 5)}}, [], id="run split"),
         pytest.param({P: {11: None}, R: {10: None}, D: {19: delivery(1, 30)}}, [], id="run expanded"),
+        pytest.param({Table.BACKLOG: {25: None}}, [25], id="backlog deleted"),
+        pytest.param({Table.BACKLOG: {25: None}, P: {31: Row((2, 30, 0, 1, 0))}}, [], id="backlog merged"),
         pytest.param({Table.HELD: {5: None}, M: {4: None}}, [], id="released to a queue"),
         pytest.param({Table.RETAINED: {7: None}, M: {6: None}}, [7, 6], id="retained deleted"),
         pytest.param({Table.RETAINED: {7: Row((30,))}, M: {6: None}}, [], id="retained replaced"),

@@ -243,8 +243,9 @@ def rows(table: Table) -> st.SearchStrategy[Row]:
 
 
 identifiers = st.integers(1, 8) | st.integers(1, 1 << 40)
+REPLACEABLE = [table for table in Table if table is not Table.BACKLOG]  # its rows never change
 changes = st.fixed_dictionaries(
-    {table: st.dictionaries(identifiers, st.none() | rows(table), max_size=9) for table in Table}
+    {table: st.dictionaries(identifiers, st.none() | rows(table), max_size=9) for table in REPLACEABLE}
 )
 
 

@@ -16,7 +16,7 @@ from broker.session.delivery import Delivery
 from broker.session.flow_control import FlowControl
 from broker.session.session import Session
 from broker.stats import Stats
-from broker.store.budget import ByteBudget
+from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from tests.support.wire import Wire
 
@@ -52,7 +52,9 @@ class Sending:
         self.output = self.client.output
         memory = ByteBudget(1 << 30)
         flow = FlowControl(memory, clock, 1 << 26, 30)
-        context = SessionContext(clock=clock, budget=memory, flow=flow, dropped=self._resumed)
+        context = SessionContext(
+            clock=clock, budget=memory, shortage=Shortage(memory), flow=flow, dropped=self._resumed
+        )
         session = self.client.session = Session("c", context)
         session.attach(self.client, 10)
         session.enqueue(Delivery(EXPIRED, 1, False))

@@ -18,7 +18,7 @@ from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import ACK_BYTES, MQTT_5, PUBLISH_1, MixedRun, UniformRun
 from broker.packet.raw import convert_publishes
 from broker.session.record import StoredRun
-from broker.session.runs import SentRun
+from broker.session.runs import QueuedRun, SentRun
 
 QOS1_PACKETS_PER_WORK: Final = 10
 PUBACK_HEADER: Final = b"\x40\x02"
@@ -210,17 +210,22 @@ class Qos1Path:
         shared_filters = recipients.shared_filters
         recipients.shared_filters = None
         stored_run: StoredRun | None = None
+        queued_run: QueuedRun | None = None
         # By the first Packet Identifier, which is negated for packets converted to the other format.
         encodings: dict[int, bytes] = {}
         for member in recipients.acked_members:
             session = member.session
             recorder = session.state_recorder
             if member.must_queue:
-                queued_run = run.to_queued_run(overhead)
+                queued_run = run.to_queued_run(overhead) if queued_run is None else queued_run.copy()
+                pager = self._session_context.pager
+                if pager is not None and session.must_page(queued_run.cost):
+                    stored_run = pager.append_run(session, queued_run, stored_run)
+                    continue
                 if recorder is not None:
                     queued_run.stored_part = recorder.add_run(queued_run, stored_run)
                     stored_run = queued_run.stored_part.stored_run
-                session.enqueue_run(queued_run)
+                session.enqueue_run(queued_run, is_shared=recipients.queuing_count > 1)
                 continue
 
             # The session keeps the publisher's format, properties included: an MQTT 3 subscriber may

@@ -236,7 +236,11 @@ class Qos2Path:
         return count
 
     def _can_send_now(self, recipients: AckedRecipients, run: HeldRun) -> bool:
-        return recipients.update_free_slots(run.cost, self._session_context) and not recipients.queuing_count
+        if not recipients.update_free_slots(run.cost, self._session_context) or recipients.queuing_count:
+            return False
+        for member in recipients.qos2_members:
+            recipients.free_slots = min(recipients.free_slots, member.session.free_qos2_slots)
+        return recipients.free_slots > 0
 
     def _forward(self, recipients: AckedRecipients, released: HeldRun) -> None:
         """Send the packets that *recipients* collected from *released*, at each member's QoS."""

@@ -66,6 +66,8 @@ class Recipient:
         recorder = session.state_recorder
         if session.client is not self.client or (recorder is not None and not recorder.supports_runs):
             return 0
+        if recorder is None and session.optional.disk_queue is not None:
+            return 0
         self.must_queue = self.client is None or session.has_unsent()
         if self.must_queue:
             return session.free_queue_slots(total_bytes)
@@ -75,7 +77,12 @@ class Recipient:
         if inflight.is_shared_empty:
             inflight = session.ensure_inflight()
         context = session.context
-        free_bytes = context.maximum_queued_bytes - session.message_bytes - total_bytes
+        if inflight.qos2_count and session.free_qos2_slots <= 0:
+            return 0
+        limit_bytes = context.maximum_queued_bytes
+        if recorder is not None:
+            limit_bytes = min(limit_bytes, session.window_bytes)
+        free_bytes = limit_bytes - session.message_bytes - total_bytes
         slots = free_bytes // (context.overhead or 1)
         # Comparisons are cheaper than min(), and this runs for every recipient of every read.
         free_window = inflight.window - inflight.used_slots

@@ -22,6 +22,8 @@ def check_deadlines(client: Client, limits: Limits, now: float) -> None:
     client.output.resume_retained_feeds()
     timeout = limits.send_timeout
     session = client.session
+    if session is not None and session.client is client and session.has_unsent():
+        session.send_pending()  # its messages may have waited for memory
     if client.memory_is_low and not (session and session.message_bytes):  # only QoS 0 waits, if anything
         timeout = min(timeout, LOW_MEMORY_TIMEOUT_SECONDS)
     output = client.output

@@ -34,6 +34,12 @@ _UNUSED_MESSAGE = """
         UNION SELECT will FROM session WHERE will IS NOT NULL
     )
 """
+_UNUSED_RUN = "id NOT IN (SELECT run FROM part)"
+_NOT_IN_BACKLOG = " AND id NOT IN (SELECT content FROM backlog)"
+_BACKLOG_WITHOUT_CONTENT = """
+    CASE run_length WHEN 0 THEN content NOT IN (SELECT id FROM message)
+    ELSE NOT EXISTS (SELECT 1 FROM run WHERE run.id = content AND run.count = backlog.run_length) END
+"""
 _DUPLICATE_RETAINED_TOPIC = """
     message IN (SELECT id FROM message) AND id NOT IN (
         SELECT max(retained.id) FROM retained JOIN message ON message.id = retained.message
@@ -97,8 +103,10 @@ RULES = (
     _refers(Table.PART, Table.SESSION),
     Rule(Table.PART, "refers to a missing or shorter run", _PART_OUTSIDE_RUN),
     Rule(Table.PART, "has the packet identifier of another delivery", _PART_REUSES_PACKET_ID),
-    Rule(Table.RUN, "is unreferenced", "id NOT IN (SELECT run FROM part)"),
-    Rule(Table.MESSAGE, "is unreferenced", _UNUSED_MESSAGE),
+    # The broker deletes the backlog of an ended session in steps, so that one may lack its session.
+    Rule(Table.BACKLOG, "refers to a missing message or run", _BACKLOG_WITHOUT_CONTENT),
+    Rule(Table.RUN, "is unreferenced", _UNUSED_RUN + _NOT_IN_BACKLOG),
+    Rule(Table.MESSAGE, "is unreferenced", _UNUSED_MESSAGE + _NOT_IN_BACKLOG),
     _unique(Table.LOG, "name"),
     _refers(Table.CHUNK, Table.LOG),
     Rule(Table.CHUNK, "is outside the offsets of its log", _CHUNK_OUTSIDE_LOG),
@@ -109,6 +117,18 @@ RULES = (
     _unique(Table.CURSOR, "client, log_name"),
     _unique(Table.SESSION_STATE, "key"),
 )
+
+# Stands in for the table in a store of an older format.
+EMPTY_BACKLOG = "WITH backlog (content) AS (SELECT 0 WHERE 0)"
+
+# The sessions whose row in `backlog_total` does not match their backlog.
+WRONG_BACKLOG_TOTALS = """
+    SELECT DISTINCT session FROM (
+        SELECT * FROM backlog_total UNION ALL
+        SELECT session, sum(max(1, run_length)), sum(cost), sum(qos = 0), sum((qos = 0) * cost)
+        FROM backlog GROUP BY session
+    ) GROUP BY session, messages, cost, qos_0_messages, qos_0_cost HAVING count(*) = 1
+"""
 
 # The name of each log with holes, and the number of records missing between `oldest` and `newest`.
 MISSING_RECORDS = """

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 from broker.store.base import Table
 from broker.store.database import check_format, format_of, read_meta, read_rows, run_check, tables_in
-from broker.store.repair.rules import MISSING_RECORDS, RULES
+from broker.store.repair.rules import EMPTY_BACKLOG, MISSING_RECORDS, RULES, WRONG_BACKLOG_TOTALS
 from broker.store.repair.snapshot import open_read_only
 from broker.store.validation import find_row_problem, is_valid_time
 
@@ -85,8 +85,12 @@ def _check_rows(db: sqlite3.Connection) -> Iterator[str]:
 
 def _check_references(db: sqlite3.Connection) -> Iterator[str]:
     tables = tables_in(db)
+    prefix = "" if Table.BACKLOG in tables else EMPTY_BACKLOG
     for rule in RULES:
         if rule.table in tables:
             name = rule.table.sql_name
-            for (row_id,) in db.execute(f"SELECT id FROM {name} WHERE {rule.where} ORDER BY id"):
+            for (row_id,) in db.execute(f"{prefix} SELECT id FROM {name} WHERE {rule.where} ORDER BY id"):
                 yield f"{name} {row_id} {rule.problem}"
+    if Table.BACKLOG in tables:
+        for (session_id,) in db.execute(WRONG_BACKLOG_TOTALS):
+            yield f"backlog_total {session_id} does not match the rows of that session"

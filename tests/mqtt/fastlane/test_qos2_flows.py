@@ -66,7 +66,7 @@ def known(broker: Broker) -> None:
 @pytest.mark.parametrize("publisher", [V3, V5])
 @run_async
 async def test_each_gets_its_qos_and_its_version(publisher: Version, alike: bool) -> None:
-    numbers = range(1, 31)
+    numbers = range(1, 21)
     async with memory_broker(by_hand()) as broker:
         wires: dict[tuple[Version, int], Wire] = {}
         for version in (V3, V5):

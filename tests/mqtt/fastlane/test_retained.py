@@ -48,7 +48,7 @@ def test_room() -> None:
     kept = MemoryRetainedStore(5, 2_000, budget, None, 1_000)
     assert kept.free_slots(100) == 5
     assert kept.free_slots(2_001) == 0, "more bytes than it may have"
-    budget.try_reserve(7_000)
+    budget.try_reserve(4_500)
     assert kept.free_slots(100) == 2, "of the budget"
     kept.put(Message("t", b"x"))
     assert kept.free_slots(100) == 1

@@ -1,0 +1,207 @@
+"""The newest messages of each disk queue, from the creation of their rows until they leave memory.
+
+An entry stays until its row is committed, so that a failed write can still revoke it. A session that has
+nearly caught up keeps its entries longer, and takes them without a read.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from broker.packet.message import Message
+from broker.session.context import SessionContext
+from broker.session.delivery import Delivery
+from broker.session.disk_queue import DiskQueue
+from broker.session.inflight import NO_DELIVERIES
+from broker.session.paged_entries import BACKLOG, EntryLoader, delivery_values, run_values
+from broker.session.record import SessionRecord, StoredRun, StoredRunPart
+from broker.session.runs import QueuedRun
+from broker.session.session import Session
+from broker.store.base import Row
+from broker.store.journal import Journal
+from broker.store.rows import new_row
+
+
+class RecentEntry:
+    """A delivery or a run that has a `backlog` row and is still in memory."""
+
+    __slots__ = (
+        "batch", "content", "cost", "count", "entry", "message", "owner", "qos", "row_id", "session",
+        "successor",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        owner: RecentEntries,
+        session: Session,
+        entry: Delivery | QueuedRun,
+        content: Message | StoredRun,
+    ) -> None:
+        self.owner = owner
+        self.session = session
+        # These two are None once the entry has left `DiskQueue.recent`.
+        self.entry: Delivery | QueuedRun | None = entry
+        self.content: Message | StoredRun | None = content
+        self.successor: Delivery | StoredRunPart | None = None  # if it joined the window before the commit
+        self.row_id = 0
+        self.batch = 0
+        self.message: Message | None = None  # see `Journal.revoke`
+        if isinstance(entry, Delivery):
+            self.message = entry.message
+            self.qos = entry.qos
+            self.count = 1
+            self.cost = entry.message.size + session.context.overhead
+        else:
+            self.qos = 1
+            self.count = entry.count
+            self.cost = entry.cost
+
+    @property
+    def data(self) -> bytes:
+        """The bytes that the entry keeps in memory."""
+        content = self.content
+        assert content is not None
+        return content.packets if isinstance(content, StoredRun) else content.payload
+
+    def to_row(self) -> Row:
+        disk_queue = self.session.optional.disk_queue
+        assert disk_queue is not None
+        if isinstance(self.entry, Delivery):
+            values = delivery_values(disk_queue.session_row_id, self.entry, self.cost)
+        else:
+            assert isinstance(self.content, StoredRun)
+            values = run_values(disk_queue.session_row_id, self.content, self.cost)
+        return new_row(Row, (values, ()))
+
+    def revoke(self) -> None:
+        """Cancel the unsent messages after a failed write."""
+        if self.successor is not None:
+            self.successor.revoke()
+        elif self.entry is not None:
+            self.owner.revoke(self)
+
+
+class RecentEntries:
+    """Writes the `backlog` rows of all sessions, and accounts for their entries in memory."""
+
+    def __init__(
+        self, journal: Journal, context: SessionContext, loader: EntryLoader, wake: Callable[[Session], None]
+    ) -> None:
+        self._journal = journal
+        self._context = context
+        self._loader = loader
+        self._wake = wake
+
+    def append_delivery(self, session: Session, delivery: Delivery) -> None:
+        journal = self._journal
+        message = delivery.message
+        message_id = journal.add_reference(message)
+        if not message.qos:  # the router clears cached encodings only at QoS 1 and 2
+            message = message.bare()
+            delivery.message = message
+        journal.referenced.setdefault(message_id, message)
+        delivery.batch = 0 if journal.delivery_gate_batch else journal.open_batch  # as in `add_delivery`
+        recent = RecentEntry(self, session, delivery, message)
+        self._append(recent)
+        if message.mark is not None or message.original is not None:
+            self._loader.keep_unstorable(recent.row_id, delivery)
+
+    def append_run(self, session: Session, run: QueuedRun, stored: StoredRun | None) -> StoredRun:
+        if stored is None:
+            stored = StoredRun(self._journal, run)
+        stored.references += 1
+        self._journal.referenced[stored.id] = stored
+        recent = RecentEntry(self, session, run, stored)
+        self._append(recent)
+        stored.paged.append(recent)
+        return stored
+
+    def _append(self, recent: RecentEntry) -> None:
+        journal = self._journal
+        session = recent.session
+        recent.row_id = journal.new_id()
+        recent.batch = journal.open_batch
+        disk_queue = session.optional.disk_queue
+        if disk_queue is None:
+            assert isinstance(session.state_recorder, SessionRecord)
+            disk_queue = DiskQueue(session.state_recorder.id, recent.row_id - 1)
+            session.ensure_optional().disk_queue = disk_queue
+        if disk_queue.recent is NO_DELIVERIES:
+            disk_queue.recent = deque()
+        disk_queue.recent.append(recent)
+        session.count_on_disk(recent.count, recent.cost, recent.qos)
+        data = recent.data
+        budget = self._context.budget
+        budget.used += self._context.overhead + len(data) - budget.share(data, len(data))
+        journal.put(BACKLOG, recent.row_id, RecentEntry.to_row, recent, new=True)
+
+    def release_committed(self, session: Session, disk_queue: DiskQueue) -> None:
+        """Free the entries whose rows are committed. From now on they must be read from the store."""
+        entries = disk_queue.recent
+        committed_batch = self._journal.committed_batch
+        while entries and entries[0].batch <= committed_batch:
+            recent = entries.popleft()
+            disk_queue.last_id = recent.row_id
+            if recent.message is not None and recent.message.expires_at is not None:
+                session.expect_expiry_on_disk(recent.message.expires_at)
+            self._release(recent, keep_row=True)
+        if not entries:
+            disk_queue.recent = NO_DELIVERIES
+
+    def move_to_window(self, session: Session, disk_queue: DiskQueue) -> None:
+        """Append the oldest entry to the queue in memory. No older message may be on disk."""
+        recent: RecentEntry = disk_queue.recent.popleft()
+        entry = recent.entry
+        recorder = session.state_recorder
+        session.count_on_disk(-recent.count, -recent.cost, recent.qos)
+        disk_queue.read_to_id = recent.row_id
+        disk_queue.last_id = recent.row_id
+        if isinstance(entry, Delivery):
+            session.reserve_delivery(entry)
+            if recorder is not None:
+                batch = entry.batch
+                recorder.add_delivery(entry)
+                entry.batch = batch
+            recent.successor = entry
+            session.enqueue(entry)
+        elif entry is not None:
+            if isinstance(recorder, SessionRecord) and isinstance(recent.content, StoredRun):
+                part = recorder.add_acknowledged_run(entry, recent.content)
+                entry.stored_part = part
+                if recent.batch > self._journal.committed_batch:
+                    part.batch = recent.batch
+                    recent.successor = part
+            session.enqueue_run(entry, is_shared=True)
+        self._release(recent, keep_row=False)
+
+    def revoke(self, recent: RecentEntry) -> None:
+        """Drop an entry whose content could not be stored."""
+        session = recent.session
+        disk_queue = session.optional.disk_queue
+        entry = recent.entry
+        assert disk_queue is not None and entry is not None
+        for distance, other in enumerate(reversed(disk_queue.recent), 1):  # it is among the newest
+            if other is recent:
+                del disk_queue.recent[-distance]
+                break
+        session.count_on_disk(-recent.count, -recent.cost, recent.qos)
+        self._release(recent, keep_row=False)
+        self._context.flow.drained(session, recent.cost)
+        for delivery in [entry] if isinstance(entry, Delivery) else entry.deliveries():
+            self._context.dropped(session.client_id, delivery.message, "store_failed")
+        self._wake(session)
+
+    def _release(self, recent: RecentEntry, keep_row: bool) -> None:
+        data = recent.data
+        budget = self._context.budget
+        budget.used -= self._context.overhead + len(data) - budget.unshare(data)
+        if not keep_row:
+            self._journal.delete(BACKLOG, recent.row_id)
+            self._loader.forget_unstorable(recent.row_id)
+        if isinstance(recent.content, StoredRun):
+            recent.content.remove_reference(keep_row)
+        elif recent.content is not None:
+            self._journal.remove_reference(recent.content, keep_row)
+        recent.entry = None
+        recent.content = None
