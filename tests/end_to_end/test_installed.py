@@ -5,6 +5,7 @@ Each case installs the project and its extras into a new virtual environment, so
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -171,6 +172,43 @@ def test_installed_daemon_and_pipeline_lose_no_messages(shell, origin, protocol)
     check_delivery(shell, protocol)
     for layout in ("parquet", "delta"):
         check_tables(shell, layout)
+
+
+@contextmanager
+def running_daemon(shell):
+    """Yield a daemon with default settings and a message log, and the options of its clients."""
+    with shell.start("pybroker", "--listen", "tcp://127.0.0.1:0", "--set", "message_log.path=log") as daemon:
+        listening = next(line for line in daemon.stdout if line.startswith("listening on "))
+        yield (
+            daemon,
+            ["-h", "127.0.0.1", "-p", listening.split()[2].rpartition(":")[2], "-q", "1", "-t", TOPIC],
+        )
+
+
+def assert_memory_is_small(daemon):
+    peak = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{daemon.pid}/status").read_text())
+    print(f"peak memory: {int(peak[1]) * 1024 / 1e6:.0f} MB")
+    assert int(peak[1]) * 1024 < 150e6
+
+
+def test_large_backlog_survives_a_kill_in_little_memory(shell):
+    install(shell, "wheel")
+    payloads = [f"{number:05} {os.urandom(4997).hex()}" for number in range(LINES_PER_PUBLISHER)]  # 500 MB
+    offline = ["mosquitto_sub", "-c", "-i", "offline", "-W", "600"]
+    with running_daemon(shell) as (daemon, options):
+        shell.run(*offline, *options, "-E")
+        shell.run("mosquitto_pub", *options, "-l", lines=payloads)
+        assert_memory_is_small(daemon)
+        time.sleep(3)  # by default the message log is written within a second, not before the PUBACK
+        daemon.kill()
+    with running_daemon(shell) as (daemon, options):
+        assert_same(shell.run(*offline, *options, "-C", str(len(payloads))).splitlines(), payloads)
+        assert_memory_is_small(daemon)
+        daemon.terminate()
+        assert daemon.wait(COMMAND_TIMEOUT_SECONDS) == 0
+    shell.run("python", "-m", "spark.ingest", "--log", "log", "--out", "lake", "--once")
+    ingested = read_column(shell.folder / "lake" / "bronze" / "messages", "parquet", "payload")
+    assert_same([payload.decode() for payload in ingested], payloads)
 
 
 def test_a_message_reaches_every_permitted_interface_across_a_kill(shell):

@@ -17,10 +17,10 @@ from pathlib import Path
 
 from tests.conformance import wire
 from tests.hostility.line import Line
+from tests.support.bystander import TOPIC, exchange
 
 PAUSE = 0.01  # seconds between two rounds
 CONNECT_EVERY = 0.25  # seconds
-TOPIC = "bystander"
 LIMIT = 110.0  # seconds, whatever happens to whoever started it
 
 
@@ -43,18 +43,8 @@ class Bystander:
     def round_trip(self, qos: int) -> None:
         """Publish, and see it come back whole; nothing else may come."""
         self.rounds += 1
-        payload, wanted = str(self.rounds).encode(), {"PUBLISH"} | ({"PUBACK"} if qos else set())
         began = self.now()
-        self.line.send(wire.publish(TOPIC, payload, qos=qos))
-        while wanted:
-            packet = self.line.packet()
-            assert packet is not None, "the broker ended the connection"
-            assert packet.name in wanted, f"unexpected {packet}"
-            wanted.discard(packet.name)
-            if packet.name == "PUBLISH":
-                assert packet.payload == payload, f"{packet.payload!r} instead of {payload!r}"
-            if packet.name == "PUBLISH" and qos:
-                self.line.send(wire.puback(packet.packet_id or 0))
+        exchange(self.line, self.line, str(self.rounds).encode(), qos)
         self.seconds[f"qos{qos}"].append(self.now() - began)
 
     def newcomer(self) -> None:

@@ -1,0 +1,279 @@
+"""Fill each bounded resource: a bystander is served, also after a restart, and the broker recovers.
+
+To cover another resource, add a row to SHORTAGES.
+"""
+
+import contextlib
+import itertools
+import json
+import os
+import threading
+import time
+import urllib.request
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import pytest
+
+from tests.conformance import wire
+from tests.faults.daemon import MEMORY, Restartable, free_port
+from tests.hostility.line import WAIT, Line
+from tests.support.bystander import Bystander
+from tests.support.effort import case
+from tests.support.volume import small_volume
+
+QUOTA_EXCEEDED = 0x97
+PERSISTENT = {"clean_start": False, "properties": {"session_expiry_interval": 3600}}
+SMALL_MEMORY = "capacity.maximum_bytes=16MB"
+MAX_MESSAGES = 5000  # bounds every load
+PAYLOAD = bytes(50_000)
+
+
+class Site:
+    """A daemon and the clients that a row leaves connected to it."""
+
+    def __init__(self, store, settings, volume):
+        self.http = f"127.0.0.1:{free_port()}"
+        self.volume = volume
+        prefix = () if volume is None else volume.prefix
+        self.daemon = Restartable(store, (f"http.listen={self.http}", *settings), prefix=prefix)
+        self.stack = contextlib.ExitStack()
+
+    def client(self, client_id, topic_filter="", **fields):
+        line = self.stack.enter_context(contextlib.closing(Line(self.daemon.port)))
+        line.connect(client_id, **fields)
+        if topic_filter:
+            assert line.subscribe((topic_filter, 1)).reason_codes == [1]
+        return line
+
+    def leave_sessions(self, count, topic_filter):
+        for number in range(count):
+            leave(self.client(f"device-{number}", topic_filter, **PERSISTENT))
+
+    def api(self, method, path):
+        request = urllib.request.Request(f"http://{self.http}/api/v1/{path}", method=method)
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            request, timeout=WAIT
+        ) as reply:
+            return json.loads(reply.read() or "null")
+
+    def gauge(self, name):
+        line = self.client("watcher")
+        line.send(wire.subscribe(1, f"$SYS/broker/{name}"))
+        values = [int(packet.payload) for packet in line.fence() if packet.name == "PUBLISH"]
+        leave(line)
+        return values[-1] if values else 0
+
+    def publish_until(self, is_done, topic_name, payload=PAYLOAD, **fields):
+        """Publish until `is_done(reason_code)`. `{}` in *topic_name* stands for the message's number."""
+        line = self.client("publisher")
+        for number in range(MAX_MESSAGES):
+            if is_done(publish(line, topic_name.format(number), payload, **fields)):
+                return number
+        raise AssertionError("the limit was not reached")
+
+    def publish_until_counted(self, gauge, topic_name, payload=PAYLOAD):
+        """Publish until the gauge moves. No message may be refused."""
+        turns = itertools.count()
+
+        def is_counted(reason_code):
+            assert reason_code < 0x80
+            return next(turns) % 20 == 0 and self.gauge(gauge) > 0
+
+        self.publish_until(is_counted, topic_name, payload)
+
+
+def publish(line, topic_name, payload, **fields):
+    line.send(wire.publish(topic_name, payload, qos=1, **fields))
+    return line.expect("PUBACK").reason_code or 0
+
+
+def leave(line):
+    line.send(wire.disconnect())
+    line.rest()
+    line.close()
+
+
+def is_refused(reason_code):
+    assert reason_code < 0x80 or reason_code == QUOTA_EXCEEDED
+    return reason_code == QUOTA_EXCEEDED
+
+
+# ---- filling
+
+
+def send_firmware(site):
+    site.leave_sessions(1100, "fleet/firmware")
+    assert publish(site.client("publisher"), "fleet/firmware", bytes(1_000_000)) == 0
+    assert site.gauge("publish/messages/dropped") == 0
+
+
+def fill_abandoned_sessions(site):
+    reason = "memory" if site.volume is None else "disk_full"
+    site.leave_sessions(16, "#")
+    leave(site.client("modest", "rare", **PERSISTENT))
+    site.publish_until_counted(f"dropped/{reason}", "traffic")
+    assert f"[{reason}]" in site.daemon.log()
+    assert publish(site.client("publisher"), "rare", b"kept") == 0
+    assert site.client("modest", **PERSISTENT).expect("PUBLISH").payload == b"kept"
+
+
+def create_sessions(site):
+    for number in range(MAX_MESSAGES):
+        line = Line(site.daemon.port)
+        line.send(wire.connect(f"device-{number}", user_name="u" * 30_000, **PERSISTENT))
+        if line.expect("CONNACK").reason_code == QUOTA_EXCEEDED:
+            line.close()
+            return
+        leave(line)
+    raise AssertionError("the limit was not reached")
+
+
+def fill_retained(site):
+    site.publish_until(is_refused, "retained/{}", retain=True)
+
+
+def fill_queue(site):
+    site.publish_until(is_refused, "$queue/jobs")
+
+
+def fill_history(site):
+    site.publish_until_counted("logs/evicted/messages", "camera/{}")
+
+
+def create_streams(site):
+    site.publish_until_counted("logs/evicted/streams", "camera/{}", b"frame")
+
+
+def fill_message_log(site):
+    site.publish_until(lambda _: "cannot be written" in site.daemon.log(), "traffic", os.urandom(50_000))
+
+
+def stall_viewer(site):
+    """The viewer reads everything and acknowledges nothing, so the camera has to wait."""
+    viewer = site.client("viewer", "#")
+    camera = site.client("camera")
+    frames = (wire.publish("camera", bytes(200_000), qos=1, packet_id=number) for number in range(1, 401))
+    threading.Thread(target=ignore_errors, args=(viewer.rest, 10 * WAIT), daemon=True).start()
+    threading.Thread(target=camera.push, args=tuple(frames), daemon=True).start()
+    until(lambda: site.gauge("publishers/slowed") == 1)
+
+
+def ignore_errors(function, *arguments):
+    with contextlib.suppress(OSError):
+        function(*arguments)
+
+
+# ---- freeing
+
+
+def delete_sessions(site):
+    while sessions := [each["client_id"] for each in site.api("GET", "sessions?search=device-")["items"]]:
+        for client_id in sessions:
+            site.api("DELETE", f"sessions/{client_id}")
+
+
+def receive_firmware(site):
+    for number in range(0, 1100, 100):
+        line = site.client(f"device-{number}", **PERSISTENT)
+        assert len(line.expect("PUBLISH").payload) == 1_000_000
+
+
+def delete_retained(site):
+    line = site.client("publisher")
+    for number in range(site.gauge("retained messages/count")):
+        assert publish(line, f"retained/{number}", b"", retain=True) < 0x80
+
+
+def do_nothing(site):
+    """The shortage needs no help."""
+
+
+@dataclass
+class Shortage:
+    fill: Callable
+    free: Callable = do_nothing
+    settings: tuple = ()
+    place: str = "disk"  # of the store: "disk", "volume" (a small one) or "none"
+    quick: bool = True
+
+
+RECORD = 'streams.topics=["camera/#"]'
+SHORTAGES = {
+    "one message for a fleet": Shortage(send_firmware, receive_firmware, ("store.fsync=never",)),
+    "one message for a fleet, in memory": Shortage(send_firmware, receive_firmware, place="none"),
+    "abandoned backlogs, in memory": Shortage(
+        fill_abandoned_sessions, delete_sessions, (SMALL_MEMORY,), "none"
+    ),
+    "abandoned backlogs": Shortage(fill_abandoned_sessions, delete_sessions, place="volume"),
+    "abandoned sessions": Shortage(create_sessions, delete_sessions, (SMALL_MEMORY, "store.fsync=never")),
+    "retained, in memory": Shortage(fill_retained, delete_retained, (SMALL_MEMORY, "store.fsync=never")),
+    "retained": Shortage(fill_retained, delete_retained, place="volume"),
+    "queue": Shortage(fill_queue, lambda site: site.api("DELETE", "queues/jobs"), place="volume"),
+    "history": Shortage(fill_history, settings=(RECORD,), place="volume"),
+    "history, in memory": Shortage(fill_history, settings=(RECORD, SMALL_MEMORY), place="none"),
+    "history limit": Shortage(
+        fill_history, settings=(RECORD, "streams.maximum_total_bytes=5MB"), quick=False
+    ),
+    "number of streams": Shortage(create_streams, settings=(RECORD, "streams.maximum_streams=100")),
+    "message log": Shortage(fill_message_log, settings=("message_log.path={folder}/log",), place="volume"),
+    "another program": Shortage(
+        lambda site: site.volume.fill(), lambda site: site.volume.free(), place="volume"
+    ),
+    "stalled viewer": Shortage(stall_viewer, settings=("limits.stall_timeout=300",)),
+}
+
+
+def until(condition):
+    deadline = time.monotonic() + 3 * WAIT
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def stores_data(site):
+    """Return True if a new session, its backlog, a retained message and a job are all accepted."""
+    with contextlib.closing(Line(site.daemon.port)) as line:
+        line.send(wire.connect("probe", **PERSISTENT))
+        if line.expect("CONNACK").reason_code or line.subscribe(("probe", 1)).reason_codes != [1]:
+            return False
+        leave(line)
+    publisher = site.client("publisher")
+    codes = [publish(publisher, "probe", PAYLOAD, retain=True), publish(publisher, "$queue/probe", PAYLOAD)]
+    is_queued = site.api("GET", "sessions/probe")["queued"] == 1
+    site.api("DELETE", "sessions/probe")
+    return codes == [0, 0] and is_queued
+
+
+@pytest.mark.parametrize(
+    ("name", "end"),
+    [
+        case(name, end, quick=shortage.quick and end == "kill")
+        for name, shortage in SHORTAGES.items()
+        for end in ("kill", "stop")
+    ],
+)
+def test_bystander_is_served_and_the_broker_recovers(tmp_path, name, end):
+    shortage = SHORTAGES[name]
+    with contextlib.ExitStack() as stack:
+        volume = (
+            stack.enter_context(small_volume(tmp_path / "volume")) if shortage.place == "volume" else None
+        )
+        folder = tmp_path if volume is None else volume.folder
+        store = MEMORY if shortage.place == "none" else folder / "broker.db"
+        site = Site(store, [each.format(folder=folder) for each in shortage.settings], volume)
+        stack.enter_context(contextlib.closing(site.daemon))
+        stack.enter_context(site.stack)
+        site.daemon.start()
+        with Bystander(site.daemon.port) as bystander:
+            shortage.fill(site)
+            bystander.check()
+        if shortage.place != "none":
+            site.daemon.kill() if end == "kill" else site.daemon.stop()
+            site.daemon.start()
+        with Bystander(site.daemon.port) as bystander:
+            bystander.check()
+            shortage.free(site)
+            until(lambda: stores_data(site))
+            bystander.check()
+    assert [line for line in site.daemon.complaints if "Traceback" in line or "unexpected" in line] == []
