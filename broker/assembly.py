@@ -16,6 +16,7 @@ from broker.channels.service import ChannelService
 from broker.config import VERSION, Config
 from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
 from broker.core.access import Access
+from broker.core.admission import Admission
 from broker.core.housekeeping import Housekeeping
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
@@ -24,6 +25,7 @@ from broker.core.read_permissions import ReadPermissions
 from broker.core.revocation import check_paged_messages
 from broker.core.router import DropCallback, Router
 from broker.core.service import Service
+from broker.core.sink import SinkRegistry
 from broker.core.state import Core
 from broker.core.subscriptions import Subscriptions
 from broker.drop_log import DropLog
@@ -96,7 +98,9 @@ def _cluster_node(core: MqttState) -> Node | None:
         return None
     from broker.cluster.node import Node  # needs an optional package
 
-    return Node(core)
+    node = Node(core)
+    core.publishing.distributor = node.distributor
+    return node
 
 
 def _session_services(core: MqttState, node: Node | None) -> list[Service]:
@@ -195,10 +199,12 @@ def build_core(
         tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, read_permissions
     )
     flush_pending = PendingMessages()
+    sinks = SinkRegistry(tree.advance_generation)
+    admission = Admission(config, hooks, access, sinks, clock)
     publishing = PublishPipeline(
-        config=config,
         hooks=hooks,
-        access=access,
+        admission=admission,
+        sinks=sinks,
         router=router,
         journal=journal,
         sessions=sessions,
@@ -210,7 +216,9 @@ def build_core(
         clock=clock,
         wall=wall,
         access=access,
+        admission=admission,
         publishing=publishing,
+        sinks=sinks,
         subscriptions=Subscriptions(limits, hooks, router, context, flush_pending),
         hooks=hooks,
         stats=stats,

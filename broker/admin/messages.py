@@ -105,7 +105,7 @@ class MessageRoutes:
     async def publish(self, topic: str, payload: str, encoding: str, qos: int, retain: bool) -> Json:
         """Publish a message. Access rules do not apply."""
         check_topic_name(topic)
-        self._core.publishing.check_topic(topic)
+        self._core.admission.check_topic(topic)
         decode_text(topic.encode(), self._core.config.protocol.disallowed_code_points == "reject")
         data = payload.encode()
         if encoding == "base64":

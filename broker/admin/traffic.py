@@ -73,7 +73,7 @@ class TrafficSampler(TopicSink):
         self._active: dict[str, Watch] = {}  # those with some allowance left
         self._sequence = 0
         self.watches_ordinary_topics = False
-        core.publishing.add_sink(self)
+        core.sinks.add(self)
 
     @route(
         "GET",
@@ -114,7 +114,7 @@ class TrafficSampler(TopicSink):
     def _update_routes(self) -> None:
         self._active = {each: watch for each, watch in self._watches.items() if watch.allowance}
         self.watches_ordinary_topics = any(not each.startswith("$") for each in self._active)
-        self._core.publishing.invalidate_routes()
+        self._core.sinks.invalidate()
 
     def handles(self, topic_name: str) -> bool:
         return any(match(each, topic_name) for each in self._active)

@@ -34,11 +34,12 @@ class Submitted(NamedTuple):
 
 
 class Receiver:
-    """Skips `PublishPipeline.admit`: the bridge's topic rules are its permissions."""
+    """Skips `Admission.admit`: the bridge's topic rules are its permissions."""
 
     def __init__(self, context: BridgeContext, connection: Connection) -> None:
         self._context = context
         self._connection = connection
+        self._admission = context.core.admission
         self._publishing = context.core.publishing
 
     async def run(self) -> None:
@@ -107,8 +108,8 @@ class Receiver:
             raise TopicNameInvalid("no [[bridges.topics]] lets this topic in")
         topic_name, _ = target
         check_topic_name(topic_name)
-        self._publishing.check_topic(topic_name)
-        self._publishing.check_payload(remote.payload, remote.properties)
+        self._admission.check_topic(topic_name)
+        self._admission.check_payload(remote.payload, remote.properties)
         if len(remote.payload) > limits.maximum_packet_size:
             raise PacketTooLarge("the message is too large (limits.maximum_packet_size)")
         if 0 < limits.maximum_payload_size < len(remote.payload):
@@ -126,5 +127,5 @@ class Receiver:
         message = Message(
             topic_name, remote.payload, remote.qos, retain, properties, context.source.client_id
         )
-        self._publishing.start_expiry(message)
+        self._admission.start_expiry(message)
         return message

@@ -18,7 +18,7 @@ class BridgeService(Service):
         self._links = [Link(core, logs, settings) for settings in core.config.bridges]
         self._tasks: list[asyncio.Task[None]] = []
         for link in self._links:
-            core.publishing.add_sink(link.backlog, first=True)
+            core.sinks.add(link.backlog, first=True)
 
     async def start(self) -> None:
         configured = {link.backlog.name for link in self._links}

@@ -23,6 +23,7 @@ class PendingPublication:
 
     def __init__(self, streams: Streams, publication: Publication, info: ClientInfo | None) -> None:
         self._streams = streams
+        self._admission = streams.core.admission
         self._pipeline = streams.core.publishing
         self._message = publication.message
         self._excluded = publication.excluded
@@ -37,13 +38,13 @@ class PendingPublication:
 
     async def admit(self) -> None:
         """Apply the topic limits and ask the hooks for permission."""
-        self._pipeline.start_expiry(self._message)
+        self._admission.start_expiry(self._message)
         if self._source.info is None:
             return
         self._source.info.publish_received += 1
         self._streams.core.stats.publish_received += 1
         try:
-            admitted = self._pipeline.admit(self._source, self._message)
+            admitted = self._admission.admit(self._source, self._message)
             self._message = admitted if isinstance(admitted, Message) else await admitted
         except MqttError as refusal:
             self._refuse(refusal)
@@ -109,7 +110,7 @@ class PendingPublication:
                 own = message.properties.get("user_property", ())
                 pairs = [*own, ("epoch", log.epoch), ("offset", str(offset))]
                 message = message.with_(properties={**message.properties, "user_property": pairs})
-        self._receipts.append(self._pipeline.distribute_for(self._source, message))
+        self._receipts.append(self._pipeline.distribute(self._source, message))
 
     async def wait(self) -> None:
         """Wait until the publisher may be told of success. Raise MqttError."""

@@ -59,7 +59,7 @@ class Streams(TopicSink):
         self.logs = logs
         self.by_topic: dict[str, Stream] = {}
         if logs is None:
-            core.publishing.add_sink(self)
+            core.sinks.add(self)
         else:
             logs.history.on_unrecorded = self._send_skipped
         if core.router.read_permissions is not None:
@@ -88,7 +88,7 @@ class Streams(TopicSink):
 
     def _topics_changed(self) -> None:
         if self.logs is None:
-            self.core.publishing.invalidate_routes()
+            self.core.sinks.invalidate()
 
     def handles(self, topic_name: str) -> bool:
         return topic_name in self.by_topic

@@ -67,7 +67,7 @@ class Bridge(TopicSink):
         self._members: dict[Session, Member] = {}
         self._clients: dict[Session, object] = {}  # the current connections of those sessions
         self._offline: set[Session] = set()
-        core.publishing.add_sink(self)
+        core.sinks.add(self)
         core.on_session_attached.append(self._session_attached)
         core.on_session_detached.append(self._session_detached)
 

@@ -99,7 +99,7 @@ def _bridge_warnings(broker: Broker, bridge: Bridge) -> Iterator[str]:
             yield f"bridge {bridge.name} sends its password to {address} without encryption; use tls://"
     for local in (each.local_prefix + each.filter for each in bridge.topics if each.direction != "out"):
         try:
-            broker._core.publishing.check_topic(local.replace("+", "x").replace("#", "x"))
+            broker._core.admission.check_topic(local.replace("+", "x").replace("#", "x"))
         except MqttError as refusal:
             yield f"bridge {bridge.name} drops the messages that it receives for {quote(local)}: {refusal}"
 

@@ -125,7 +125,7 @@ class Congestion:
         self._announce("queue_limit", client_id, subscriber.limit_bytes, setting, least_cost)
         if backlog := self.reported.get((self._lease.node_id, client_id)):
             # `Broker.publish` must not wait for a subscriber that may be waiting for it.
-            is_program = subscriber in self._core.publishing.program_backlogs
+            is_program = subscriber in self._core.flow.program_backlogs
             backlog.waits_for_broker = is_program or subscriber.waits_for_broker
 
     def _announce(self, event: str, *values: object) -> None:

@@ -131,7 +131,7 @@ class ClusterLog:
         yield_at = monotonic() + self._slice_seconds
         for position, message, is_direct, members in entries:
             if is_direct:
-                router.route(message, False, False)
+                router.route(message, to_groups=False)
                 if overflowed:
                     self._congestion.note_overflow(message)
             for addressee in members:

@@ -19,6 +19,8 @@ from broker.cluster.lease import fail
 from broker.cluster.log import ClusterLog
 from broker.cluster.outbox import Batch, Outbox
 from broker.cluster.retained import RetainedMessages
+from broker.core.distribution import LocalDistributor
+from broker.core.receipt import MATCHED, Receipt
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import MqttError
@@ -30,8 +32,8 @@ MAX_NAMES_BYTES = 2 * 65535 + FRAMING_BYTES  # the longest topic and ClientID
 MAX_ENTRIES_PER_MESSAGE = 16  # each holds a copy of the payload
 
 
-class Forwarder:
-    """Implements MessageForwarder."""
+class ClusterDistributor:
+    """Retains and routes messages on all nodes. Implements Distributor."""
 
     def __init__(
         self,
@@ -52,13 +54,14 @@ class Forwarder:
         self._groups = groups
         self._congestion = congestion
         self._router = core.router
+        self._local = LocalDistributor(core.router, core.journal, core.sessions)
         self._overflowed = core.flow.overflowed
         self.live = Outbox(nats, core.budget, self._send_live)
         self.has_joined = False
         self.is_available = False
         self.dropped = 0  # QoS 0 messages that were not sent to the other nodes
 
-    def check(self, message: Message, publisher: Source) -> None:
+    def check(self, source: Source, message: Message) -> None:
         if not self.has_joined:
             raise Fenced()
         size = len(message.payload)
@@ -71,22 +74,28 @@ class Forwarder:
         outbox = self._log.outbox if message.qos else self.live
         if outbox.room is not None and not self._core.budget.has_room(size):
             raise self._core.budget.limit_error()
-        if message.qos == 2 and publisher.session is not None and self._core.budget.is_low:
+        if message.qos == 2 and source.session is not None and self._core.budget.is_low:
             raise self._core.budget.limit_error()  # saving and releasing the held messages needs the rest
         if self._congestion.reported and message.qos:
             for backlog in self._congestion.matching(message.topic_name):
-                self._core.flow.check_ceiling(publisher, backlog, message)
+                self._core.flow.check_ceiling(source, backlog, message)
 
-    def submit(self, message: Message, retain: bool, append_id: str = "") -> Hold | None:
+    def distribute(
+        self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = ""
+    ) -> Receipt:
+        if source.origin == "sys" or message.topic_name.startswith("$SYS/"):
+            return self._local.distribute(source, message, retain)
+        hold = self._submit(message, retain, append_id)
+        return MATCHED if hold is None else Receipt(hold=hold, message=message)
+
+    def has_subscribers(self, topic_name: str) -> bool:
+        return True  # other nodes may have some
+
+    def _submit(self, message: Message, retain: bool, append_id: str) -> Hold | None:
         if self._overflowed:
             self._overflowed.clear()
         if not (self.has_joined and self._lease.is_held()):
             return _failed(Fenced())
-        if message.topic_name.startswith("$SYS/"):
-            if retain:
-                self._router.retain_builtin(message)
-            self._router.route(message)
-            return None
         members = self._groups.choose(message) if self._groups.members else ()
         entry = self._codec.encode(message, DIRECT, members)
         further: Sequence[bytes] = ()
@@ -154,7 +163,7 @@ class Forwarder:
                 hold = Hold(reading=self.live.room)
         else:
             self.dropped += 1
-        self._router.route(message, False, False)
+        self._router.route(message, to_groups=False)
         for addressee in members:
             self._groups.deliver(addressee, message)
         return hold

@@ -26,7 +26,7 @@ from broker.cluster.groups import Groups
 from broker.cluster.lease import Lease
 from broker.cluster.log import POLL_SECONDS, ClusterLog
 from broker.cluster.members import Members
-from broker.cluster.messages import Forwarder
+from broker.cluster.messages import ClusterDistributor
 from broker.cluster.records import Records, SharedRecords
 from broker.cluster.retained import RetainedMessages
 from broker.cluster.streams import Streams
@@ -70,14 +70,15 @@ class Node(ClusterNode):
         self.log = ClusterLog(core, self.streams.log, codec, congestion)
         self._retained = RetainedMessages(core, lease, self.shared, codec)
         self.groups = Groups(core, nats, self.shared, self.members, codec, self.log, congestion, self.sync)
-        self._forwarder = Forwarder(core, nats, codec, self.log, self._retained, self.groups, congestion)
+        self.distributor = ClusterDistributor(
+            core, nats, codec, self.log, self._retained, self.groups, congestion
+        )
 
         self._started_at = 0.0
         self._last_log_record = 0
         self._fence_reason = ""
         self._supervisor: asyncio.Task[None] | None = None
         self.on_command("sync", self._answer_sync)
-        core.publishing.set_forwarder(self._forwarder)
         core.router.directory = self.groups
 
     # ---- status
@@ -124,14 +125,14 @@ class Node(ClusterNode):
             "appends": self.log.appends,
             "retries": self.nats.retries,
             "gaps": follower.gaps + self.shared.follower.gaps,
-            "qos0_dropped": self._forwarder.dropped,
+            "qos0_dropped": self.distributor.dropped,
             **self.counters,
         }
         return {f"cluster/{name}": value for name, value in values.items()}
 
     def _set_state(self, state: str) -> None:
         self.state = state
-        self._forwarder.is_available = state == "ready"
+        self.distributor.is_available = state == "ready"
 
     # ---- joining and leaving
 
@@ -164,7 +165,7 @@ class Node(ClusterNode):
         await self.members.join(self.log.applied)
         self._lease.check(self.id)
         self.groups.start()
-        self._forwarder.has_joined = True
+        self.distributor.has_joined = True
         self.spawn(self._poll_log_records())
         self.spawn(self._retained.delete_expired_forever(self.members.is_first))
         for records in (self.records, self.shared):
@@ -203,7 +204,7 @@ class Node(ClusterNode):
             self.members.start_watching()
 
     def _fence(self, reason: str) -> None:
-        had_joined = self._forwarder.has_joined
+        had_joined = self.distributor.has_joined
         self._fence_reason = reason
         self._end_lease("stopped" if self.state == "stopped" else "fenced")
         if not had_joined:
@@ -218,7 +219,7 @@ class Node(ClusterNode):
 
     def _end_lease(self, state: str) -> None:
         self._set_state(state)
-        self._forwarder.has_joined = False
+        self.distributor.has_joined = False
         self._lease.end()
         self.nats.disconnect()
         self._reset()
@@ -226,7 +227,7 @@ class Node(ClusterNode):
     def _reset(self) -> None:
         self._last_log_record = 0
         self.shared.follower.reset()
-        self._forwarder.live.reset()
+        self.distributor.live.reset()
         for part in (self.members, self.log, self.groups, self._retained, self._congestion):
             part.reset()
 
@@ -252,7 +253,7 @@ class Node(ClusterNode):
                 async with asyncio.timeout(seconds):
                     await self.groups.settle()
             async with asyncio.timeout(seconds):
-                await self._forwarder.live.flush()
+                await self.distributor.live.flush()
                 await self.log.flush()
                 await self.members.leave()
         except (TimeoutError, Fenced):

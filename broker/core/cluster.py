@@ -2,35 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from broker.core.service import Service
-from broker.core.source import Source
-from broker.hook.base import Hold
 from broker.packet.message import Message
 from broker.session.session import Session
 from broker.topic.subscription import Subscriber, Subscription
 
 CommandHandler = Callable[[bytes], Awaitable[bytes]]
-
-
-class MessageForwarder(Protocol):
-    """Retains and routes messages on all nodes, as the last step of the publish pipeline."""
-
-    def check(self, message: Message, publisher: Source) -> None:
-        """Raise MqttError if the cluster cannot take the message."""
-
-    def submit(self, message: Message, retain: bool, append_id: str = "") -> Hold | None:
-        """Take the message, and return what its publisher must wait for. Errors are reported in the hold.
-
-        Of several messages with the same *append_id*, only the first is routed.
-        """
-
-    def pending(self) -> asyncio.Future[None] | None:
-        """Return a future that is done when the QoS 1 and 2 messages so far are stored, unless they are."""
 
 
 class GroupDirectory(Protocol):

@@ -49,14 +49,17 @@ def combine_holds(first: Hold | None, second: Hold | None) -> Hold | None:
 
 
 def combine_receipts(first: Receipt, second: Receipt) -> Receipt:
-    """Merge the receipts of two sinks. User Properties are concatenated."""
+    """Merge the receipts of two steps. User Properties are concatenated."""
     if first is UNMATCHED:
         return second
-    properties = {**first.properties, **second.properties}
-    if "user_property" in first.properties and "user_property" in second.properties:
-        properties["user_property"] = [
-            *first.properties["user_property"],
-            *second.properties["user_property"],
-        ]
+    properties = first.properties  # a sink may complete them later, so they are copied only if necessary
+    if second.properties:
+        merged = {**first.properties, **second.properties}
+        if "user_property" in first.properties and "user_property" in second.properties:
+            merged["user_property"] = [
+                *first.properties["user_property"],
+                *second.properties["user_property"],
+            ]
+        properties = merged
     hold = combine_holds(first.hold, second.hold)
     return Receipt(first.matched or second.matched, max(first.batch, second.batch), hold, properties)

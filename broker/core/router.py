@@ -53,7 +53,7 @@ class Router:
         self.fan_outs: dict[str, FanOut] = {}  # the unfinished ones, by topic
         self.directory: GroupDirectory | None = None  # set in a cluster
 
-    def route(self, message: Message, may_defer: bool = False, to_groups: bool = True) -> bool:
+    def route(self, message: Message, *, may_defer: bool = False, to_groups: bool = True) -> bool:
         """Deliver the message to every matching subscriber. Return False if there is none [MQTT5 3.3.4].
 
         When this returns, the message is in every session, except that *may_defer* allows it to leave offline
@@ -200,15 +200,12 @@ class Router:
         if not self._hooks.has_store_retained and not self._deletes_retained(message):
             self.retained.check_quota(message)
 
-    def retain_builtin(self, message: Message, quota_checked: bool = True) -> None:
-        """Store, replace or delete a retained message [MQTT5 3.3.1.3].
-
-        Unless *quota_checked*, raise QuotaExceeded if there is no room.
-        """
+    def retain_builtin(self, message: Message) -> None:
+        """Store, replace or delete a retained message, even beyond the quota [MQTT5 3.3.1.3]."""
         if self._deletes_retained(message):
             self.retained.delete(message.topic_name)
         else:
-            self.retained.put(message, owned=quota_checked)
+            self.retained.put(message, owned=True)
 
     def _deletes_retained(self, message: Message) -> bool:
         return not message.payload or (message.expires_at is not None and message.expires_at <= self._clock())

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Final
 
-from broker.core.receipt import Receipt
+from broker.core.receipt import UNMATCHED, Receipt, combine_receipts
 from broker.core.source import Source
 from broker.packet.message import Message
+
+MAX_CACHED_TOPICS: Final = 10_000
+MAX_CACHED_TOPIC_LENGTH: Final = 300
 
 
 class TopicSink:
     """Receives each message on its topics once, from every origin, before the message is routed.
 
-    Clients may publish to the `$` topics that a sink handles. Call `PublishPipeline.invalidate_routes` when
+    Clients may publish to the `$` topics that a sink handles. Call `SinkRegistry.invalidate` when
     `handles` or `watches_ordinary_topics` changes.
     """
 
@@ -58,3 +62,76 @@ class TopicSink:
         change nothing and return None to receive the messages one by one.
         """
         return None
+
+
+Sinks = tuple[TopicSink, ...]
+NO_SINKS: Final[Sinks] = ()
+
+
+class SinkRegistry:
+    """The sinks of a broker, and a cache of those that handle each topic."""
+
+    def __init__(self, expire_routes: Callable[[], None]) -> None:
+        self._expire_routes = expire_routes
+        self._sinks: list[TopicSink] = []
+        self._by_topic: dict[str, Sinks] = {}
+        self.watch_ordinary_topics = False  # otherwise only `$` topics can have a sink
+
+    def add(self, sink: TopicSink, first: bool = False) -> None:
+        """Add a sink after the others. With *first*, it also sees the messages that another sink keeps."""
+        self._sinks.insert(0 if first else len(self._sinks), sink)
+        self.invalidate()
+
+    def invalidate(self) -> None:
+        """Forget which topics have sinks, here and in the fast lane."""
+        self.watch_ordinary_topics = any(sink.watches_ordinary_topics for sink in self._sinks)
+        self._by_topic.clear()
+        self._expire_routes()
+
+    def find(self, topic_name: str) -> Sinks:
+        """Return the sinks that handle the topic, in order."""
+        is_reserved = topic_name[0] == "$"
+        if not is_reserved and not self.watch_ordinary_topics:
+            return NO_SINKS
+        sinks = self._by_topic.get(topic_name)
+        if sinks is None:
+            sinks = NO_SINKS
+            for sink in self._sinks:
+                if (is_reserved or sink.watches_ordinary_topics) and sink.handles(topic_name):
+                    sinks += (sink,)
+            if len(topic_name) <= MAX_CACHED_TOPIC_LENGTH:
+                if len(self._by_topic) >= MAX_CACHED_TOPICS:
+                    self._by_topic.clear()
+                self._by_topic[topic_name] = sinks
+        return sinks
+
+    def permission_topics(self, topic_name: str) -> Sequence[str]:
+        """Return the topics of the first sink that replaces *topic_name*, or else that name."""
+        for sink in self.find(topic_name):
+            topics = list(sink.permission_topics(topic_name))
+            if topics and topics != [topic_name]:
+                return topics
+        return [topic_name]
+
+    def stands_for_others(self, topic_name: str) -> bool:
+        """Return True if a sink wants the hooks to be asked about other topics instead of this one."""
+        return bool(self.find(topic_name)) and self.permission_topics(topic_name) != [topic_name]
+
+
+def apply_retain_policy(sinks: Sinks, message: Message) -> Message:
+    """Return the message without RETAIN if a sink ignores that flag."""
+    if message.retain and not all(sink.retains(message.topic_name) for sink in sinks):
+        return message.with_(retain=False)
+    return message
+
+
+def write_to_sinks(sinks: Sinks, source: Source, message: Message) -> tuple[Message | None, Receipt]:
+    """Pass the message through the sinks until one keeps it."""
+    combined = UNMATCHED
+    for sink in sinks:
+        routed, receipt = sink.write(source, message)
+        combined = combine_receipts(combined, receipt)
+        if routed is None:
+            return None, combined
+        message = routed
+    return message, combined

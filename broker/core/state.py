@@ -10,11 +10,13 @@ from typing import Any
 
 from broker.config import Config
 from broker.core.access import Access
+from broker.core.admission import Admission
 from broker.core.cluster import ClusterNode
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
 from broker.core.router import DropCallback, Router
 from broker.core.service import Service
+from broker.core.sink import SinkRegistry
 from broker.core.subscriptions import Subscriptions
 from broker.hook.hooks import Hooks
 from broker.packet.packets import Connect
@@ -40,7 +42,9 @@ class Core:
     wall: Callable[[], float]  # seconds since 1970
 
     access: Access
+    admission: Admission
     publishing: PublishPipeline
+    sinks: SinkRegistry
     subscriptions: Subscriptions
 
     hooks: Hooks

@@ -31,7 +31,7 @@ def save_will_permission(core: Core, session: Session) -> None:
     elif isinstance(info, ClientInfo) and not info.restored:
         permissions.restored_wills.pop(session.client_id, None)
         source = Sender("will", session.client_id, info)
-        answer = ALLOWED if core.publishing.may_publish(source, session.will.message.topic_name) else REFUSED
+        answer = ALLOWED if core.admission.may_publish(source, session.will.message.topic_name) else REFUSED
         if core.notes.get(key) != answer:
             core.notes.put(key, answer)
 

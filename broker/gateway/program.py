@@ -79,7 +79,7 @@ class LocalSubscriptions:
         subscription = Subscription(topic_filter, qos, retain_as_published=True, share_name=share_name)
         core.subscriptions.add(local, subscription)
         self._filters[local] = topic_filter
-        core.publishing.program_backlogs.add(local)
+        core.flow.program_backlogs.add(local)
         core.subscriptions.activate(local, subscription)
         if retained and not share_name:
             for message in chain(*core.subscriptions.builtin_initial_messages(topic_filter, local)):
@@ -88,7 +88,7 @@ class LocalSubscriptions:
 
     def _remove(self, local: LocalSubscription) -> None:
         self._core.subscriptions.remove(local, self._filters.pop(local))
-        self._core.publishing.program_backlogs.discard(local)
+        self._core.flow.program_backlogs.discard(local)
 
     def close_all(self) -> None:
         for local in tuple(self._filters):

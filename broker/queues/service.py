@@ -55,7 +55,7 @@ class QueueService(Service):
         self._status = StatusTopics(core, self.logs)
         self._sink = self._make_sink()
         if settings.enabled:
-            core.publishing.add_sink(self._sink)
+            core.sinks.add(self._sink)
 
         self.loop: asyncio.AbstractEventLoop | None = None  # set while the broker runs
         self.on_stop: set[Callable[[], None]] = set()  # ends the open Python subscriptions

@@ -81,7 +81,7 @@ class LogSink(TopicSink):
             self._streams.discard(log_name)
         self._destinations.pop(log_name, None)
         self.watches_ordinary_topics = self._has_filters or bool(self._streams)
-        self._core.publishing.invalidate_routes()
+        self._core.sinks.invalidate()
 
     def _is_configured_stream(self, topic_name: str) -> bool:
         return any(match(topic_filter, topic_name) for topic_filter in self._stream_filters)

@@ -152,6 +152,8 @@ class FlowControl:
         self._withheld: dict[Backlog, tuple[Publisher, list[asyncio.Future[None]]]] = {}
         # The subscribers that the latest routed message left over their limit. The router resets this.
         self.overflowed: set[Backlog] = set()
+        # Subscribers that the program reads. Its own `publish` must not wait for them.
+        self.program_backlogs: set[Backlog] = set()
         self._congestion_count = 0
         # The connections opened during a congestion, each with the number of the latest one at that time.
         self._arrivals: dict[Publisher, int] = {}
@@ -382,7 +384,7 @@ class FlowControl:
     def delay_program(self, publisher: Publisher) -> asyncio.Future[Any] | None:
         """Return the future that `Broker.publish` must wait for after routing, if any."""
         # The caller may be a hook that runs in a subscriber's own read loop.
-        readable = {subscriber for subscriber in self.overflowed if not subscriber.waits_for_broker}
+        readable = {each for each in self.overflowed - self.program_backlogs if not each.waits_for_broker}
         return self._wait_for(publisher, readable, WITHHOLD_LEVEL)
 
     def _wait_for(

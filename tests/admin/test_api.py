@@ -126,7 +126,7 @@ def test_topics_are_sampled_only_while_watched(site):
     assert (len(seen["topics"]), len(seen["tail"]), seen["overflowed"]) == (2000, 100, True)
     assert {(len(each["topic"]), len(each["payload"])) for each in seen["topics"]} == {(257, 512)}
     site.advance(6)
-    assert not site.broker._core.publishing.sinks_watch_ordinary_topics
+    assert not site.broker._core.sinks.watch_ordinary_topics
     assert site.get("topics", filter="a/#")["topics"] == []
 
 

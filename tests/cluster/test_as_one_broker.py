@@ -88,7 +88,7 @@ class Pair:
             await node.core.journal.drain(10)
             await node.groups.settle()
             await node.log.flush()
-            await node._forwarder.live.flush()
+            await node.distributor.live.flush()
             await asyncio.sleep(0)
             await node.nats._sockets.traffic.flush()
         for node in nodes:

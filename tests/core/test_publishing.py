@@ -25,7 +25,7 @@ class Sink(TopicSink):
         self.written = []
         self.refusal = None
         self.receipt = Receipt()
-        broker._core.publishing.add_sink(self)
+        broker._core.sinks.add(self)
 
     def handles(self, topic_name):
         return topic_name.startswith(("log", "$list/", "$SYS/broker/uptime"))

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from broker.core.source import PROGRAM
 from broker.core.state import Core
 from broker.mqtt import session_lifecycle
 from broker.packet.enums import PacketType, Version
@@ -201,7 +202,7 @@ def test_delivery_acknowledged_before_commit_is_not_written(world: World) -> Non
     commits = world.core.journal.commits
 
     async def at_once() -> None:
-        world.core.publishing.distribute(Message("t", b"x", 1))
+        world.core.publishing.distribute(PROGRAM, Message("t", b"x", 1))
         world.session("c").acknowledge(1, PUBACK, 0)
 
     world.run(at_once())
@@ -227,9 +228,9 @@ def test_which_packets_wait_for_a_commit(world: World, qos: int) -> None:
     world.commit()
 
     async def scene() -> None:
-        world.core.publishing.distribute(Message("t", b"now", qos))
+        world.core.publishing.distribute(PROGRAM, Message("t", b"now", qos))
         assert afters == [0 if qos == 1 else journal.open_batch]
-        world.core.publishing.distribute(Message("t", b"waits", qos))
+        world.core.publishing.distribute(PROGRAM, Message("t", b"waits", qos))
 
     world.run(scene())
     world.commit()

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from broker.core.publishing import MAX_CACHED_TOPICS
 from broker.core.rate_limits import MAX_TRACKED_CLIENT_IDS
+from broker.core.sink import MAX_CACHED_TOPICS
 from broker.log_limiter import MAX_LINES_PER_INTERVAL
 from broker.mqtt.client_state import MAX_INTERNED_OPTIONS
 from broker.mqtt.fastlane.properties import MAX_CACHED_PROPERTY_BLOCKS
@@ -49,7 +49,7 @@ BOUNDED: dict[str, int] = {
     ),
     **dict.fromkeys(("Stats.dropped", "LogLimiter._intervals", "_Interval", "all _Interval"), 20),  # reasons
     "_Interval.subjects": 20 * MAX_LINES_PER_INTERVAL,
-    "PublishPipeline._sinks_by_topic": MAX_CACHED_TOPICS,
+    "SinkRegistry._by_topic": MAX_CACHED_TOPICS,
     "PropertyBlockCache": MAX_CACHED_PROPERTY_BLOCKS,
     **dict.fromkeys(("PropertyBlocks", "all PropertyBlock"), 2 * PropertyBlocks.MAXIMUM),
     **dict.fromkeys(("PropertyBlock", "PropertyBlock.properties"), 2 * PropertyBlocks.MAXIMUM),

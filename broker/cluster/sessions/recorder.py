@@ -123,7 +123,7 @@ class Recorder:
             self.head.will_allowed = None
         elif isinstance(info, ClientInfo) and not info.restored:
             source = Sender("will", session.client_id, info)
-            self.head.will_allowed = core.publishing.may_publish(source, will.message.topic_name)
+            self.head.will_allowed = core.admission.may_publish(source, will.message.topic_name)
         self._saver.save_now(self)
 
     def save_subscription(self, subscription: Subscription) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from broker.core.bypass import Bypass
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import MAX_LANE_PACKET_BYTES, PUBACK, PUBLISH_1
@@ -20,7 +21,7 @@ class AppendPath:
     """Handles packets without properties, unless a hook has to see each message."""
 
     def __init__(self, core: MqttState, route_cache: RouteCache) -> None:
-        self._publishing = core.publishing
+        self._bypass = Bypass(core)
         self._stats = core.stats
         self._route_cache = route_cache
         self._permissions = core.access.permissions
@@ -39,7 +40,7 @@ class AppendPath:
         if self._permissions is not None and topic not in self._permissions.allowed_topics(client.info):
             return offset  # the handler asks `may_publish`, which caches a permission
         topic_name = self._route_cache.decode_topic(topic)
-        sink = self._publishing.run_sink(topic_name) if topic_name else None
+        sink = self._bypass.run_sink(topic_name) if topic_name else None
         if sink is None:
             return offset
         is_v5 = client.version is Version.MQTT_5

@@ -32,7 +32,7 @@ from broker.mqtt.fastlane.runs import (
     count_matching_acks,
 )
 from broker.packet.raw import topic_size
-from broker.session.admission import is_selective
+from broker.session.room import is_selective
 from broker.session.runs import HeldRun, SentRun
 from broker.session.session import Session
 

@@ -1,6 +1,6 @@
 """Caches the recipients of each topic in the form that the fast lane's loops need.
 
-All recipients come from `PublishPipeline.bypass_route`. The keys are encoded topics, so a hit needs no UTF-8
+All recipients come from `Bypass.route`. The keys are encoded topics, so a hit needs no UTF-8
 decoding. A cached None means that the topic's messages must go through the handlers. The whole cache is
 dropped when a subscription or sink changes, or when a subscriber gains or loses its connection.
 
@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from time import monotonic
 from typing import Any, Final, TypeAlias, TypeVar
 
+from broker.core.bypass import Bypass
 from broker.core.state import Core
 from broker.errors import MqttError
 from broker.mqtt.fastlane.recipients import (
@@ -43,7 +44,8 @@ class RouteCache:
     """Recipients by topic. The loops read the tables directly and call a `find_` method on a miss."""
 
     def __init__(self, core: Core, names: TopicNames) -> None:
-        self._publishing = core.publishing
+        self._bypass = Bypass(core)
+        self._sinks = core.sinks
         self._tree = core.tree
         self._session_context = core.sessions.context
         self._strict = names.strict
@@ -118,7 +120,7 @@ class RouteCache:
 
     def can_bypass(self, topic: bytes) -> bool:
         """Return True if messages on an encoded topic may skip the pipeline, whoever receives them."""
-        return self._publishing.can_bypass(self.decode_topic(topic))
+        return self._bypass.allows(self.decode_topic(topic))
 
     def find_qos0(self, topic: bytes, is_v5: bool) -> Qos0Entry:
         """Return the recipients of a QoS 0 message, or None if it needs the handlers."""
@@ -157,7 +159,7 @@ class RouteCache:
         """
         if topic in self.retained[is_v5]:
             return self.retained[is_v5][topic]
-        if self._publishing.sinks_watch_ordinary_topics and not self._publishing.can_bypass(topic_name):
+        if self._sinks.watch_ordinary_topics and not self._bypass.allows(topic_name):
             return None
         if not self._tree.count:
             return self._no_recipients
@@ -180,7 +182,7 @@ class RouteCache:
 
         Recipients that serve only this topic take much memory, so they are cached on its second use.
         """
-        route = self._publishing.bypass_route(self.decode_topic(topic))
+        route = self._bypass.route(self.decode_topic(topic))
         if route is not None and route.is_common:
             key = (route, is_v5, qos)
             try:
@@ -198,7 +200,7 @@ class RouteCache:
         return entry
 
     def _match_qos0(self, topic_name: str, is_v5: bool, retain: bool) -> Qos0Entry:
-        route = self._publishing.bypass_route(topic_name)
+        route = self._bypass.route(topic_name)
         if route is None:
             return None
         key = (route, is_v5, retain)

@@ -82,7 +82,7 @@ async def _release_once(
     )
     receipt = result if isinstance(result, Receipt) else await result
     stored = None if receipt.hold is None else receipt.hold.acknowledgement
-    if stored is not None and core.publishing.has_sink(message.topic_name):
+    if stored is not None and core.sinks.find(message.topic_name):
         directory.save_after(session, stored)  # by itself, the save waits only for the cluster's log
     batch = core.journal.pending_batch
     saved = Receipt(

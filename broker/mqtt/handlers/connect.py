@@ -107,7 +107,7 @@ def _check_will(core: MqttState, will: Will) -> None:
     limits = core.config.limits
     check_topic_name(will.topic_name)
     try:
-        core.publishing.check_topic(will.topic_name)
+        core.admission.check_topic(will.topic_name)
     except TopicNameInvalid as error:
         raise TopicNameInvalid(f"will topic {quote(will.topic_name)}: {error}") from None
     check_user_properties(core, will.properties)
@@ -115,7 +115,7 @@ def _check_will(core: MqttState, will: Will) -> None:
         raise QosNotSupported(f"the will has QoS {will.qos} (limits.maximum_qos = {limits.maximum_qos})")
     if will.retain and not limits.retain_available:
         raise RetainNotSupported("the will is retained (limits.retain_available = false)")
-    core.publishing.check_payload(will.payload, will.properties, "will's payload")
+    core.admission.check_payload(will.payload, will.properties, "will's payload")
 
 
 def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
@@ -166,7 +166,7 @@ async def _admit_after_hooks(
     if _must_authorize_will(core, packet):  # it is authorized again when it is published
         will = _build_will(core, packet)
         assert will is not None
-        await core.publishing.authorize(Sender("will", client.client_id, client.info), will.message)
+        await core.admission.authorize(Sender("will", client.client_id, client.info), will.message)
     await maybe_await(_admit(core, client, packet, requested_id, connack_properties))
 
 

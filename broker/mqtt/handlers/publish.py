@@ -90,7 +90,7 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
         message = _build_message(core, client_id, packet, topic_name)
 
     try:
-        admitted = core.publishing.admit(client, message, inspected)
+        admitted = core.admission.admit(client, message, inspected)
         if admitted is not message:
             if not isinstance(admitted, Message):
                 return _finish_admit(core, client, session, packet, message, admitted)
@@ -204,7 +204,7 @@ def _build_message(core: MqttState, client_id: str, packet: Publish, topic_name:
     message = Message(topic_name, packet.payload, packet.qos, retain, properties, client_id)
     message.block = block
     if limits.message_expiry_interval:
-        core.publishing.start_expiry(message)
+        core.admission.start_expiry(message)
     elif block is not None and block.expiry is not None:
         message.expire_after(block.expiry, core.clock())
     return message
@@ -306,7 +306,7 @@ def _must_close_3x(core: MqttState, packet: Publish, refusal: MqttError) -> bool
     """Choose between closing and a positive acknowledgement: 3.x has no negative one [MQTT-3.3.5-2]."""
     if refusal.reason in TRANSIENT_CODES:  # the client will reconnect and retry [MQTT-4.8.0-2]
         return True
-    if packet.qos and packet.topic_name[0] == "$" and core.publishing.has_sink(packet.topic_name):
+    if packet.qos and packet.topic_name[0] == "$" and core.sinks.find(packet.topic_name):
         return True  # an acknowledgement would claim that the sink has stored the message
     return refusal.reason == ReasonCode.NOT_AUTHORIZED and core.config.protocol.refused_publish_3x == "close"
 

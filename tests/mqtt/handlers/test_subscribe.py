@@ -9,6 +9,7 @@ import pytest
 
 from broker import Config, HookBase, Message
 from broker.config import Limits
+from broker.core.source import PROGRAM
 from broker.mqtt.output import FEED_COST_PER_ITERATION, FLUSH_THRESHOLD_BYTES
 from broker.mqtt.retained_feed import (
     BATCHED_MESSAGES_PER_COST,
@@ -40,7 +41,7 @@ FIRST = INITIAL_RETAINED_COST * BATCHED_MESSAGES_PER_COST  # more messages than 
 
 async def fill(broker: Any, count: int, payload: bytes = b"old", **fields: Any) -> None:
     for number in range(count):
-        broker._core.publishing.distribute(Message(f"r/{number}", payload, retain=True, **fields))
+        broker._core.publishing.distribute(PROGRAM, Message(f"r/{number}", payload, retain=True, **fields))
 
 
 def fill_with_packets(broker: Any, count: int, payload: bytes = b"old") -> None:
@@ -88,7 +89,7 @@ async def test_what_goes_alone_comes_too() -> None:
         for number in range(600):
             later = None if number % 3 else clock() + 10
             broker._core.publishing.distribute(
-                Message(f"r/{number}", b"x", number % 2, True, expires_at=later)
+                PROGRAM, Message(f"r/{number}", b"x", number % 2, True, expires_at=later)
             )
         peer = await subscribed(broker, qos=1)
         found: dict[str, int] = {}
@@ -136,7 +137,7 @@ async def test_hooks_see_each_of_them() -> None:
 async def test_packets_that_are_this_clients_alone(connect: Any, options: Any, config: Config) -> None:
     async with memory_broker(config) as broker:
         await fill(broker, 20)
-        broker._core.publishing.distribute(Message("r/large", b"x" * 100, retain=True))
+        broker._core.publishing.distribute(PROGRAM, Message("r/large", b"x" * 100, retain=True))
         peer = await subscribed(broker, properties=connect, **options)
         large = "maximum_packet_size" not in connect
         packets = await received(peer, 20 + large)
@@ -149,7 +150,7 @@ async def test_packets_that_are_this_clients_alone(connect: Any, options: Any, c
 async def test_no_local_holds_for_retained_ones() -> None:
     async with memory_broker() as broker:
         await fill(broker, 5, client_id="s")
-        broker._core.publishing.distribute(Message("other", b"x", retain=True, client_id="p"))
+        broker._core.publishing.distribute(PROGRAM, Message("other", b"x", retain=True, client_id="p"))
         peer = await subscribed(broker, no_local=True)
         assert (await peer.expect(Publish)).topic_name == "other"
         await peer.expect_nothing()
@@ -218,7 +219,7 @@ async def test_others_have_their_turn(packets: bool, version: Version, most: int
         else:
             await fill(broker, 4 * FIRST)
         peer, stats = await subscribed(broker, version), broker._core.stats
-        broker._core.publishing.distribute(Message("live", b"x"))
+        broker._core.publishing.distribute(PROGRAM, Message("live", b"x"))
         async with Most(lambda: stats.publish_sent) as turn:
             found = await received(peer, 4 * FIRST + 1)
         assert [packet.topic_name for packet in found].index(

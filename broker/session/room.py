@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from broker.packet.message import Message
 from broker.session.context import SessionContext
-from broker.session.flow_control import Publisher, queue_full_error
+from broker.session.flow_control import FlowControl, Publisher, queue_full_error
 from broker.session.session import Session
 from broker.store.budget import MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES
 from broker.topic.subscription import Subscription
@@ -49,6 +49,8 @@ def check_room(context: SessionContext, route: Route[Any], message: Message, pub
                 raise queue_full_error(session.client_id, session.describe_full_limit(cost))
         else:
             context.flow.check_ceiling(publisher, session, message)
+    if context.flow.program_backlogs and context.flow.congested:
+        _check_program_backlogs(context.flow, route, message, publisher)
     # A client that keeps up is sent a small message however little memory is left.
     holders = sum(
         not session.uses_disk
@@ -61,6 +63,15 @@ def check_room(context: SessionContext, route: Route[Any], message: Message, pub
     fits = budget.has_room(needed) if context.queue_full == "refuse" else budget.has_reserve(needed)
     if needed and not fits:
         raise budget.limit_error()
+
+
+def _check_program_backlogs(
+    flow: FlowControl, route: Route[Any], message: Message, publisher: Publisher
+) -> None:
+    for subscription in route.direct:
+        subscriber = subscription.subscriber
+        if subscription.qos and subscriber in flow.program_backlogs and flow.is_consuming(subscriber):
+            flow.check_ceiling(publisher, subscriber, message)
 
 
 def _protected_sessions(
