@@ -22,10 +22,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from broker.hook.log.line import Publisher, format_message
-from broker.hook.log.names import closed_segments
-from broker.hook.log.recorder import Recorder, RecorderTerms
-from broker.hook.log.recover import prepare
+from broker.message_log.line import Publisher, format_message
+from broker.message_log.names import closed_segments
+from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recover import prepare
 
 AT = 1_700_000_000_000_000
 CHUNK = 1000  # records that are put at once, or of which an acknowledgement is waited for

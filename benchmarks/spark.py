@@ -33,9 +33,9 @@ if Path(sys.path[0]).resolve() == ROOT / "benchmarks":  # run as a file: `spark`
 import pyarrow as pa  # noqa: E402
 from paho.mqtt import client as mqtt  # noqa: E402
 
-from broker.hook.log.line import format_message  # noqa: E402
-from broker.hook.log.names import OpenSegment  # noqa: E402
-from broker.hook.log.segment import Segment  # noqa: E402
+from broker.message_log.line import format_message  # noqa: E402
+from broker.message_log.names import OpenSegment  # noqa: E402
+from broker.message_log.segment import Segment  # noqa: E402
 from spark import ingest, live, session  # noqa: E402
 from spark.log.listing import Log  # noqa: E402
 from spark.mqtt.options import Address  # noqa: E402

@@ -54,7 +54,7 @@ from broker.errors import (
 from broker.gateway.local import LocalSubscription
 from broker.hook.base import AuthStep, ClientInfo, HookBase
 from broker.hook.dedup import Dedup
-from broker.hook.export import MessageLog
+from broker.message_log.hook import MessageLog
 from broker.packet.enums import QoS, Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, SubscribeRequest

@@ -32,11 +32,11 @@ from broker.drop_log import DropLog
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.hook.dedup import Dedup
-from broker.hook.export import MessageLog
 from broker.hook.hooks import Hooks
 from broker.hook.inspection import check_hooks
 from broker.hook.payload_limit import PayloadLimit
 from broker.listeners import Listeners
+from broker.message_log.hook import MessageLog
 from broker.mqtt.client import Client
 from broker.mqtt.server import MqttServer
 from broker.mqtt.state import MqttState

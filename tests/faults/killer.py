@@ -21,7 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from broker.hook.log.segment import Disk
+from broker.message_log.segment import Disk
 from broker.store.base import Table
 from tests.conformance import wire
 from tests.faults.peer import packets

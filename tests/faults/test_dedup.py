@@ -23,7 +23,7 @@ import pytest
 from tests.conformance import wire
 from tests.faults.daemon import WAIT, Restartable, restartable
 from tests.faults.killer import LOG_TAKES, PLACES, TAKES, VARIABLE, reachable
-from tests.hook.log.files import read_log
+from tests.message_log.files import read_log
 from tests.support.effort import case
 
 SETTINGS = (

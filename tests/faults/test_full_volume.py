@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.hook.log.segment import open_lines
+from broker.message_log.segment import open_lines
 from broker.store.base import Row, Table
 from broker.store.headroom import protected_bytes
 from tests.faults.daemon import free_port

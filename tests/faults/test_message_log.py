@@ -18,14 +18,14 @@ from typing import Any
 
 import pytest
 
-from broker.hook.log.names import closed_segments, open_folder
-from broker.hook.log.recover import lock, recover
-from broker.hook.log.segment import leftovers
+from broker.message_log.names import closed_segments, open_folder
+from broker.message_log.recover import lock, recover
+from broker.message_log.segment import leftovers
 from tests.conformance.transports import Tcp
 from tests.faults.daemon import ROOT, Restartable
 from tests.faults.scene import EVERY_CODE, WAIT, Patient, until
 from tests.faults.shim import Disk
-from tests.hook.log.files import offsets, open_lines
+from tests.message_log.files import offsets, open_lines
 from tests.support.tools import require_tool
 
 KILLS = 25

@@ -12,8 +12,8 @@ import pytest
 import trustme
 from paho.mqtt import publish, subscribe
 
-from broker.hook.log.names import closed_segments
-from broker.hook.log.segment import open_lines
+from broker.message_log.names import closed_segments
+from broker.message_log.segment import open_lines
 from tests.platforms import pythons
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("platforms")]

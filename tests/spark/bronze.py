@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from broker.hook.log.line import EventRecord, MessageRecord
+from broker.message_log.line import EventRecord, MessageRecord
 from spark.schema import EVENTS, bronze_columns, ddl
 
 if TYPE_CHECKING:

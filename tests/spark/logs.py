@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from broker.hook.log.line import MessageRecord, Publisher
-from broker.hook.log.names import OpenSegment
-from broker.hook.log.segment import Segment
+from broker.message_log.line import MessageRecord, Publisher
+from broker.message_log.names import OpenSegment
+from broker.message_log.segment import Segment
 from spark.log.listing import Log
 from spark.log.plan import Piece
 from spark.log.rows import Rows
 from spark.source import MqttLog, StreamReader
-from tests.hook.log.files import line_of, write_segments
+from tests.message_log.files import line_of, write_segments
 
 NODE, EPOCH = "n1", 1_700_000_000
 AT = 1_700_000_000_000_000  # 2023-11-14 22:13:20 UTC

@@ -12,9 +12,9 @@ from pathlib import Path
 import pyspark
 import pytest
 
-from broker.hook.log.line import MessageRecord
+from broker.message_log.line import MessageRecord
 from tests.faults.daemon import free_port, restartable
-from tests.hook.log.files import write_segments
+from tests.message_log.files import write_segments
 from tests.spark import jvm
 from tests.spark.jobs import ROOT, Program
 from tests.spark.logs import AT, EPOCH, NODE, WHO

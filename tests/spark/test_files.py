@@ -12,14 +12,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pyarrow import parquet
 
-from broker.hook.log.line import MessageRecord
+from broker.message_log.line import MessageRecord
 from spark.log.files import FOUND, to_bronze, written
 from spark.log.listing import Log
 from spark.log.plan import Hole, Piece
 from spark.log.rows import Rows, arrow_schema, columns_of
 from spark.schema import DATA_LOSS, KINDS, bronze_columns
-from tests.hook.log.files import write_segments
-from tests.hook.log.golden import GOLDEN
+from tests.message_log.files import write_segments
+from tests.message_log.golden import GOLDEN
 from tests.spark.logs import AT, EPOCH, NODE, WHO, closed, read_all, rows_of
 from tests.spark.test_rows import flip
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from broker.hook.log.line import EventRecord, Publisher
+from broker.message_log.line import EventRecord, Publisher
 from spark.gold.sketch import GAMMA, add, middle, quantile_of
 from tests.spark import jvm
 from tests.spark.bronze import NOON, SECOND, Row, event, gap, said, table

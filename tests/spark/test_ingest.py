@@ -12,13 +12,13 @@ import pytest
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from broker.hook.log.line import MessageRecord
+from broker.message_log.line import MessageRecord
 from spark import ingest
 from spark.schema import KINDS
 from spark.session import Ending
 from spark.tables import LAYOUTS, bronze, log_gaps, open_table, quarantine_lines
-from tests.hook.log.files import write_segments
-from tests.hook.log.golden import GOLDEN
+from tests.message_log.files import write_segments
+from tests.message_log.golden import GOLDEN
 from tests.spark import jvm
 from tests.spark.ingesting import Ingest
 from tests.spark.logs import AT, EPOCH, NODE, WHO, at, closed, opened

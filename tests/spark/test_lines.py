@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from spark.log import lines
 from spark.log.lines import Bad, inflate, last_offset, lines_from, offset_of, sift, stamp_of
-from tests.hook.log.files import line_of
+from tests.message_log.files import line_of
 from tests.spark.logs import AT, closed, more, opened, records
 
 LINES = [line_of("messages", n, each).rstrip(b"\n") for n, each in enumerate(records(20))]

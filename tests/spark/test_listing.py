@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from spark.log.listing import Log, LogUnreadable, Segment
-from tests.hook.log.golden import GOLDEN
+from tests.message_log.golden import GOLDEN
 from tests.spark.logs import AT, EPOCH, NODE, closed, opened
 
 

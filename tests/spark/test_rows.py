@@ -11,14 +11,14 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from broker.hook.log.line import sealed
+from broker.message_log.line import sealed
 from spark.log import json_lines
 from spark.log import rows as rows_module
 from spark.log.listing import Log, Segment
 from spark.log.plan import Hole, Piece
 from spark.log.rows import Lost, Rows, arrow_schema, columns_of
 from spark.schema import BINARY, KINDS, PLACE
-from tests.hook.log.golden import GOLDEN
+from tests.message_log.golden import GOLDEN
 from tests.spark.logs import AT, EPOCH, HOUR, NODE, closed, opened, read_all, rows_of
 
 

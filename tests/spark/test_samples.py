@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from broker import Broker, ClientInfo, HookBase, Message
-from broker.hook.log.line import EventRecord, MessageRecord, format_message, sound
-from broker.hook.log.names import closed_segment, closed_segments
+from broker.message_log.line import EventRecord, MessageRecord, format_message, sound
+from broker.message_log.names import closed_segment, closed_segments
 from spark.silver.sparkplug import decode
 from spark.tools import samples
 from spark.tools.samples import Options, messages, records

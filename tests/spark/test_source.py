@@ -18,7 +18,7 @@ from spark.ingest import read_files
 from spark.log.workers import settle_in
 from spark.schema import BINARY, KINDS, PLACE
 from spark.source import register
-from tests.hook.log.golden import GOLDEN
+from tests.message_log.golden import GOLDEN
 from tests.spark import jvm
 from tests.spark.logs import AT, EPOCH, NODE, closed, opened, read_all
 from tests.spark.test_rows import flip

@@ -7,9 +7,9 @@ import sys
 import time
 from pathlib import Path
 
-from broker.hook.log.line import format_message
-from broker.hook.log.recorder import Recorder, RecorderTerms
-from broker.hook.log.recover import lock, prepare, recover, take_epoch
+from broker.message_log.line import format_message
+from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recover import lock, prepare, recover, take_epoch
 from tests.spark.logs import NODE, records
 
 EVERY = 100  # messages

@@ -1,1 +1,1 @@
-"""The files of the message log: lines, names, writing, recovery, retention. Knows no event loop."""
+"""The import paths and names that `broker.message_log` had in versions 0.1.0 and 0.2.0."""

@@ -17,12 +17,12 @@ import pytest
 
 from broker import Broker, ConfigError, Dedup, HookBase, MessageLog, QuotaExceeded, ReasonCode, Version
 from broker.config import load
-from broker.hook import export
-from broker.hook.log import recorder as recorders
-from broker.hook.log.line import MessageRecord
-from broker.hook.log.names import open_folder
-from broker.hook.log.recover import lock, recover
-from broker.hook.log.segment import open_lines
+from broker.message_log import hook as hook_module
+from broker.message_log import recorder as recorders
+from broker.message_log.line import MessageRecord
+from broker.message_log.names import open_folder
+from broker.message_log.recover import lock, recover
+from broker.message_log.segment import open_lines
 from broker.packet.packets import (
     Connack,
     Connect,
@@ -43,7 +43,7 @@ from broker.packet.packets import (
 )
 from broker.store import journal as journals
 from broker.sys_topics import SysTopics
-from tests.hook.log.files import Trouble, offsets, read_log, trouble
+from tests.message_log.files import Trouble, offsets, read_log, trouble
 from tests.support.durable import until
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
@@ -512,7 +512,7 @@ async def test_a_disk_that_hangs_keeps_the_folder_from_others(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = trouble()
-    with mock.patch.object(export, "STOP", 0.02):
+    with mock.patch.object(hook_module, "STOP", 0.02):
         async with logging_broker(tmp_path, disk=disk) as (broker, log):
             disk.held.clear()
             peer = Peer(broker)

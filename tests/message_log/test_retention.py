@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from broker.hook.log.line import MessageRecord, Publisher
-from broker.hook.log.names import HOUR, closed_segments
-from broker.hook.log.recover import prepare
-from broker.hook.log.retention import Retention, sweep
-from tests.hook.log.files import write_segments
+from broker.message_log.line import MessageRecord, Publisher
+from broker.message_log.names import HOUR, closed_segments
+from broker.message_log.recover import prepare
+from broker.message_log.retention import Retention, sweep
+from tests.message_log.files import write_segments
 
 AT = 1_700_000_000_000_000 // HOUR * HOUR
 WHO = Publisher("c", 1, 5)

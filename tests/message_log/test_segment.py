@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.hook.log.line import EventRecord, MessageRecord, Publisher
-from broker.hook.log.names import (
+from broker.message_log.line import EventRecord, MessageRecord, Publisher
+from broker.message_log.names import (
     HOUR,
     ClosedSegment,
     OpenSegment,
@@ -22,8 +22,8 @@ from broker.hook.log.names import (
     open_folder,
     open_segment,
 )
-from broker.hook.log.segment import Disk, Segment, leftovers
-from tests.hook.log.files import line_of, read_log, write_segments
+from broker.message_log.segment import Disk, Segment, leftovers
+from tests.message_log.files import line_of, read_log, write_segments
 
 AT = 1_700_000_000_000_000  # 2023-11-14 22:13:20 UTC
 WHO = Publisher("c", 1, 5)

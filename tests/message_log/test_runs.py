@@ -13,14 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker import Capacity, Config, MessageLog, Version
-from broker.hook.log import runs as module
-from broker.hook.log.line import MessageRecord, Publisher, format_message, sound
-from broker.hook.log.runs import Runs
+from broker.message_log import runs as module
+from broker.message_log.line import MessageRecord, Publisher, format_message, sound
+from broker.message_log.runs import Runs
 from broker.packet.codec import encode
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish
 from tests.hook.conftest import MEMORY
-from tests.hook.log.files import read_log, trouble
-from tests.hook.log.test_line import properties
+from tests.message_log.files import read_log, trouble
+from tests.message_log.test_line import properties
 from tests.support.effort import examples
 from tests.support.peer import Peer, memory_broker, run_async
 

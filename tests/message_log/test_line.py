@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.hook.log.line import (
+from broker.message_log.line import (
     EventRecord,
     MessageRecord,
     Publisher,

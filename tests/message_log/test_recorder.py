@@ -13,12 +13,12 @@ from unittest import mock
 
 import pytest
 
-from broker.hook.log import recorder as recorders
-from broker.hook.log.line import MessageRecord, Publisher, format_message
-from broker.hook.log.names import HOUR, closed_segments, open_folder
-from broker.hook.log.recorder import Recorder, RecorderTerms
-from broker.hook.log.recover import prepare
-from tests.hook.log.files import Trouble, offsets, read_log, trouble, until
+from broker.message_log import recorder as recorders
+from broker.message_log.line import MessageRecord, Publisher, format_message
+from broker.message_log.names import HOUR, closed_segments, open_folder
+from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recover import prepare
+from tests.message_log.files import Trouble, offsets, read_log, trouble, until
 
 AT = 1_700_000_000_000_000
 WHO = Publisher("c", 1, 5)

@@ -17,12 +17,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.errors import ConfigError
-from broker.hook.log.line import MessageRecord, Publisher, format_message
-from broker.hook.log.names import OpenSegment, closed_segments, open_folder
-from broker.hook.log.recorder import Recorder, RecorderTerms
-from broker.hook.log.recover import lock, prepare, recover, take_epoch
-from broker.hook.log.segment import PART, Segment, open_lines, publish
-from tests.hook.log.files import line_of, offsets, read_log, trouble, until, write_segments
+from broker.message_log.line import MessageRecord, Publisher, format_message
+from broker.message_log.names import OpenSegment, closed_segments, open_folder
+from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recover import lock, prepare, recover, take_epoch
+from broker.message_log.segment import PART, Segment, open_lines, publish
+from tests.message_log.files import line_of, offsets, read_log, trouble, until, write_segments
 from tests.support.effort import examples
 
 AT = 1_700_000_000_000_000
@@ -127,7 +127,7 @@ def test_a_recovery_that_is_killed_is_begun_anew(tmp_path: Path, monkeypatch: py
                     die = dying(getattr(os, name), number)
                     patch.setattr(os, name, die)
                     if name == "rename":
-                        patch.setattr("broker.hook.log.recover.publish", partial(publish, rename=die))
+                        patch.setattr("broker.message_log.recover.publish", partial(publish, rename=die))
                     try:
                         recover(root, "n", gz)
                     except KeyboardInterrupt:

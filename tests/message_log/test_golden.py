@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from broker.hook.log.names import KINDS, closed_segments
-from broker.hook.log.segment import open_lines
-from tests.hook.log.golden import EVENTS, GOLDEN, MESSAGES, write
+from broker.message_log.names import KINDS, closed_segments
+from broker.message_log.segment import open_lines
+from tests.message_log.golden import EVENTS, GOLDEN, MESSAGES, write
 
 
 def content(root: Path) -> dict[str, list[bytes]]:

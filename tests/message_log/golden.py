@@ -1,4 +1,4 @@
-"""The golden log: what is in `tests/hook/golden_log`, and how it was made.
+"""The golden log: what is in `tests/message_log/golden_log`, and how it was made.
 
 Run as a program it writes that folder anew, for a new version of the layout.
 """
@@ -9,11 +9,11 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-from broker.hook.log.line import EventRecord, MessageRecord, Publisher
-from broker.hook.log.names import HOUR
-from tests.hook.log.files import Gap, write_segments
+from broker.message_log.line import EventRecord, MessageRecord, Publisher
+from broker.message_log.names import HOUR
+from tests.message_log.files import Gap, write_segments
 
-GOLDEN = Path(__file__).parents[1] / "golden_log"
+GOLDEN = Path(__file__).parent / "golden_log"
 NODE, EPOCH = "golden-1", 1_700_000_000
 AT = 1_700_000_000_000_000  # 2023-11-14 22:13:20 UTC
 

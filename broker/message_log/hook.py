@@ -20,14 +20,14 @@ from typing import Any
 from broker.config import MessageLog as Settings
 from broker.errors import ConfigError, ImplementationSpecificError, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
-from broker.hook.log.line import NOBODY, MessageRecord, Publisher, format_event, format_message
-from broker.hook.log.names import KINDS
-from broker.hook.log.recorder import Recorder, RecorderTerms
-from broker.hook.log.recover import Recovered, lock, next_epoch, prepare, record_epoch, recover
-from broker.hook.log.retention import Retention, sweep
-from broker.hook.log.room import check_room
-from broker.hook.log.runs import Runs
-from broker.hook.log.segment import Disk
+from broker.message_log.line import NOBODY, MessageRecord, Publisher, format_event, format_message
+from broker.message_log.names import KINDS
+from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recover import Recovered, lock, next_epoch, prepare, record_epoch, recover
+from broker.message_log.retention import Retention, sweep
+from broker.message_log.room import check_room
+from broker.message_log.runs import Runs
+from broker.message_log.segment import Disk
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest

@@ -13,7 +13,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from broker.hook.log.line import (
+from broker.message_log.line import (
     EventRecord,
     MessageRecord,
     format_event,
@@ -22,8 +22,8 @@ from broker.hook.log.line import (
     offset_of,
     sound,
 )
-from broker.hook.log.names import HOUR, OpenSegment, closed_segments
-from broker.hook.log.segment import Disk, Segment, open_lines
+from broker.message_log.names import HOUR, OpenSegment, closed_segments
+from broker.message_log.segment import Disk, Segment, open_lines
 
 Gap = tuple[int, None, int, int]  # when, None, how many were lost, 0
 Record = MessageRecord | EventRecord | Gap
