@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from broker.message_log.line import Publisher, format_message
 from broker.message_log.names import closed_segments
-from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import prepare
 
 AT = 1_700_000_000_000_000
@@ -95,7 +95,7 @@ def wall(work: Callable[[], object]) -> float:
 def write(folder: Path, found: list[Record], fsync: str, gz: bool) -> None:
     """The whole way of *found*, from the queue to closed segments."""
     prepare(folder, "n")
-    terms = RecorderTerms(
+    terms = RecorderOptions(
         root=folder, kind="messages", node="n", epoch=1, format=format_message, fsync=fsync, gz=gz,
         maximum_records=len(found) + 1,
     )  # fmt: skip

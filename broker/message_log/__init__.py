@@ -1,1 +1,1 @@
-"""The files of the message log: lines, names, writing, recovery, retention. Knows no event loop."""
+"""The message log: its hook, and the lines, file names, writing, recovery and retention behind it."""

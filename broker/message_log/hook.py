@@ -1,7 +1,7 @@
-"""MessageLog: every message that was accepted, and what became of it, as files that others read.
+"""The hook that logs each accepted message and each event to files. docs/message-log.md gives the format.
 
-What stands in them is in docs/message-log.md. This module hears what happens, in the event loop, and makes
-records of it: tuples, put into a queue. Two threads make lines of them (log/recorder.py).
+It runs in the event loop and only queues records, which are tuples. Two `Recorder` threads format and write
+them.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from typing import Any
 from broker.config import MessageLog as Settings
 from broker.errors import ConfigError, ImplementationSpecificError, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
-from broker.message_log.line import NOBODY, MessageRecord, Publisher, format_event, format_message
+from broker.message_log.line import NO_PUBLISHER, MessageRecord, Publisher, format_event, format_message
 from broker.message_log.names import KINDS
-from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import Recovered, lock, next_epoch, prepare, record_epoch, recover
 from broker.message_log.retention import Retention, sweep
 from broker.message_log.room import check_room
-from broker.message_log.runs import Runs
+from broker.message_log.runs import RunFormatter
 from broker.message_log.segment import Disk
 from broker.packet.enums import Version
 from broker.packet.message import Message
@@ -38,17 +38,17 @@ from broker.topic.name import check_topic_filter
 
 log = logging.getLogger("broker.log")
 
-OVERHEAD = 300  # bytes that a record takes besides topic and payload, about
-STOP = 8.0  # seconds that a stop waits for the disk
-SWEEP = 60.0  # seconds between two looks at retention
-REMEMBERED = 10_000  # topics of which it is remembered whether they are logged
-SINCE = "message_log"  # where the attributes of a client have its Connection
+RECORD_OVERHEAD_BYTES = 300  # the approximate memory of a record, without its topic and payload
+STOP_TIMEOUT_SECONDS = 8.0  # how long `stop` waits for the disk
+RETENTION_INTERVAL_SECONDS = 60.0
+MAX_CACHED_TOPICS = 10_000  # for the topic filters
+CONNECTION_ATTRIBUTE = "message_log"  # the key of the Connection in a client's attributes
 ENDED_BY = {
     ReasonCode.SESSION_TAKEN_OVER: "takeover",
     ReasonCode.KEEP_ALIVE_TIMEOUT: "keepalive",
     ReasonCode.SERVER_SHUTTING_DOWN: "shutdown",
 }
-WANTED: dict[Origin, str] = {"will": "wills", "program": "program", "sys": "sys"}
+OPTIONAL_ORIGINS: dict[Origin, str] = {"will": "wills", "program": "program", "sys": "sys"}
 
 Fields = tuple[tuple[str, "str | int | None"], ...]
 Redact = Callable[[MessageRecord], "MessageRecord | None"]
@@ -61,10 +61,10 @@ class Connection(Publisher):
 
     def __init__(self, client: ClientInfo, number: int, since: int) -> None:
         super().__init__(client.client_id, number, int(client.version), client.user_name)
-        self.since = since  # microseconds since 1970
+        self.since = since  # Unix microseconds
 
 
-class Group:
+class SyncGroup:
     """Messages whose acknowledgements wait for the same sync."""
 
     __slots__ = ("future", "hold", "last")
@@ -100,33 +100,37 @@ class MessageLog(HookBase):
                 raise TypeError(f"path must be the path of a folder, got {type(given).__name__}")
             path = Settings(path=os.fspath(path), **settings)
         self.settings = path
-        self._redact, self._wall, self._disk = redact, wall, disk
+        self._redact = redact
+        self._wall = wall
+        self._disk = disk
         self._root = Path(path.path)
-        self._everything = path.topics == ("#",) and not path.topics_out
-        self._known: dict[str, bool] = {}
+        self._logs_all_topics = path.topics == ("#",) and not path.topics_out
+        self._logged_topics: dict[str, bool] = {}
         for topic_filter in (*path.topics, *path.topics_out):
             _check_filter(topic_filter)
-        self._most = path.max_payload
+        self._max_payload_bytes = path.max_payload
         self._now: Callable[[], int] = _microseconds if wall is time.time else self._given_time
-        self._wants = {origin: word in path.also for origin, word in WANTED.items()} | {"client": True}
+        self._wants = {origin: word in path.also for origin, word in OPTIONAL_ORIGINS.items()} | {
+            "client": True
+        }
         self._ack = self.holds = path.fsync == "ack"
-        # Nothing has to be known of a message before its line is made: the fast lane may stay open.
-        plain = self._everything and redact is None and path.overflow == "drop"
-        self._runs = plain and path.deliveries in ("none", "dropped")
+        # The fast lane can pass whole runs if no message has to be examined before its line is formatted.
+        plain = self._logs_all_topics and redact is None and path.overflow == "drop"
+        self._takes_runs = plain and path.deliveries in ("none", "dropped")
         self._store_path: str | None = None
         self._opening = threading.Lock()  # both writer threads may try to open the folder
         self._begin()
 
     def _begin(self) -> None:
-        self.epoch = 0  # 0: not open yet
+        self.epoch = 0  # 0 until the log is open
         self.failure: OSError | None = None  # why messages cannot be written
         self._lock: int | None = None
         self._is_running = False
         self._is_open = False  # the folder is recovered and the epoch is recorded
-        self._connections = 0  # that there were in this epoch
+        self._connections = 0  # in this epoch
         self._live: dict[str, Connection] = {}  # by ClientID
-        self._last: tuple[ClientInfo | None, Publisher] = (None, NOBODY)  # who published last
-        self._groups: deque[Group] = deque()  # the last one may grow
+        self._last: tuple[ClientInfo | None, Publisher] = (None, NO_PUBLISHER)  # the latest publisher
+        self._groups: deque[SyncGroup] = deque()  # the last one may grow
         self._growing = False
         self._room: asyncio.Future[None] | None = None  # done when the queue has room again
         self._swept_at = 0.0
@@ -139,9 +143,9 @@ class MessageLog(HookBase):
         unwanted = {"on_delivered": ("all",), "on_acknowledged": ("acked", "all")}
         unwanted["on_dropped"] = ("dropped", "acked", "all")
         events -= {event for event, words in unwanted.items() if deliveries not in words}
-        return events if self._runs else events - {"on_taken_run"}
+        return events if self._takes_runs else events - {"on_taken_run"}
 
-    # ---- life
+    # ---- starting and stopping
 
     def give_way_to(self, store_path: str) -> None:
         """Leave room for this store if it is on the same volume. The broker calls this before `init`."""
@@ -156,18 +160,18 @@ class MessageLog(HookBase):
             where = error.filename or self._root
             raise ConfigError(f"message_log.path: {where}: {error.strerror or error}") from error
         loop = asyncio.get_running_loop()
-        self._messages = Recorder(self._terms(loop, "messages", format_message))
-        self._events = Recorder(self._terms(loop, "events", format_event))
+        self._messages = Recorder(self._recorder_options(loop, "messages", format_message))
+        self._events = Recorder(self._recorder_options(loop, "events", format_event))
         for recorder in (self._messages, self._events):
             recorder.start()
         self._is_running = True
         self._note_recovered(recovered)
-        self._note("log", NOBODY, (("st", "opened"),))
+        self._log_event("log", NO_PUBLISHER, (("st", "opened"),))
 
     def _note_recovered(self, recovered: list[Recovered]) -> None:
         for each in recovered:
             text = f"{each.kind} {each.name.name}: {each.records} records, {each.torn} bytes torn"
-            self._note("log", NOBODY, (("st", "recovered"), ("why", text)))
+            self._log_event("log", NO_PUBLISHER, (("st", "recovered"), ("why", text)))
 
     def _open_if_possible(self) -> list[Recovered]:
         """Choose the epoch and open the folder. On a full volume, leave the opening to `_prepare_write`."""
@@ -203,18 +207,18 @@ class MessageLog(HookBase):
         if self._store_path is not None:
             check_room(self._root, self._store_path, size, is_failing)
 
-    def _terms(
+    def _recorder_options(
         self, loop: asyncio.AbstractEventLoop, kind: str, form: Callable[[int, tuple[Any, ...]], bytes]
-    ) -> RecorderTerms:
+    ) -> RecorderOptions:
         settings = self.settings
         post = partial(_post, loop)
-        return RecorderTerms(
+        return RecorderOptions(
             root=self._root,
             kind=kind,
             node=settings.node,
             epoch=self.epoch,
             format=form,
-            format_run=Runs(settings.max_payload).lines if self._runs else None,
+            format_run=RunFormatter(settings.max_payload).lines if self._takes_runs else None,
             fsync=settings.fsync if kind == "messages" or not self._ack else "interval",
             fsync_interval=settings.fsync_interval,
             gz=settings.compress,
@@ -231,7 +235,7 @@ class MessageLog(HookBase):
         )
 
     async def stop(self) -> None:
-        """Write the queued records for up to STOP seconds, then unlock the folder.
+        """Write the queued records for up to STOP_TIMEOUT_SECONDS, then unlock the folder.
 
         If a writer thread is stuck and may still write, the lock is kept until the process ends.
         """
@@ -248,12 +252,12 @@ class MessageLog(HookBase):
 
     def _join_recorders(self) -> bool:
         """Wait for both writer threads. Return False if one is still blocked on the disk."""
-        ended = [recorder.join(STOP / 2) for recorder in (self._messages, self._events)]
+        ended = [recorder.join(STOP_TIMEOUT_SECONDS / 2) for recorder in (self._messages, self._events)]
         return all(ended)
 
     def _finish_stop(self, recorders_ended: bool) -> None:
         if not recorders_ended:
-            log.error("message log %s: the disk takes nothing: what waits is lost", self._root)
+            log.error("message log %s: the disk does not answer, so the queued records are lost", self._root)
             self.failure = self.failure or OSError("the disk does not answer")
         self._synced(self._messages.synced)
         self._fail_groups(ImplementationSpecificError("the message log is closed"))
@@ -270,26 +274,33 @@ class MessageLog(HookBase):
     def on_taken(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
         """Queue a record. Raise QuotaExceeded if the message must be synced and cannot be."""
         topic_name = message.topic_name
-        if not self._wants[origin] or not (self._everything or self._is_logged(topic_name)):
+        if not self._wants[origin] or not (self._logs_all_topics or self._is_logged(topic_name)):
             return None
-        at, recorder, qos = self._now(), self._messages, message.qos
-        payload, cut, properties = message.payload, None, message.properties or None
-        if self._most and len(payload) > self._most:
-            payload, cut = payload[: self._most], len(payload)
+        at = self._now()
+        recorder = self._messages
+        properties = message.properties or None
+        payload = message.payload
+        full_size = None
+        if self._max_payload_bytes and len(payload) > self._max_payload_bytes:
+            full_size = len(payload)
+            payload = payload[: self._max_payload_bytes]
         last, publisher = self._last
         if client is not last:
-            publisher = NOBODY if client is None else self._connection(client)
+            publisher = NO_PUBLISHER if client is None else self._connection(client)
             self._last = client, publisher
-        flags = qos << 2 | message.retain << 1 | dup
-        weight = OVERHEAD + (len(payload) + len(topic_name) if properties is None else message.size)
+        flags = message.qos << 2 | message.retain << 1 | dup
+        weight = RECORD_OVERHEAD_BYTES + (
+            len(payload) + len(topic_name) if properties is None else message.size
+        )
         record: tuple[Any, ...] | None
-        record = (at, topic_name, flags, publisher, payload, cut, properties, None, weight)
+        record = (at, topic_name, flags, publisher, payload, full_size, properties, None, weight)
         if self._redact is not None and (record := self._redacted(MessageRecord(*record))) is None:
             return None
-        must, reading = self._ack and qos > 0, None
-        if recorder.full or (must and self.failure is not None):
+        must_sync = self._ack and message.qos > 0
+        reading = None
+        if recorder.full or (must_sync and self.failure is not None):
             drop = self.settings.overflow == "drop"
-            if must and (drop or self.failure is not None):
+            if must_sync and (drop or self.failure is not None):
                 raise self._refusal()
             if drop:
                 recorder.drop()
@@ -297,7 +308,7 @@ class MessageLog(HookBase):
             reading = self._wait_for_room()
         offset = recorder.put(record)
         message.mark = (offset, at)
-        if must:
+        if must_sync:
             recorder.promised = offset + 1
             hold = self._hold(offset + 1)
             return hold if reading is None else Hold(hold.acknowledgement, reading)
@@ -310,44 +321,44 @@ class MessageLog(HookBase):
             recorder.drop(count)
             return
         connection = self._connection(client)
-        weight = OVERHEAD + len(packets)
-        five = connection.version == Version.MQTT_5
-        recorder.put((self._now(), count, five, connection, packets, None, None, None, weight), count)
+        weight = RECORD_OVERHEAD_BYTES + len(packets)
+        is_v5 = connection.version == Version.MQTT_5
+        recorder.put((self._now(), count, is_v5, connection, packets, None, None, None, weight), count)
 
     def _redacted(self, record: MessageRecord) -> tuple[Any, ...] | None:
-        """What is to be written in its place. If no line can be made of that, the message is refused."""
+        """Return the record to write instead. If it cannot be formatted, raise to refuse the message."""
         assert self._redact is not None
         found = self._redact(record)
         if found is not None:
-            format_message(0, found)  # here, where it ends one message, and not in the thread
+            format_message(0, found)  # an error in the thread would stop the whole log
         return found
 
     def _is_logged(self, topic_name: str) -> bool:
-        known = self._known.get(topic_name)
+        known = self._logged_topics.get(topic_name)
         if known is None:
             settings = self.settings
             wanted = settings.topics == ("#",) or any(match(each, topic_name) for each in settings.topics)
             known = wanted and not any(match(each, topic_name) for each in settings.topics_out)
-            if len(self._known) >= REMEMBERED:
-                self._known.clear()
-            self._known[topic_name] = known
+            if len(self._logged_topics) >= MAX_CACHED_TOPICS:
+                self._logged_topics.clear()
+            self._logged_topics[topic_name] = known
         return known
 
     def _connection(self, client: ClientInfo) -> Connection:
-        found = client.attributes.get(SINCE)
+        found = client.attributes.get(CONNECTION_ATTRIBUTE)
         return found if isinstance(found, Connection) else self._new_connection(client)
 
     def _new_connection(self, client: ClientInfo) -> Connection:
         self._connections += 1
-        self._last = None, NOBODY
-        made = client.attributes[SINCE] = Connection(client, self._connections, self._now())
+        self._last = None, NO_PUBLISHER
+        made = client.attributes[CONNECTION_ATTRIBUTE] = Connection(client, self._connections, self._now())
         return made
 
     # ---- acknowledgements that wait for the disk
 
     def _hold(self, offset: int) -> Hold:
         if not self._growing:
-            self._groups.append(Group())
+            self._groups.append(SyncGroup())
             self._growing = True
         group = self._groups[-1]
         group.last = offset
@@ -366,7 +377,7 @@ class MessageLog(HookBase):
         return hold.acknowledgement
 
     def _synced(self, offset: int) -> None:
-        """Every record before *offset* is on the disk. Who comes now waits for the next sync."""
+        """Release the acknowledgements before *offset*. Later messages wait for the next sync."""
         self._growing = False
         while self._groups and self._groups[0].last <= offset:
             self._groups.popleft().future.set_result(None)
@@ -376,17 +387,17 @@ class MessageLog(HookBase):
         while self._groups:
             future = self._groups.popleft().future
             future.set_exception(error)
-            future.exception()  # else it is complained of where nobody waits
+            future.exception()  # marks it as retrieved, in case the publisher has left
 
     def _refusal(self) -> MqttError:
-        """What a message is refused with that must be on the disk before it is acknowledged."""
+        """Return the error for a message that must be synced before its acknowledgement and cannot be."""
         failure = self.failure
         if failure is None or is_out_of_space(failure):
-            return QuotaExceeded("the message log takes no more", reason_string="the message log is full")
+            return QuotaExceeded("the message log is full", reason_string="the message log is full")
         text = "the message log cannot be written"
         return ImplementationSpecificError(f"{text}: {failure}", reason_string=text)
 
-    # ---- a queue that is full, a disk that takes nothing
+    # ---- a full queue and write failures
 
     def _wait_for_room(self) -> asyncio.Future[None]:
         if self._room is None or self._room.done():
@@ -405,12 +416,12 @@ class MessageLog(HookBase):
                 self._fail_groups(self._refusal())
         state = "resumed" if failure is None else "degraded"
         why = f"{kind}: {failure}" if failure else kind
-        self._note("log", NOBODY, (("st", state), ("why", why)))
+        self._log_event("log", NO_PUBLISHER, (("st", state), ("why", why)))
 
     # ---- retention
 
     def _sweep_sometimes(self) -> None:
-        if abs(self._wall() - self._swept_at) >= SWEEP:
+        if abs(self._wall() - self._swept_at) >= RETENTION_INTERVAL_SECONDS:
             self._sweep()
 
     def _sweep(self) -> None:
@@ -430,13 +441,13 @@ class MessageLog(HookBase):
     def _given_time(self) -> int:
         return int(self._wall() * 1_000_000)
 
-    def _note(self, event: str, publisher: Publisher, fields: Fields) -> None:
+    def _log_event(self, event: str, publisher: Publisher, fields: Fields) -> None:
         if self._events.full:
             self._events.drop()
         else:
-            self._events.put((self._now(), event, publisher, fields, OVERHEAD))
+            self._events.put((self._now(), event, publisher, fields, RECORD_OVERHEAD_BYTES))
 
-    def _of(self, client_id: str) -> Publisher:
+    def _publisher_of(self, client_id: str) -> Publisher:
         return self._live.get(client_id) or Publisher(client_id)
 
     def on_connack(self, client: ClientInfo, reason: int, session_present: bool) -> None:
@@ -452,11 +463,11 @@ class MessageLog(HookBase):
             ("sp", session_present),
             ("rc", int(reason)),
         )
-        self._note("connect", connection, fields)
+        self._log_event("connect", connection, fields)
 
     def on_disconnect(self, client: ClientInfo, reason: int, text: str) -> None:  # type: ignore[override]
         connection = self._connection(client)
-        self._last = None, NOBODY
+        self._last = None, NO_PUBLISHER
         if self._live.get(client.client_id) is connection:
             del self._live[client.client_id]
         by = client.ended_by
@@ -467,14 +478,14 @@ class MessageLog(HookBase):
             ("by", by),
             ("dur", max(0, self._now() - connection.since) // 1000),
             ("in", client.publish_received),
-            ("out", None if self._runs else client.publish_sent),  # the fast lane does not count them
+            ("out", None if self._takes_runs else client.publish_sent),  # the fast lane does not count them
             ("bin", client.bytes_received),
             ("bout", client.bytes_sent),
         )
-        self._note("disconnect", connection, fields)
+        self._log_event("disconnect", connection, fields)
 
     def on_session(self, client_id: str, state: SessionState, waiting: int) -> None:
-        self._note("session", self._of(client_id), (("st", state), ("pend", waiting)))
+        self._log_event("session", self._publisher_of(client_id), (("st", state), ("pend", waiting)))
 
     def on_subscribed(
         self, client: ClientInfo, request: SubscribeRequest, reason: int, identifier: int
@@ -488,34 +499,34 @@ class MessageLog(HookBase):
             ("rh", int(request.retain_handling)),
             ("sid", identifier or None),
         )
-        self._note("subscribe", self._connection(client), fields)
+        self._log_event("subscribe", self._connection(client), fields)
 
     def on_unsubscribed(self, client: ClientInfo, topic_filter: str, reason: int) -> None:
-        self._note("unsubscribe", self._connection(client), (("f", topic_filter), ("rc", int(reason))))
+        self._log_event("unsubscribe", self._connection(client), (("f", topic_filter), ("rc", int(reason))))
 
     def on_delivered(self, client_id: str, message: Message, qos: int) -> None:
-        self._follow("delivered", client_id, message, qos)
+        self._log_delivery("delivered", client_id, message, qos)
 
     def on_acknowledged(self, client_id: str, message: Message, qos: int, reason: int) -> None:
-        self._follow("acked", client_id, message, qos)
+        self._log_delivery("acked", client_id, message, qos)
 
-    def _follow(self, event: str, client_id: str, message: Message, qos: int) -> None:
+    def _log_delivery(self, event: str, client_id: str, message: Message, qos: int) -> None:
         mark = message.mark
         if mark is not None and mark[0] % self.settings.sample == 0:
             latency = max(0, self._now() - mark[1])
             fields: Fields = (("mo", mark[0]), ("q", int(qos)), ("lat", latency))
-            self._note(event, self._of(client_id), fields)
+            self._log_event(event, self._publisher_of(client_id), fields)
 
     def on_dropped(self, client_id: str, message: Message | None, reason: str) -> None:
         mark = None if message is None else message.mark
         qos = None if message is None else int(message.qos)
         sampled = self.settings.deliveries != "dropped"
         if mark is None:
-            self._note("dropped", self._of(client_id), (("q", qos), ("why", reason)))
+            self._log_event("dropped", self._publisher_of(client_id), (("q", qos), ("why", reason)))
         elif not sampled or mark[0] % self.settings.sample == 0:
             late = max(0, self._now() - mark[1])
             fields: Fields = (("mo", mark[0]), ("q", qos), ("lat", late), ("why", reason))
-            self._note("dropped", self._of(client_id), fields)
+            self._log_event("dropped", self._publisher_of(client_id), fields)
 
     # ---- metrics
 
@@ -545,7 +556,7 @@ def _check_filter(topic_filter: str) -> None:
 
 
 def _post(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *args: Any) -> None:
-    """Have the event loop make a call; one that is closed needs to know nothing any more."""
+    """Schedule a call in the event loop, unless that is closed."""
     try:
         loop.call_soon_threadsafe(call, *args)
     except RuntimeError:

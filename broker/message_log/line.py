@@ -1,8 +1,8 @@
-"""One line of the message log: composed by hand, closed by its own checksum.
+"""Formats and verifies the lines of the message log. Each ends with its own checksum.
 
 A line is ASCII, has no spaces, a fixed order of keys and a newline at its end. Absent fields are left out.
-`"o"` comes first, so that a scan from the end finds it by its place, and `"k"` last: CRC-32 of every byte
-before `,"k"`. Any JSON reader can read it; `sound` tells a torn or rotten one without parsing.
+The offset `"o"` comes first, and `"k"` last, which is the CRC-32 of every byte before `,"k"`. A line is valid
+JSON, but `is_intact` detects a torn or damaged one without parsing it.
 """
 
 from __future__ import annotations
@@ -13,13 +13,12 @@ from collections.abc import Iterable, Mapping
 from json.encoder import encode_basestring_ascii as quoted
 from typing import Any, NamedTuple
 
-SEAL = len(',"k":"00000000"}\n')  # bytes that close a line
+CHECKSUM_FIELD_BYTES = len(',"k":"00000000"}\n')
 OPENING = re.compile(rb'\{"o":(0|[1-9]\d{0,19}),')
 CLOSING = re.compile(rb',"k":"([0-9a-f]{8})"\}\n')
 
-# What the bytes of a PUBLISH say besides its topic, by qos << 2 | retain << 1 | dup.
+# The fields for the flags of a PUBLISH, indexed by qos << 2 | retain << 1 | dup.
 FLAGS = tuple(f',"q":{qos},"r":{retain},"d":{dup}' for qos in range(4) for retain in (0, 1) for dup in (0, 1))
-BYTES = frozenset({"cd", "p"})  # keys whose values are bytes, in base64
 
 
 def _optional(key: str, value: str | int | None) -> str:
@@ -29,7 +28,7 @@ def _optional(key: str, value: str | int | None) -> str:
 
 
 class Publisher:
-    """Who published, as a line says it; made once for each connection. None: not known, left out."""
+    """A publisher's fields, formatted once for each connection. Fields that are None are left out."""
 
     __slots__ = ("after", "before", "client_id", "connection", "user_name", "version")
 
@@ -40,13 +39,15 @@ class Publisher:
         version: int | None = None,
         user_name: str | None = None,
     ) -> None:
-        self.client_id, self.connection, self.version = client_id, connection, version
+        self.client_id = client_id
+        self.connection = connection
+        self.version = version
         self.user_name = user_name
         self.before = _optional("c", client_id) + _optional("cn", connection) + _optional("v", version)
         self.after = _optional("u", user_name)
 
 
-NOBODY = Publisher()
+NO_PUBLISHER = Publisher()
 
 
 class MessageRecord(NamedTuple):
@@ -76,10 +77,7 @@ class MessageRecord(NamedTuple):
 
 
 def format_message(offset: int, record: tuple[Any, ...]) -> bytes:
-    """The line of *record*, a MessageRecord.
-
-    benchmarks/message_log.py: 2.5 to 3 times as fast as `json.dumps` of a dictionary (CPython 3.11, 2 cores).
-    """
+    """Return the line of a MessageRecord. Formatting it here is faster than `json.dumps`."""
     at, topic_name, flags, publisher, payload, size, properties, mountpoint, _ = record
     rest = publisher.after
     if size is not None:
@@ -96,35 +94,35 @@ def format_message(offset: int, record: tuple[Any, ...]) -> bytes:
 
 
 def format_gap(offset: int, at: int, lost: int) -> bytes:
-    """The marker that says that *lost* records were dropped before this one, in either kind."""
-    return sealed(f'{{"o":{offset},"ts":{at},"gap":{lost}')
+    """Return the line that marks a gap of *lost* dropped messages or events."""
+    return add_checksum(f'{{"o":{offset},"ts":{at},"gap":{lost}')
 
 
 class EventRecord(NamedTuple):
-    """What is logged of one event; *fields* in the order in which the line has them, None left out."""
+    """One event for the log. Its *fields* are written in order, except those that are None."""
 
-    at: int  # microseconds since 1970, UTC
+    at: int  # Unix microseconds
     event: str
-    publisher: Publisher = NOBODY
+    publisher: Publisher = NO_PUBLISHER
     fields: tuple[tuple[str, str | int | None], ...] = ()
-    weight: int = 0  # bytes that it takes while it waits, about
+    weight: int = 0  # the approximate memory of the queued record, in bytes
 
 
 def format_event(offset: int, record: tuple[Any, ...]) -> bytes:
-    """The line of *record*, an EventRecord."""
+    """Return the line of an EventRecord."""
     at, event, publisher, fields, _ = record
     rest = "".join([_optional(key, value) for key, value in fields])
-    return sealed(f'{{"o":{offset},"ts":{at},"ev":"{event}"{publisher.before}{publisher.after}{rest}')
+    return add_checksum(f'{{"o":{offset},"ts":{at},"ev":"{event}"{publisher.before}{publisher.after}{rest}')
 
 
-def sealed(text: str) -> bytes:
-    """*text*, all of a line but its end, with the checksum that closes it."""
+def add_checksum(text: str) -> bytes:
+    """Complete the line that begins with *text* by appending its checksum."""
     body = text.encode("ascii")
     return b'%b,"k":"%08x"}\n' % (body, crc32(body))
 
 
 def properties_text(properties: Mapping[str, Any]) -> str:
-    """`pf`, `ct`, `rt`, `cd`, `up` and `mei`; User Properties as a list: a name may come twice."""
+    """Return the fields for the properties. User Properties are a list, because a name may repeat."""
     get = properties.get
     text = _optional("pf", get("payload_format_indicator"))
     text += _optional("ct", get("content_type")) + _optional("rt", get("response_topic"))
@@ -141,24 +139,28 @@ def _pairs(pairs: Iterable[tuple[str, str]]) -> str:
     return ",".join([f'{{"key":{quoted(key)},"value":{quoted(value)}}}' for key, value in pairs])
 
 
-def sound(line: bytes) -> bool:
-    """Whether *line*, newline included, is whole and as it was written."""
-    end = CLOSING.fullmatch(line, len(line) - SEAL) if len(line) > SEAL else None
-    return end is not None and crc32(line[:-SEAL]) == int(end[1], 16)
+def is_intact(line: bytes) -> bool:
+    """Return True if *line*, including its newline, is complete and matches its checksum."""
+    end = (
+        CLOSING.fullmatch(line, len(line) - CHECKSUM_FIELD_BYTES)
+        if len(line) > CHECKSUM_FIELD_BYTES
+        else None
+    )
+    return end is not None and crc32(line[:-CHECKSUM_FIELD_BYTES]) == int(end[1], 16)
 
 
 def offset_of(line: bytes) -> int | None:
-    """The offset of a sound *line*; None: it begins otherwise."""
+    """Return the offset of an intact *line*, or None if it does not begin with one."""
     found = OPENING.match(line)
     return int(found[1]) if found else None
 
 
 def sound_prefix(data: bytes, offset: int) -> tuple[int, int]:
-    """(bytes, records) of the longest prefix of *data* that is sound lines, from *offset* on and no hole."""
+    """Return the size and the number of the leading intact lines that are numbered from *offset*."""
     at, count = 0, 0
     while (end := data.find(b"\n", at) + 1) > 0:
         line = data[at:end]
-        if not sound(line) or offset_of(line) != offset + count:
+        if not is_intact(line) or offset_of(line) != offset + count:
             break
         at, count = end, count + 1
     return at, count

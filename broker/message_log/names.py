@@ -1,6 +1,6 @@
-"""Names of the message log: all that is known of a segment stands in its name.
+"""The file names of the message log. A segment's name holds all of its metadata.
 
-LOG/v1/lock.<node>                             one writer of a node at a time
+LOG/v1/lock.<node>                             held by the writer of a node
 LOG/v1/epoch.<node>                            the last epoch used
 LOG/v1/open/kind=messages/<node>.<epoch>.<first>
 LOG/v1/closed/kind=messages/date=2026-11-27/hour=21/<node>.<epoch>.<first>-<last>.<crc>.jsonl[.gz]
@@ -21,11 +21,12 @@ NODE = r"[A-Za-z0-9_-]{1,64}"
 OPEN_NAME = re.compile(rf"({NODE})\.(\d{{10}})\.(\d{{20}})")
 CLOSED_NAME = re.compile(rf"({NODE})\.(\d{{10}})\.(\d{{20}})-(\d{{20}})\.([0-9a-f]{{8}})\.jsonl(\.gz)?")
 HOUR = 3_600_000_000  # microseconds
-FOLDER_MODE, FILE_MODE = 0o750, 0o640
+FOLDER_MODE = 0o750
+FILE_MODE = 0o640
 
 
 class OpenSegment(NamedTuple):
-    """A file that is being written, or was when its writer ended."""
+    """A file that is being written, or that a crashed writer has left."""
 
     node: str
     epoch: int
@@ -37,7 +38,7 @@ class OpenSegment(NamedTuple):
 
 
 class ClosedSegment(NamedTuple):
-    """A file that nobody writes any more."""
+    """A finished file, which never changes again."""
 
     node: str
     epoch: int
@@ -53,13 +54,13 @@ class ClosedSegment(NamedTuple):
 
 
 def open_segment(name: str) -> OpenSegment | None:
-    """What *name* says; None: it is no name of an open segment."""
+    """Parse the name of an open segment. Return None for any other name."""
     found = OPEN_NAME.fullmatch(name)
     return OpenSegment(found[1], int(found[2]), int(found[3])) if found else None
 
 
 def closed_segment(name: str) -> ClosedSegment | None:
-    """What *name* says; None: it is no name of a closed segment."""
+    """Parse the name of a closed segment. Return None for any other name."""
     found = CLOSED_NAME.fullmatch(name)
     if found is None:
         return None
@@ -76,13 +77,13 @@ def closed_folder(root: Path, kind: str) -> Path:
 
 
 def hour_folder(root: Path, kind: str, at: int) -> Path:
-    """Where a segment goes whose records are of the hour of *at*, in microseconds since 1970."""
+    """Return the folder for the hour that contains *at*, in Unix microseconds."""
     moment = time.gmtime(at // 1_000_000)
     return closed_folder(root, kind) / time.strftime("date=%Y-%m-%d/hour=%H", moment)
 
 
 def closed_segments(root: Path, kind: str) -> Iterator[tuple[Path, ClosedSegment]]:
-    """All of one kind, in the order of their hours; foreign files are left out."""
+    """Yield the closed segments of one kind, ordered by hour. Skip other files."""
     for path in sorted(closed_folder(root, kind).glob("date=*/hour=*/*.jsonl*")):
         found = closed_segment(path.name)
         if found is not None:

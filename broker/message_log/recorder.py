@@ -1,4 +1,4 @@
-"""Recorder: records of one kind on their way to the disk, and the thread that takes them there."""
+"""Queues the records of one kind, and writes them to segments in a thread."""
 
 from __future__ import annotations
 
@@ -18,36 +18,36 @@ from broker.message_log.segment import Disk, Segment
 
 log = logging.getLogger("broker.log")
 
-BATCH = 2000  # records that are written at once, at most
-BATCH_BYTES = 1 << 20  # and about so many bytes of them
-TURN = 256  # records that are formatted before the event loop may have the interpreter
-LINGER = 0.02  # seconds that records collect, unless an acknowledgement waits
-RETRY = 1.0  # seconds between two tries while the disk takes nothing
+MAX_BATCH_RECORDS = 2000
+MAX_BATCH_BYTES = 1 << 20  # may be exceeded by one record
+RECORDS_PER_GIL_YIELD = 256
+LINGER_SECONDS = 0.02  # how long records collect, unless an acknowledgement waits
+RETRY_SECONDS = 1.0  # between attempts while writing fails
 DROP_WARNING_SECONDS = 60.0  # between two warnings
 UNCHECKED_BYTES = 64 << 10  # may be written between two checks of the free space
-UNSYNCED = 16 << 20  # bytes kept until they are synced; then it is time
+MAX_UNSYNCED_BYTES = 16 << 20  # these stay in memory until they are synced
 
 Record = tuple[Any, ...]
 
 
-class Group(NamedTuple):
-    """Lines of one hour, as they are written."""
+class LineGroup(NamedTuple):
+    """Lines of one hour that are written together."""
 
     data: bytes
     records: int
-    at: int  # microseconds since 1970, of the first
+    at: int  # the time of the first record, in Unix microseconds
 
 
 @dataclass(slots=True, kw_only=True)
-class RecorderTerms:
-    """What a Recorder needs of the world. The last six are called in its thread."""
+class RecorderOptions:
+    """The settings and callbacks of a Recorder. The callbacks run in the recorder's thread."""
 
     root: Path
     kind: str
     node: str
     epoch: int
     format: Callable[[int, Record], bytes]
-    format_run: Callable[[int, Record], list[bytes]] | None = None  # of a record that stands for many
+    format_run: Callable[[int, Record], list[bytes]] | None = None  # for a record of several messages
     fsync: str = "interval"  # none, interval or ack
     fsync_interval: float = 0.2  # seconds
     gz: bool = False
@@ -59,38 +59,37 @@ class RecorderTerms:
     clock: Callable[[], float] = time.monotonic
     # Raises OSError unless so many bytes may be written. The flag says that writing has been failing.
     prepare: Callable[[int, bool], None] = lambda size, is_failing: None
-    synced: Callable[[int], None] = lambda offset: None  # every record before this one is on the disk
-    room: Callable[[], None] = lambda: None  # the queue was `crowded`, and is half empty
-    state: Callable[[OSError | None], None] = lambda error: None  # nothing can be written; None: it can
+    synced: Callable[[int], None] = lambda offset: None  # the records before this offset are durable
+    room: Callable[[], None] = lambda: None  # the queue was `crowded`, and is now half empty
+    state: Callable[[OSError | None], None] = lambda error: None  # writing fails, or works again
     closed: Callable[[Path], None] = lambda path: None  # a segment was published
 
 
 class Recorder:
     """A bounded queue into which the event loop puts records, and a thread that writes them.
 
-    `put`, `drop` and what they change belong to the event loop; all else to the thread. They share a deque
-    and counters that only one of them writes: no lock. Records get their offsets in the order of `put`, so
-    `next` is the offset of the next one. What was taken is never dropped: while the disk takes nothing it
-    waits, and `full` says when too much does.
+    No lock is needed, because the two share only a deque and counters that have a single writer. Records get
+    their offsets in the order of `put`. A queued record is never dropped: it waits while writing fails, and
+    the caller checks `full` before adding more.
     """
 
-    def __init__(self, terms: RecorderTerms) -> None:
+    def __init__(self, terms: RecorderOptions) -> None:
         self.terms = terms
-        # the event loop's
+        # Written by the event loop.
         self.next = 0  # offset of the next record
-        self.lost = 0  # records dropped since the last one that got in
-        self.dropped = 0  # records dropped, ever
-        self.wanted = 0  # somebody waits until every record before this offset is on the disk
+        self.lost = 0  # records dropped since the last queued one
+        self.dropped = 0  # since the start
+        self.wanted = 0  # an acknowledgement waits for the records before this offset
         self.promised = 0  # stored state may depend on the records before this offset
-        self.crowded = False  # somebody waits for room; the thread takes it back
+        self.crowded = False  # a publisher waits for room; the thread resets this
         self._next_drop_warning_at = float("-inf")
         self._put_bytes = 0
-        self._records_left = self._bytes_left = 0  # at least so much room is there
-        # the thread's
+        self._records_left = self._bytes_left = 0  # lower bounds of the free room
+        # Written by the thread.
         self.taken = 0
         self.written = 0  # records in a file
         self.synced = 0  # records on the disk
-        self.bytes = 0  # written, ever
+        self.bytes = 0  # written since the start
         self.segments = 0  # published
         self.sync_seconds = 0.0  # of the last sync
         self.sync_failures = 0
@@ -99,10 +98,10 @@ class Recorder:
         self._taken_bytes = 0
         self._segment: Segment | None = None
         self._opened_at = self._synced_at = terms.clock()
-        self._groups: deque[Group] = deque()  # formatted, not written
-        self._kept: list[Group] = []  # written, not synced
-        self._kept_bytes = 0
-        # between them
+        self._groups: deque[LineGroup] = deque()  # formatted, not written
+        self._unsynced: list[LineGroup] = []  # written, not synced
+        self._unsynced_bytes = 0
+        # Written by both.
         self._queue: deque[Record] = deque()
         self._sleeping = False
         self._lingering = False
@@ -110,14 +109,14 @@ class Recorder:
         self._woken = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"log-{terms.kind}", daemon=True)
 
-    # ---- the event loop's
+    # ---- called in the event loop
 
     def start(self) -> None:
         self._thread.start()
 
     @property
     def waiting(self) -> int:
-        """Records that are in memory alone."""
+        """The number of records that have not been written."""
         return self.next - self.written
 
     @property
@@ -126,7 +125,7 @@ class Recorder:
 
     @property
     def full(self) -> bool:
-        """Whether there is no room for one more."""
+        """True if there is no room for another record."""
         if self._records_left > 0 and self._bytes_left > 0:
             return False
         terms = self.terms
@@ -135,14 +134,14 @@ class Recorder:
         return self._records_left <= 0 or self._bytes_left <= 0
 
     def put(self, record: Record, count: int = 1) -> int:
-        """Take *record*, whose last field is its weight, whether there is room or not; gives its offset.
+        """Queue *record* even if the queue is full, and return its offset.
 
-        It stands for *count* records. After some were dropped a gap marker goes before it.
+        It stands for *count* lines, and its last field is its weight. After drops, a gap marker precedes it.
         """
         if self.lost:
-            lost, self.lost = self.lost, 0
-            self.put((record[0], None, lost, 0))
-        offset, weight = self.next, record[-1]
+            self._put_gap(record[0])
+        offset = self.next
+        weight = record[-1]
         self._put_bytes += weight
         self._bytes_left -= weight
         self._records_left -= count
@@ -152,8 +151,12 @@ class Recorder:
             self._wake()
         return offset
 
+    def _put_gap(self, at: int) -> None:
+        lost, self.lost = self.lost, 0
+        self.put((at, None, lost, 0))
+
     def drop(self, count: int = 1) -> None:
-        """*count* records were not taken: the next one that is will be preceded by a gap marker."""
+        """Count *count* dropped records, which the next gap marker reports."""
         if not self.lost and (now := self.terms.clock()) >= self._next_drop_warning_at:
             self._next_drop_warning_at = now + DROP_WARNING_SECONDS
             log.warning("%s: records are dropped, because its queue is full", self._name)
@@ -161,7 +164,7 @@ class Recorder:
         self.dropped += count
 
     def want(self, offset: int) -> None:
-        """Sync every record before *offset* as soon as can be: somebody waits for it."""
+        """Have the records before *offset* synced as soon as possible."""
         self.wanted = offset
         if self._sleeping or self._lingering:
             self._wake()
@@ -171,20 +174,19 @@ class Recorder:
         self._woken.set()
 
     def stop(self, at: int) -> None:
-        """Write what is left, and end; *at* is the time of a last gap marker. See `join`."""
+        """Have the thread write the queue and end. *at* is the time for a last gap marker."""
         if self.lost:
-            lost, self.lost = self.lost, 0
-            self.put((at, None, lost, 0))
+            self._put_gap(at)
         self._stopping = True
         self._woken.set()
 
     def join(self, seconds: float) -> bool:
-        """Wait in another thread until all is written; False: the disk takes nothing."""
+        """Block until the thread has ended. Return False if it is still waiting for the disk."""
         self._thread.join(seconds)
         return not self._thread.is_alive()
 
     def figures(self) -> dict[str, int]:
-        """What `$SYS` says of it."""
+        """Return the counters for `$SYS`."""
         return {
             "appended": self.next,
             "written": self.written,
@@ -198,16 +200,15 @@ class Recorder:
             "sync failures": self.sync_failures,
         }
 
-    # ---- the thread's
+    # ---- in the thread
 
     def _run(self) -> None:
         try:
             while self._queue or not self._stopping:
-                self._turn()
-            self._end()
+                self._step()
+            self._close()
         except _Stopped:
-            waiting = self.waiting
-            log.error("%s: %d records are lost: %s", self._name, waiting, self.failure)
+            log.error("%s: %d records are lost: %s", self._name, self.waiting, self.failure)
         except Exception:
             log.exception("%s: the thread that writes it has failed", self._name)
             self.failure = OSError("the thread that writes the log has failed")
@@ -217,18 +218,18 @@ class Recorder:
     def _name(self) -> str:
         return f"message log {self.terms.root}, {self.terms.kind}"
 
-    def _turn(self) -> None:
+    def _step(self) -> None:
         if self._queue:
             self._take()
             self._write()
         else:
-            self._rest()
+            self._wait_for_work()
             if isinstance(self.failure, NoRoom):
-                self._works()
-        self._keep_deadlines()
+                self._end_failure()
+        self._run_due_work()
 
-    def _rest(self) -> None:
-        """Until there is something to do; then a little longer, so that one wake-up serves many records."""
+    def _wait_for_work(self) -> None:
+        """Wait for work, and then a little longer, so that one wake-up serves many records."""
         timeout = self._until_deadline()
         self._woken.clear()
         self._sleeping = True
@@ -240,32 +241,39 @@ class Recorder:
         self._woken.clear()
         self._lingering = True
         if self.wanted <= self.synced and not self._stopping:
-            self._woken.wait(LINGER)
+            self._woken.wait(LINGER_SECONDS)
         self._lingering = False
 
     def _take(self) -> None:
-        """Format up to a batch: groups of one hour each."""
-        terms, queue, offset = self.terms, self._queue, self.taken
+        """Format up to one batch of records, in a group for each hour."""
+        terms = self.terms
+        queue = self._queue
+        offset = self.taken
         lines: list[bytes] = []
-        most, turn, size, low, first_at = offset + BATCH, offset + TURN, 0, 0, 0
-        while offset < most and queue and size < BATCH_BYTES:
+        end_offset = offset + MAX_BATCH_RECORDS
+        yield_offset = offset + RECORDS_PER_GIL_YIELD
+        size = hour_start = first_at = 0
+        while offset < end_offset and queue and size < MAX_BATCH_BYTES:
             record = queue.popleft()
             size += record[-1]
-            at, what = record[0], record[1]
-            if not low <= at < low + HOUR or not lines:
+            at = record[0]
+            subject = record[1]  # the length of a run, None for a gap, or else a topic or an event
+            if not hour_start <= at < hour_start + HOUR or not lines:
                 self._group(lines, first_at)
-                lines, low, first_at = [], at - at % HOUR, at
-            if what.__class__ is int and terms.format_run is not None:
+                lines = []
+                hour_start = at - at % HOUR
+                first_at = at
+            if subject.__class__ is int and terms.format_run is not None:
                 lines += terms.format_run(offset, record)
-                offset += what
-            elif what is None:
+                offset += subject
+            elif subject is None:
                 lines.append(format_gap(offset, at, record[2]))
                 offset += 1
             else:
                 lines.append(terms.format(offset, record))
                 offset += 1
-            if offset >= turn:
-                turn = offset + TURN
+            if offset >= yield_offset:
+                yield_offset = offset + RECORDS_PER_GIL_YIELD
                 time.sleep(0)
         self._group(lines, first_at)
         self.taken = offset
@@ -287,10 +295,10 @@ class Recorder:
 
     def _group(self, lines: list[bytes], at: int) -> None:
         if lines:
-            self._groups.append(Group(b"".join(lines), len(lines), at))
+            self._groups.append(LineGroup(b"".join(lines), len(lines), at))
 
     def _write(self) -> None:
-        """All groups into files, however long the disk takes nothing. Raises _Stopped."""
+        """Write all groups, retrying for as long as writing fails. Raise _Stopped."""
         while self._groups:
             group = self._groups[0]
             segment = self._segment
@@ -304,19 +312,19 @@ class Recorder:
                 segment.append(group.data, group.records)
             except NoRoom as error:
                 self._close()  # so that consumers can read it and retention can delete it
-                self._failed(error)
+                self._wait_after_failure(error)
                 continue
             except OSError as error:
-                self._failed(error)
+                self._wait_after_failure(error)
                 continue
             self._groups.popleft()
             self.written += group.records
             self.bytes += len(group.data)
             if self.terms.fsync != "none":
-                self._kept.append(group)
-                self._kept_bytes += len(group.data)
+                self._unsynced.append(group)
+                self._unsynced_bytes += len(group.data)
             else:
-                self._works()
+                self._end_failure()
 
     def _prepare(self, size: int) -> None:
         """Raise OSError unless *size* bytes may be written.
@@ -343,24 +351,24 @@ class Recorder:
         return self._segment
 
     def _until_deadline(self) -> float | None:
-        """Seconds until something is due; None: nothing will be."""
+        """Return the seconds until a sync, a close or a retry is due, or None if none will be."""
         segment, now = self._segment, self.terms.clock()
         if segment is None:
-            return None if self.failure is None else RETRY
+            return None if self.failure is None else RETRY_SECONDS
         due = self._opened_at + self.terms.segment_seconds
         if self.failure is not None:
-            due = min(due, now + RETRY)
+            due = min(due, now + RETRY_SECONDS)
         if self.terms.fsync != "none" and segment.synced < segment.size:
             due = min(due, self._synced_at + self.terms.fsync_interval)
         return max(0.0, due - now)
 
-    def _keep_deadlines(self) -> None:
+    def _run_due_work(self) -> None:
         segment, now = self._segment, self.terms.clock()
         if segment is None:
             return
         terms = self.terms
         unsynced = terms.fsync != "none" and segment.synced < segment.size
-        overdue = now - self._synced_at >= terms.fsync_interval or self._kept_bytes >= UNSYNCED
+        overdue = now - self._synced_at >= terms.fsync_interval or self._unsynced_bytes >= MAX_UNSYNCED_BYTES
         if unsynced and (overdue or self.wanted > self.synced):
             self._sync()
         if self._segment is segment:
@@ -371,7 +379,7 @@ class Recorder:
                 self._close()
 
     def _sync(self) -> None:
-        """What is written is on the disk. If that fails it is written anew, into another file."""
+        """Sync the segment. If that fails, write its unsynced lines again to a new one."""
         failures = 0
         while self._segment is not None:
             before = self.terms.clock()
@@ -381,41 +389,44 @@ class Recorder:
                 self._abandon(error)
                 failures += 1
                 if failures > 1:
-                    self._failed(error)
+                    self._wait_after_failure(error)
                 self._write()
                 continue
             now = self.terms.clock()
-            self.sync_seconds, self._synced_at = now - before, now
+            self.sync_seconds = now - before
+            self._synced_at = now
             self._note_synced()
             return
 
     def _note_synced(self) -> None:
-        self._kept, self._kept_bytes = [], 0
+        self._unsynced = []
+        self._unsynced_bytes = 0
         self.synced = self.written
-        self._works()
+        self._end_failure()
         self.terms.synced(self.synced)
 
     def _abandon(self, error: OSError) -> None:
-        """The segment could not be synced: its unsynced groups are to be written again."""
+        """Give up a segment whose sync has failed, and queue its unsynced groups again."""
         segment, self._segment = self._segment, None
         assert segment is not None
         self.sync_failures += 1
-        log.error("%s: %s cannot be synced: %s; a new one is begun", self._name, segment.path, error)
-        again = self.terms.fsync != "none" and not self._stopping  # else it is better than nothing
+        log.error("%s: %s cannot be synced: %s; starting a new segment", self._name, segment.path, error)
+        again = self.terms.fsync != "none" and not self._stopping  # otherwise keep what may be there
         try:
             place = segment.abandon(cut=again)
         except OSError as second:
-            log.error("%s: %s is left where it is: %s", self._name, segment.path, second)
+            log.error("%s: %s cannot be published: %s", self._name, segment.path, second)
         else:
             self._published(place)
-        kept, self._kept, self._kept_bytes = self._kept, [], 0
+        kept, self._unsynced = self._unsynced, []
+        self._unsynced_bytes = 0
         if again:
             self._groups.extendleft(reversed(kept))
             self.written -= sum(group.records for group in kept)
             self.bytes -= sum(len(group.data) for group in kept)
 
     def _close(self) -> None:
-        """Publish the segment, however long that takes."""
+        """Publish the segment, retrying until that succeeds."""
         while (segment := self._segment) is not None:
             if self.terms.fsync != "none":
                 self._sync()
@@ -429,7 +440,7 @@ class Recorder:
             try:
                 place = segment.close()
             except OSError as error:
-                self._failed(error)
+                self._wait_after_failure(error)
                 continue
             self._segment = None
             self._note_synced()
@@ -440,26 +451,23 @@ class Recorder:
             self.segments += 1
             self.terms.closed(place)
 
-    def _end(self) -> None:
-        self._close()
+    # ---- write failures
 
-    # ---- a disk that takes nothing
-
-    def _failed(self, error: OSError) -> None:
-        """Say so once, and wait a moment before the next try. Raises _Stopped when there is none."""
+    def _wait_after_failure(self, error: OSError) -> None:
+        """Report the failure once, and wait before the next attempt. Raise _Stopped when stopping."""
         self._report_failure(error)
         if self._stopping:
             raise _Stopped
         self._woken.clear()
-        self._woken.wait(RETRY)
+        self._woken.wait(RETRY_SECONDS)
 
     def _report_failure(self, error: OSError) -> None:
         if self.failure is None:
-            log.error("%s: cannot be written: %s; tried again each second", self._name, error)
+            log.error("%s: cannot be written: %s; retrying every second", self._name, error)
             self.failure = error
             self.terms.state(error)
 
-    def _works(self) -> None:
+    def _end_failure(self) -> None:
         """End a failure, unless there is no room for the next write."""
         if self.failure is None:
             return
@@ -469,11 +477,11 @@ class Recorder:
             self.failure = error
         else:
             log.warning(
-                "%s: is written again; %d records were dropped since the start", self._name, self.dropped
+                "%s: can be written again; %d records were dropped since the start", self._name, self.dropped
             )
             self.failure = None
             self.terms.state(None)
 
 
 class _Stopped(Exception):
-    """There is no time for another try."""
+    """Writing has failed while the recorder is stopping."""

@@ -1,4 +1,4 @@
-"""What a start finds: who writes, the next epoch, and files that nobody closed."""
+"""Opens the message log: takes its lock, chooses the epoch and recovers unclosed segments."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from broker.errors import ConfigError
-from broker.message_log.line import offset_of, sound
+from broker.message_log.line import is_intact, offset_of
 from broker.message_log.names import (
     FILE_MODE,
     KINDS,
@@ -20,7 +20,7 @@ from broker.message_log.names import (
     hour_folder,
     open_folder,
 )
-from broker.message_log.segment import GZIP, PART, READ, leftovers, make_folder, publish
+from broker.message_log.segment import GZIP_WBITS, PART_SUFFIX, READ_BYTES, leftovers, make_folder, publish
 from broker.system import is_out_of_space, open_file, sync_file, sync_folder, try_lock
 
 log = logging.getLogger("broker.log")
@@ -29,9 +29,9 @@ VERSION = "v1"
 
 
 def lock(root: Path, node: str) -> int:
-    """Be the one who writes the log of *node* below *root*, until the file given is closed.
+    """Lock the log of *node* until the returned descriptor is closed.
 
-    Raises ConfigError if somebody else is, or if there are logs of other versions alone.
+    Raise ConfigError if another process holds the lock, or if *root* has only logs of other versions.
     """
     others = [path.name for path in root.glob("v*") if path.name != VERSION] if root.is_dir() else []
     if others and not (root / VERSION).is_dir():
@@ -60,7 +60,7 @@ def take_epoch(root: Path, node: str, now: float) -> int:
 def next_epoch(root: Path, node: str, now: float) -> int:
     """Return the epoch that begins now: higher than the last one, and at least the Unix time *now*.
 
-    The clock in it keeps it above those of a folder that was wiped. May raise OSError.
+    Using the time keeps it above the epochs of a folder that was wiped. May raise OSError.
     """
     path = root / VERSION / f"epoch.{node}"
     try:
@@ -69,7 +69,7 @@ def next_epoch(root: Path, node: str, now: float) -> int:
         last = 0
     except ValueError:
         last = 0
-        log.error("%s holds no number: the clock gives the epoch", path)
+        log.error("%s does not contain a number; taking the epoch from the clock", path)
     seen = (name.epoch for kind in KINDS for _, name in leftovers(open_folder(root, kind), node))
     return max(last + 1, max(seen, default=0) + 1, int(now))
 
@@ -87,7 +87,7 @@ def record_epoch(root: Path, node: str, epoch: int) -> None:
 
 
 class Recovered(NamedTuple):
-    """What became of one file that nobody had closed."""
+    """The result of recovering one unclosed segment."""
 
     kind: str
     name: OpenSegment
@@ -96,16 +96,15 @@ class Recovered(NamedTuple):
 
 
 def recover(root: Path, node: str, gz: bool) -> list[Recovered]:
-    """Close every file of *node* that its writer left open: the longest sound part of each is published.
+    """Publish the intact prefix of each segment that *node* left open, and move the rest to `torn/`.
 
-    Each line of that passes its checksum and continues the offsets; the rest goes to `torn/`. Nothing that
-    was synced is ever cut. May raise OSError; it can be begun anew at any point.
+    Synced lines are never cut. After an OSError or a crash at any point, this can be repeated.
     """
     found = []
     for kind in KINDS:
         folder = open_folder(root, kind)
         make_folder(folder)
-        for part in folder.glob(f"{node}.*{PART}"):
+        for part in folder.glob(f"{node}.*{PART_SUFFIX}"):
             part.unlink()
         for path, name in leftovers(folder, node):
             found.append(_recover(root, kind, path, name, gz))
@@ -113,19 +112,19 @@ def recover(root: Path, node: str, gz: bool) -> list[Recovered]:
 
 
 class Prefix(NamedTuple):
-    """The sound lines at the beginning of a file."""
+    """The intact lines at the beginning of a file."""
 
     size: int  # bytes
     records: int
     crc: int
-    at: int  # of the first
+    at: int  # the time of the first record
 
 
-def sound_part(file: BinaryIO, first: int) -> Prefix:
-    """How far *file* is sound, from offset *first* on."""
+def find_intact_prefix(file: BinaryIO, first: int) -> Prefix:
+    """Measure the leading lines that match their checksums and are numbered from *first*."""
     size = count = crc = at = 0
     for line in file:
-        if not sound(line) or offset_of(line) != first + count:
+        if not is_intact(line) or offset_of(line) != first + count:
             break
         if not count:
             at = json.loads(line)["ts"]
@@ -137,7 +136,7 @@ def sound_part(file: BinaryIO, first: int) -> Prefix:
 
 def _recover(root: Path, kind: str, path: Path, name: OpenSegment, gz: bool) -> Recovered:
     with path.open("rb") as file:
-        prefix = sound_part(file, name.first)
+        prefix = find_intact_prefix(file, name.first)
     torn = path.stat().st_size - prefix.size
     if torn:
         _keep_torn(root, kind, path, prefix.size)
@@ -153,9 +152,9 @@ def _recover(root: Path, kind: str, path: Path, name: OpenSegment, gz: bool) -> 
     compressed = closed._replace(gz=True)
     folder = hour_folder(root, kind, prefix.at)
     if (folder / compressed.name).exists() or (folder / closed.name).exists():
-        path.unlink()  # its writer was ended between the rename and this
+        path.unlink()  # its writer crashed after publishing it
         sync_folder(path.parent)
-    elif gz and _try_compress(path, part := path.with_name(path.name + PART)):
+    elif gz and _try_compress(path, part := path.with_name(path.name + PART_SUFFIX)):
         publish(root, kind, part, compressed, prefix.at, opened=path)
     else:
         publish(root, kind, path, closed, prefix.at)
@@ -163,13 +162,13 @@ def _recover(root: Path, kind: str, path: Path, name: OpenSegment, gz: bool) -> 
 
 
 def _keep_torn(root: Path, kind: str, path: Path, start: int) -> None:
-    """The bytes of *path* from *start* on, kept for a person to look at."""
+    """Copy the bytes of *path* from *start* on to `torn/`, for inspection."""
     folder = root / VERSION / "torn"
     make_folder(folder)
     kept = folder / f"{kind}.{path.name}.{start}"
     with path.open("rb") as file, open(kept, "wb", opener=_private) as copy:
         file.seek(start)
-        while data := file.read(READ):
+        while data := file.read(READ_BYTES):
             copy.write(data)
         copy.flush()
         sync_file(copy.fileno())
@@ -190,10 +189,10 @@ def _try_compress(source: Path, target: Path) -> bool:
 
 
 def compress_file(source: Path, target: Path) -> None:
-    """*target* is *source* compressed, on the disk."""
-    compressor = zlib.compressobj(1, zlib.DEFLATED, GZIP)
+    """Compress *source* into *target*, and sync that."""
+    compressor = zlib.compressobj(1, zlib.DEFLATED, GZIP_WBITS)
     with source.open("rb") as file, open(target, "wb", opener=_private) as copy:
-        while data := file.read(READ):
+        while data := file.read(READ_BYTES):
             copy.write(compressor.compress(data))
         copy.write(compressor.flush())
         copy.flush()
@@ -205,7 +204,7 @@ def _private(path: str, flags: int) -> int:
 
 
 def prepare(root: Path, node: str) -> None:
-    """Make the folders that readers look at."""
+    """Create the folders that consumers expect."""
     for kind in KINDS:
         make_folder(open_folder(root, kind))
         make_folder(closed_folder(root, kind))

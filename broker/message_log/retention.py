@@ -1,4 +1,4 @@
-"""Retention: which closed segments are old enough to go, and wait for nobody."""
+"""Deletes the closed segments that are past their retention and that no consumer needs."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ log = logging.getLogger("broker.log")
 
 
 class Retention(NamedTuple):
-    """How long segments are kept; 0: no limit."""
+    """The limits on closed segments. 0 means no limit."""
 
     seconds: float = 0
     most_bytes: int = 0  # of all closed segments of a node together
-    hard_seconds: float = 0  # older ones go even if a consumer needs them
+    hard_seconds: float = 0  # older segments are deleted even if a consumer needs them
 
 
-class Kept(NamedTuple):
-    """One closed segment, as retention sees it."""
+class SegmentFile(NamedTuple):
+    """A closed segment with its age and size."""
 
-    ends_at: float  # the end of its hour, seconds since 1970
+    ends_at: float  # the end of its hour, in Unix time
     kind: str
     segment: ClosedSegment
     path: Path
@@ -38,7 +38,7 @@ Positions = dict[str, dict[str, tuple[int, int]]]  # consumer -> node -> (epoch,
 
 
 def sweep(root: Path, node: str, terms: Retention, now: float) -> list[Path]:
-    """Remove what is older than *terms* say or too much, oldest first; gives what was removed."""
+    """Delete the segments beyond the limits in *terms*, oldest first, and return their paths."""
     if not (terms.seconds or terms.most_bytes or terms.hard_seconds):
         return []
     segments = sorted(_kept(root, node))
@@ -62,7 +62,7 @@ def sweep(root: Path, node: str, terms: Retention, now: float) -> list[Path]:
 
 
 def needed(segment: ClosedSegment, consumers: Positions | None) -> bool:
-    """Whether a consumer has not committed all of *segment* yet. None: it is not known where they are."""
+    """Return True if a consumer has not committed all of *segment*, or if the positions are unknown."""
     if consumers is None:
         return True
     last = (segment.epoch, segment.last)
@@ -70,7 +70,7 @@ def needed(segment: ClosedSegment, consumers: Positions | None) -> bool:
 
 
 def positions(root: Path, kind: str) -> Positions | None:
-    """Where each consumer of *kind* is; None if a file says nothing that can be understood."""
+    """Return the position of each consumer of *kind*, or None if one of their files is invalid."""
     found: Positions = {}
     for path in sorted((root / VERSION / "consumers").glob("*.json")):
         try:
@@ -78,7 +78,7 @@ def positions(root: Path, kind: str) -> Positions | None:
             if said.get("kind", kind) == kind:
                 found[path.stem] = _offsets(said)
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
-            log.error("%s cannot be read: all that it may need is kept: %s", path, error)
+            log.error("%s cannot be read, so the segments that it may need are kept: %s", path, error)
             return None
     return found
 
@@ -88,17 +88,17 @@ def _offsets(said: dict[str, Any]) -> dict[str, tuple[int, int]]:
     return {node: (int(at["e"]), int(at["o"])) for node, at in offsets.items()}
 
 
-def _kept(root: Path, node: str) -> list[Kept]:
+def _kept(root: Path, node: str) -> list[SegmentFile]:
     found = []
     for kind in KINDS:
         for path, segment in closed_segments(root, kind):
             if segment.node == node:
                 with suppress(FileNotFoundError, ValueError):
-                    found.append(Kept(_end_of_hour(path), kind, segment, path, path.stat().st_size))
+                    found.append(SegmentFile(_end_of_hour(path), kind, segment, path, path.stat().st_size))
     return found
 
 
 def _end_of_hour(path: Path) -> float:
-    """Seconds since 1970 when the hour of `date=.../hour=.../*` ended. Raises ValueError."""
+    """Return the Unix time at which the hour of `date=.../hour=.../*` ended. Raise ValueError."""
     date, hour = path.parts[-3:-1]
     return calendar.timegm(time.strptime(f"{date} {hour}", "date=%Y-%m-%d hour=%H")) + 3600.0

@@ -1,4 +1,4 @@
-"""Segment: one file of the log while it is written, and how it is published by one rename."""
+"""Writes one file of the message log, and publishes it with an atomic rename."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from broker.system import open_file, sync_data, sync_folder
 
 log = logging.getLogger("broker.log")
 
-GZIP = 16 + zlib.MAX_WBITS
-PART = ".gz.part"  # what of an open segment is compressed already
-READ = 1 << 20  # bytes read at once
-AT_ONCE = 64 * 1024  # bytes that are worth to be compressed
+GZIP_WBITS = 16 + zlib.MAX_WBITS
+PART_SUFFIX = ".gz.part"  # of the compressed copy of an open segment
+READ_BYTES = 1 << 20
+MIN_COMPRESS_BYTES = 64 * 1024
 
 
 class Disk:
-    """The calls that may fail, so that a test can make them fail."""
+    """The file system calls that a test can replace to simulate failures."""
 
     write = staticmethod(os.write)
     truncate = staticmethod(os.ftruncate)
@@ -41,60 +41,48 @@ class Disk:
 
 
 class Segment:
-    """An open file of whole lines, of records of one hour.
+    """An open file with the lines of one hour.
 
-    Every method may raise OSError. After one of `append` the file ends with the last line that was whole
-    before, or is cut there before anything else is done with it; after one of `sync` it must be given up:
-    `abandon`.
+    Every method may raise OSError. A failed `append` is cut off the file, at the latest before the next
+    operation. After a failed `sync`, the caller must call `abandon`.
     """
 
     __slots__ = (
-        "_compressed", "_compressed_to", "_compressor",
-        "_disk",
-        "_file",
-        "_part",
-        "_to_compress",
-        "_torn",
-        "crc",
-        "first",
-        "hour",
-        "kind",
-        "name",
-        "next",
-        "path",
-        "root",
-        "size",
-        "synced",
-        "synced_crc",
+        "_compressed", "_compressed_to", "_compressor", "_disk", "_file", "_part", "_to_compress", "_torn",
+        "crc", "first", "hour", "kind", "name", "next", "path", "root", "size", "synced", "synced_crc",
         "synced_next",
     )  # fmt: skip
 
     def __init__(
         self, root: Path, kind: str, name: OpenSegment, at: int, gz: bool = False, disk: type[Disk] = Disk
     ) -> None:
-        """Make the file of *name* for the hour of *at*, in microseconds since 1970."""
+        """Create the file *name* for the hour that contains *at*, in Unix microseconds."""
         folder = open_folder(root, kind)
         make_folder(folder)
-        self.root, self.kind, self.name, self.path = root, kind, name, folder / name.name
+        self.root = root
+        self.kind = kind
+        self.name = name
+        self.path = folder / name.name
         self.first = self.next = self.synced_next = name.first
         self.hour = at // HOUR
         self.size = self.synced = 0  # bytes
         self.crc = self.synced_crc = 0
         self._disk = disk
         self._file = open_file(self.path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, FILE_MODE)
-        self._compressor: Any = zlib.compressobj(1, zlib.DEFLATED, GZIP) if gz else None
+        self._compressor: Any = zlib.compressobj(1, zlib.DEFLATED, GZIP_WBITS) if gz else None
         self._part: int | None = None
         self._compressed = False
-        self._torn = False  # there may be a piece of a line behind `size`
+        self._torn = False  # part of a line may follow `size`
         self._compressed_to = 0  # bytes of the file
         self._to_compress: list[bytes] = []
-        with suppress(OSError):  # the line itself is what counts; its name is synced once more at the end
+        with suppress(OSError):  # `publish` syncs the folder again
             sync_folder(folder)
 
     def append(self, data: bytes, count: int) -> None:
-        """Write *data*, *count* whole lines."""
+        """Write *data*, which holds *count* complete lines."""
         self._cut()
-        view, written = memoryview(data), 0
+        view = memoryview(data)
+        written = 0
         try:
             while written < len(data):
                 written += self._disk.write(self._file, view[written:])
@@ -116,16 +104,23 @@ class Segment:
             self._torn = False
 
     def sync(self) -> None:
-        """What was written is on the disk when this returns."""
+        """Make everything written so far durable."""
         if self.synced < self.size:
             self._disk.sync(self._file)
-            self.synced, self.synced_next, self.synced_crc = self.size, self.next, self.crc
+            self._mark_synced()
 
-    def compress(self, least: int = AT_ONCE) -> None:
-        """Compress what was written since the last time, if that is *least* bytes: the end waits for less."""
+    def _mark_synced(self) -> None:
+        self.synced = self.size
+        self.synced_next = self.next
+        self.synced_crc = self.crc
+
+    def compress(self, least: int = MIN_COMPRESS_BYTES) -> None:
+        """Compress the new lines if they take at least *least* bytes, which leaves `close` less to do."""
         if self.size - self._compressed_to < least or self._compressor is None:
             return
-        waiting, self._to_compress, self._compressed_to = self._to_compress, [], self.size
+        waiting = self._to_compress
+        self._to_compress = []
+        self._compressed_to = self.size
         try:
             if self._part is None:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
@@ -136,9 +131,9 @@ class Segment:
             self._give_up_compression(error)
 
     def close(self) -> Path | None:
-        """Sync it and move it into `closed/`; gives its new place. None: it was empty, and is removed.
+        """Sync the file, move it into `closed/` and return its path. Remove an empty one and return None.
 
-        After an OSError of anything but the sync it may be called again.
+        This may be repeated after an OSError, unless the sync has failed.
         """
         self._cut()
         self.sync()
@@ -150,22 +145,18 @@ class Segment:
         return self._publish(self._compressed, self.next - 1, self.crc)
 
     def abandon(self, cut: bool) -> Path | None:
-        """The file could not be synced: publish what of it can be read back.
+        """Publish the readable part of a file whose sync has failed.
 
-        A sync that failed is never tried again: the pages that it should have written may count as clean
-        now. *cut* says that whatever came after the last sync will be written anew, into another file.
+        The sync is not repeated, because the kernel may have marked the unwritten pages clean. Pass *cut* if
+        the lines since the last sync will be written again to another file.
         """
         if not cut:
-            self.synced, self.synced_next, self.synced_crc = self.size, self.next, self.crc
+            self._mark_synced()
         os.close(self._file)
-        if self._part is not None:
-            os.close(self._part)
-            self._part = None
-        with suppress(FileNotFoundError):
-            os.unlink(self._part_path)
+        self.skip_compression()
         os.truncate(self.path, self.synced)
         if self.synced and crc_of_file(self.path) != self.synced_crc:
-            log.error("%s cannot be read back as it was written: left where it is", self.path)
+            log.error("%s does not match what was written, so it is not published", self.path)
             return None
         self.size = self.synced
         return self._publish(False, self.synced_next - 1, self.synced_crc)
@@ -180,7 +171,7 @@ class Segment:
 
     @property
     def _part_path(self) -> Path:
-        return self.path.with_name(self.path.name + PART)
+        return self.path.with_name(self.path.name + PART_SUFFIX)
 
     def _write_part(self, data: bytes) -> None:
         view, part = memoryview(data), self._part
@@ -188,7 +179,7 @@ class Segment:
             view = view[self._disk.write(part, view) :]
 
     def _finish_compression(self) -> bool:
-        """Whether there is a whole compressed file now, on the disk."""
+        """Complete and sync the compressed copy. Return False if there is none."""
         self.compress(1)
         if self._compressor is None or self._part is None:
             return False
@@ -202,8 +193,7 @@ class Segment:
         return True
 
     def _give_up_compression(self, error: OSError) -> None:
-        """The plain file serves as well."""
-        log.warning("%s stays as it is, without compression: %s", self.path, error)
+        log.warning("%s is published without compression: %s", self.path, error)
         self.skip_compression()
 
     def skip_compression(self) -> None:
@@ -228,9 +218,9 @@ def publish(
     rename: Callable[[Path, Path], None] = os.replace,
     opened: Path | None = None,
 ) -> Path:
-    """Move *source*, whole and synced, to where *closed* belongs; *opened*, if another file, is removed.
+    """Move the synced file *source* to the path of *closed*. Remove *opened* if that is another file.
 
-    May be called again after an OSError.
+    This may be repeated after an OSError.
     """
     folder = hour_folder(root, kind, at)
     place = folder / closed.name
@@ -245,7 +235,7 @@ def publish(
 
 
 def make_folder(folder: Path) -> None:
-    """Make *folder* and those above it, each of them synced into the one above."""
+    """Create *folder* and its missing parents durably."""
     if folder.is_dir():
         return
     if not folder.parent.is_dir():
@@ -258,18 +248,18 @@ def make_folder(folder: Path) -> None:
 def crc_of_file(path: Path) -> int:
     crc = 0
     with path.open("rb") as file:
-        while data := file.read(READ):
+        while data := file.read(READ_BYTES):
             crc = zlib.crc32(data, crc)
     return crc
 
 
 def leftovers(folder: Path, node: str) -> list[tuple[Path, OpenSegment]]:
-    """The segments of *node* in *folder* that nobody closed, the oldest first."""
+    """Return the unclosed segments of *node* in *folder*, oldest first."""
     found = [(path, open_segment(path.name)) for path in sorted(folder.glob(f"{node}.*"))]
     return [(path, name) for path, name in found if name is not None and name.node == node]
 
 
 def open_lines(path: Path) -> Iterator[bytes]:
-    """The lines of a segment, compressed or not, newlines included."""
+    """Yield the lines of a plain or compressed segment, with their newlines."""
     with gzip.open(path, "rb") if path.suffix == ".gz" else path.open("rb") as file:
         yield from file

@@ -295,7 +295,7 @@ def test_message_log_leaves_room_for_the_store(new_scene: NewScene, volume: Volu
     scene.session("newcomer", "other")
 
     volume.free()
-    until(lambda: "messages: is written again" in scene.broker.log(), "the log resumes")
+    until(lambda: "messages: can be written again" in scene.broker.log(), "the log resumes")
     sender.until(0)
     assert scene.broker.stop() == 0
     recorded = sum(record.get("gap", 1) for record in logged(volume))

@@ -19,8 +19,8 @@ from broker.message_log.line import (
     format_event,
     format_gap,
     format_message,
+    is_intact,
     offset_of,
-    sound,
 )
 from broker.message_log.names import HOUR, OpenSegment, closed_segments
 from broker.message_log.segment import Disk, Segment, open_lines
@@ -125,7 +125,7 @@ def offsets(root: Path, kind: str = "messages") -> list[int]:
     found: list[int] = []
     for path, name in sorted(closed_segments(root, kind), key=lambda each: each[1].first):
         lines = list(open_lines(path))
-        assert all(sound(line) for line in lines)
+        assert all(is_intact(line) for line in lines)
         assert zlib.crc32(b"".join(lines)) == name.crc
         numbers = [offset_of(line) for line in lines]
         assert numbers == list(range(name.first, name.last + 1))

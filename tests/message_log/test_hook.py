@@ -56,7 +56,10 @@ async def logging_broker(
 ) -> AsyncIterator[tuple[Broker, MessageLog]]:
     """A broker with a log that tries again at once; `disk` and so on are the log's."""
     made = MessageLog(path, **{"compress": False, "fsync_interval": 0.001} | settings)
-    with mock.patch.object(recorders, "RETRY", 0.002), mock.patch.object(recorders, "LINGER", 0.001):
+    with (
+        mock.patch.object(recorders, "RETRY_SECONDS", 0.002),
+        mock.patch.object(recorders, "LINGER_SECONDS", 0.001),
+    ):
         async with memory_broker(hooks=[*hooks, made], store=store) as broker:
             yield broker, made
 
@@ -512,13 +515,13 @@ async def test_a_disk_that_hangs_keeps_the_folder_from_others(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = trouble()
-    with mock.patch.object(hook_module, "STOP", 0.02):
+    with mock.patch.object(hook_module, "STOP_TIMEOUT_SECONDS", 0.02):
         async with logging_broker(tmp_path, disk=disk) as (broker, log):
             disk.held.clear()
             peer = Peer(broker)
             await peer.connect("c")
             assert await peer.publish("t", qos=1) == 0x10
-    assert "what waits is lost" in caplog.text
+    assert "the queued records are lost" in caplog.text
     with pytest.raises(ConfigError, match="another broker writes it"):
         lock(tmp_path, "broker")
     disk.held.set()

@@ -18,8 +18,8 @@ from broker.message_log.line import (
     format_event,
     format_gap,
     format_message,
+    is_intact,
     offset_of,
-    sound,
     sound_prefix,
 )
 
@@ -125,7 +125,7 @@ def test_any_message_comes_back(offset: int, record: MessageRecord) -> None:
     assert said == expected(offset, record)
     assert line.isascii() and line.endswith(b'"}\n') and line.count(b"\n") == 1
     assert crc == f"{zlib.crc32(line[: line.rindex(b',' + chr(34).encode() + b'k')]):08x}"
-    assert sound(line) and offset_of(line) == offset
+    assert is_intact(line) and offset_of(line) == offset
 
 
 @given(st.integers(0, 10**19), records)
@@ -156,7 +156,7 @@ def test_an_event() -> None:
 
 def test_a_gap_marker() -> None:
     line = format_gap(12, AT, 40)
-    assert sound(line)
+    assert is_intact(line)
     assert json.loads(line) == {"o": 12, "ts": AT, "gap": 40, "k": f"{zlib.crc32(line[:-17]):08x}"}
 
 
@@ -185,14 +185,14 @@ def test_any_prefix_and_garbage_gives_the_longest_sound_prefix(cut: int, garbage
 def test_a_bit_that_flipped_is_seen(at: int) -> None:
     line = bytearray(lines(0, 1)[0])
     line[at] ^= 1
-    assert not sound(bytes(line)) or offset_of(bytes(line)) != 0
+    assert not is_intact(bytes(line)) or offset_of(bytes(line)) != 0
 
 
 @pytest.mark.parametrize(
     "line", [b"", b"\n", b"{}\n", b'{"o":0}\n', b',"k":"00000000"}\n', b"\0" * 100 + b"\n"]
 )
 def test_what_is_no_line(line: bytes) -> None:
-    assert not sound(line)
+    assert not is_intact(line)
 
 
 def test_a_hole_or_a_repeated_offset_ends_the_prefix() -> None:

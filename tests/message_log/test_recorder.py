@@ -16,7 +16,7 @@ import pytest
 from broker.message_log import recorder as recorders
 from broker.message_log.line import MessageRecord, Publisher, format_message
 from broker.message_log.names import HOUR, closed_segments, open_folder
-from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import prepare
 from tests.message_log.files import Trouble, offsets, read_log, trouble, until
 
@@ -35,9 +35,12 @@ def recording(root: Path, **terms: Any) -> Iterator[Recorder]:
     prepare(root, "n")
     given = {"fsync_interval": 0.001} | terms
     made = Recorder(
-        RecorderTerms(root=root, kind="messages", node="n", epoch=EPOCH, format=format_message, **given)
+        RecorderOptions(root=root, kind="messages", node="n", epoch=EPOCH, format=format_message, **given)
     )
-    with mock.patch.object(recorders, "RETRY", 0.002), mock.patch.object(recorders, "LINGER", 0.001):
+    with (
+        mock.patch.object(recorders, "RETRY_SECONDS", 0.002),
+        mock.patch.object(recorders, "LINGER_SECONDS", 0.001),
+    ):
         made.start()
         try:
             yield made

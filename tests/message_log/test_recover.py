@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from broker.errors import ConfigError
 from broker.message_log.line import MessageRecord, Publisher, format_message
 from broker.message_log.names import OpenSegment, closed_segments, open_folder
-from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import lock, prepare, recover, take_epoch
-from broker.message_log.segment import PART, Segment, open_lines, publish
+from broker.message_log.segment import PART_SUFFIX, Segment, open_lines, publish
 from tests.message_log.files import line_of, offsets, read_log, trouble, until, write_segments
 from tests.support.effort import examples
 
@@ -97,7 +97,7 @@ def test_files_of_others_are_left_alone(tmp_path: Path) -> None:
 
 def test_half_of_a_compressed_file_is_made_anew(tmp_path: Path) -> None:
     path = left_open(tmp_path, b"".join(lines(2)))
-    path.with_name(path.name + PART).write_bytes(b"half of it")
+    path.with_name(path.name + PART_SUFFIX).write_bytes(b"half of it")
     recover(tmp_path, "n", True)
     assert offsets(tmp_path) == [3, 4]
     assert list(open_folder(tmp_path, "messages").iterdir()) == []
@@ -203,7 +203,7 @@ def test_power_loss_takes_nothing_that_was_synced(tmp_path: Path, seed: int) -> 
     rng, disk = random.Random(seed), trouble()
     root, copy = tmp_path / "log", tmp_path / "copy"
     prepare(root, "n")
-    terms = RecorderTerms(
+    terms = RecorderOptions(
         root=root, kind="messages", node="n", epoch=7, format=format_message, disk=disk,
         fsync=rng.choice(["ack", "interval"]), fsync_interval=0.001, segment_bytes=5000, gz=bool(seed % 2),
     )  # fmt: skip

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from broker import Capacity, Config, MessageLog, Version
 from broker.message_log import runs as module
-from broker.message_log.line import MessageRecord, Publisher, format_message, sound
-from broker.message_log.runs import Runs
+from broker.message_log.line import MessageRecord, Publisher, format_message, is_intact
+from broker.message_log.runs import RunFormatter
 from broker.packet.codec import encode
 from broker.packet.packets import Pingreq, Pingresp, Puback, Publish
 from tests.hook.conftest import MEMORY
@@ -49,7 +49,7 @@ def test_a_run_is_the_lines_of_its_messages(packets: list[Any], five: bool, most
         for packet in found:
             packet.properties = {}
     data = b"".join(encode(packet, version) for packet in packets)
-    lines = Runs(most).lines(5, (77, len(found), five, WHO, data, None, None, None, 0))
+    lines = RunFormatter(most).lines(5, (77, len(found), five, WHO, data, None, None, None, 0))
     expected = []
     for n, packet in enumerate(found, 5):
         cut = len(packet.payload) if most and len(packet.payload) > most else None
@@ -58,12 +58,12 @@ def test_a_run_is_the_lines_of_its_messages(packets: list[Any], five: bool, most
         record = MessageRecord(77, packet.topic_name, flags, WHO, payload, cut, packet.properties)
         expected.append(format_message(n, record))
     assert lines == expected
-    assert all(sound(line) for line in lines)
+    assert all(is_intact(line) for line in lines)
 
 
 def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "KNOWN", 10)
-    made = Runs()
+    monkeypatch.setattr(module, "MAX_CACHED_TEXTS", 10)
+    made = RunFormatter()
     for n in range(100):
         packet = Publish(f"t/{n}", properties={"content_type": f"{n}"})
         made.lines(0, (0, 1, True, WHO, encode(packet, Version.MQTT_5), None, None, None, 0))

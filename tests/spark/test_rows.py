@@ -11,7 +11,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from broker.message_log.line import sealed
+from broker.message_log.line import add_checksum
 from spark.log import json_lines
 from spark.log import rows as rows_module
 from spark.log.listing import Log, Segment
@@ -191,7 +191,7 @@ def lines_with(root: Path, n: int, line: bytes) -> None:
     ],
 )
 def test_unknown_keys_are_ignored_and_missing_ones_null(tmp_path: Path, line: str, topic: str) -> None:
-    lines_with(tmp_path, 7, sealed(line))
+    lines_with(tmp_path, 7, add_checksum(line))
     found = read(tmp_path, 0, 100)
     assert not bad_of(found) and len(found) == 100
     assert found[7]["topic"] == topic and found[7]["client_id"] is None and found[7]["payload"] is None
@@ -214,7 +214,7 @@ def test_unknown_keys_are_ignored_and_missing_ones_null(tmp_path: Path, line: st
 @pytest.mark.parametrize("padding", [0, 2 << 20], ids=["short", "long"])
 def test_an_invalid_record_is_quarantined_alone(tmp_path: Path, line: str, padding: int) -> None:
     line = line.replace('"ts"', f'"p":"{"A" * padding}","ts"')
-    lines_with(tmp_path, 7, sealed(line))
+    lines_with(tmp_path, 7, add_checksum(line))
     found = read(tmp_path, 0, 100)
     ((offset, lost, why),) = bad_of(found)
     assert (offset, lost) == (7, 1) and why.startswith("not a record (")
@@ -222,7 +222,7 @@ def test_an_invalid_record_is_quarantined_alone(tmp_path: Path, line: str, paddi
 
 
 def test_a_payload_that_is_no_base64_is_quarantined_alone(tmp_path: Path) -> None:
-    lines_with(tmp_path, 7, sealed('{"o":7,"ts":1700000000000000,"t":"a","p":"abc"'))
+    lines_with(tmp_path, 7, add_checksum('{"o":7,"ts":1700000000000000,"t":"a","p":"abc"'))
     found = read(tmp_path, 0, 100)
     assert [bad[:2] for bad in bad_of(found)] == [(7, 1)] and len(found) == 100
 
@@ -247,7 +247,7 @@ def test_rows_do_not_depend_on_how_a_segment_is_cut_into_blocks(tmp_path: Path, 
 
 def test_a_line_longer_than_a_block(tmp_path: Path) -> None:
     payload = base64.b64encode(bytes(9 << 20)).decode()
-    lines_with(tmp_path, 7, sealed(f'{{"o":7,"ts":{AT},"t":"large","p":"{payload}"'))
+    lines_with(tmp_path, 7, add_checksum(f'{{"o":7,"ts":{AT},"t":"large","p":"{payload}"'))
     found = read(tmp_path, 0, 100)
     assert not bad_of(found) and len(found[7]["payload"]) == 9 << 20
 
@@ -259,8 +259,8 @@ def test_lines_around_the_size_limit_of_the_arrow_parser(tmp_path: Path) -> None
     lines = []
     for offset, size in enumerate(sizes):
         start = f'{{"o":{offset},"ts":{AT},"ct":"'
-        texts.append("x" * (size - len(sealed(f'{start}"'))))
-        lines.append(sealed(f'{start}{texts[-1]}"'))
+        texts.append("x" * (size - len(add_checksum(f'{start}"'))))
+        lines.append(add_checksum(f'{start}{texts[-1]}"'))
     rewrite(closed(tmp_path, 0, len(lines)), lines)
     found = read(tmp_path, 0, len(lines))
     assert not bad_of(found)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from broker import Broker, ClientInfo, HookBase, Message
-from broker.message_log.line import EventRecord, MessageRecord, format_message, sound
+from broker.message_log.line import EventRecord, MessageRecord, format_message, is_intact
 from broker.message_log.names import closed_segment, closed_segments
 from spark.silver.sparkplug import decode
 from spark.tools import samples
@@ -122,7 +122,7 @@ def test_a_log_by_the_layout(tmp_path: Path, gz: bool) -> None:
             data = gzip.decompress(path.read_bytes()) if gz else path.read_bytes()
             assert segment == closed_segment(path.name)
             rows = data.splitlines(keepends=True)
-            assert all(map(sound, rows))
+            assert all(map(is_intact, rows))
             assert (segment.first, segment.last) == (wanted, wanted + len(rows) - 1)
             wanted += len(rows)
 

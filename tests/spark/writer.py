@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from broker.message_log.line import format_message
-from broker.message_log.recorder import Recorder, RecorderTerms
+from broker.message_log.recorder import Recorder, RecorderOptions
 from broker.message_log.recover import lock, prepare, recover, take_epoch
 from tests.spark.logs import NODE, records
 
@@ -21,7 +21,7 @@ def main(root: Path, count: int) -> None:
     recover(root, NODE, gz=True)
     epoch = take_epoch(root, NODE, time.time())
     what = {"kind": "messages", "node": NODE, "epoch": epoch, "format": format_message}
-    recorder = Recorder(RecorderTerms(root=root, **what, gz=True, segment_seconds=1.0))
+    recorder = Recorder(RecorderOptions(root=root, **what, gz=True, segment_seconds=1.0))
     recorder.start()
     for first in range(0, count, EVERY):
         for record in records(EVERY, first, at=int(time.time() * 1e6)):
