@@ -1,4 +1,4 @@
-"""WebSocket frames, as a server reads and writes them. No I/O [RFC 6455 section 5]."""
+"""Parse and encode WebSocket frames. No I/O [RFC 6455 section 5]."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from broker.transport.base import Octets
 
 WHOLE_BINARY = 0x82  # first byte of a binary message in one frame
 WHOLE_TEXT = 0x81
-MAXIMUM_CONTROL = 125  # bytes, the most that a control frame carries [5.5]
+MAX_CONTROL_BYTES = 125  # of a control frame's payload [5.5]
 
 _from_bytes = int.from_bytes  # binding the class method on every call slows short frames
 
@@ -25,7 +25,7 @@ class Opcode(IntEnum):
 
 
 class CloseCode(IntEnum):
-    """Why a WebSocket ends [7.4.1]. NO_STATUS stands for an empty Close and is never sent."""
+    """The status of a Close frame [7.4.1]. NO_STATUS stands for an empty frame and is never sent."""
 
     NORMAL = 1000
     GOING_AWAY = 1001
@@ -41,7 +41,7 @@ class CloseCode(IntEnum):
 
 @dataclass(slots=True)
 class Binary:
-    """A piece of a binary message as it arrived; *end* tells the last piece. May be empty."""
+    """A piece of a binary message, possibly empty. *end* marks the last piece."""
 
     data: bytes
     end: bool
@@ -75,66 +75,73 @@ class Close:
 
 @dataclass(slots=True)
 class Invalid:
-    """The peer broke the rules: answer with a Close of *code* and end. Nothing comes after it."""
+    """A protocol error by the peer, to be answered with a Close frame of *code*."""
 
     code: CloseCode
-    why: str
+    reason: str
 
 
 Event = Binary | Text | Ping | Pong | Close | Invalid
 
 
-class _Breach(Exception):
-    def __init__(self, code: CloseCode, why: str) -> None:
-        super().__init__(why)
-        self.code = code
-        self.why = why
+class _InvalidFrame(Exception):
+    def __init__(self, reason: str, code: CloseCode = CloseCode.PROTOCOL_ERROR) -> None:
+        self.event = Invalid(code, reason)
 
 
 class FrameReader:
-    """Chunks in, events out. Holds a header or a control frame that is not whole, never a message.
+    """Turns received bytes into events, and ignores all input after a Close or an Invalid.
 
-    After a Close or an Invalid it ignores what comes.
+    It buffers an incomplete header or control frame, but never a message.
     """
 
-    __slots__ = ("_final", "_kind", "_left", "_mask", "_maximum", "_over", "_rest", "_size")
+    __slots__ = (
+        "_ended", "_is_final", "_mask", "_mask_size", "_maximum", "_message_size", "_message_type",
+        "_missing", "_rest",
+    )  # fmt: skip
 
-    def __init__(self, maximum_message_size: int) -> None:
-        """*maximum_message_size* is in bytes, over all fragments of a message."""
+    def __init__(self, maximum_message_size: int, *, expects_masks: bool = True) -> None:
+        """*maximum_message_size* is in bytes, over all fragments. Only clients mask their frames [5.1]."""
         self._maximum = maximum_message_size
+        self._mask_size = 4 if expects_masks else 0
         self._rest = b""  # the beginning of a header or of a control frame
-        self._left = 0  # payload bytes of the current data frame that did not come yet
-        self._mask = b""  # for the next payload byte on
-        self._final = False  # the current frame is the last of its message
-        self._kind: Callable[[bytes, bool], Binary | Text] | None = None  # of the unfinished message
-        self._size = 0  # bytes of the unfinished message, announced ones included
-        self._over = False
+        self._missing = 0  # payload bytes of the current data frame that have not arrived
+        self._mask = b""  # rotated to start at the next payload byte
+        self._is_final = False  # the current frame is the last of its message
+        self._message_type: Callable[[bytes, bool], Binary | Text] | None = None  # None between messages
+        self._message_size = 0  # includes the missing bytes
+        self._ended = False
 
-    def whole(self, data: bytes) -> tuple[bytes, bytes]:
-        """The payloads of the unfragmented binary frames that end in *data*, and the rest for `feed`.
+    def feed_binary(self, data: bytes) -> tuple[bytes, bytes]:
+        """Return the joined payloads of the leading binary messages, and the remaining bytes for `feed`.
 
-        They are what `feed` would find, without an object for each and with one XOR for all: a message of
-        80 bytes costs 0.5 us instead of 1.5. At anything out of the ordinary it stops.
+        This shortcut for servers creates no events and unmasks all payloads at once. It stops at the first
+        frame that is fragmented, incomplete, very long or of another type.
         """
-        pieces: list[bytes] = []
-        masks: list[bytes] = []
-        if self._over or not self._between(len(data)):
+        if self._ended or not self._reaches_message_boundary(len(data)):
             return b"", data
         if self._rest:
-            data, self._rest = self._rest + data, b""
-        at, size, limit = self._left, len(data), self._maximum
+            data = self._rest + data
+            self._rest = b""
+        pieces: list[bytes] = []
+        masks: list[bytes] = []
+        size = len(data)
+        at = self._missing
         if at:
             pieces.append(data[:at])
             masks.append((self._mask * (at + 3 >> 2))[:at])
-            self._left, self._kind = 0, None
+            self._missing = 0
+            self._message_type = None
         while size - at >= 8 and data[at] == WHOLE_BINARY:
-            length, begin = data[at + 1] - 0x80, at + 6
-            if length == 126:
-                length, begin = data[at + 2] << 8 | data[at + 3], at + 8
-                if length < 126:
+            length = data[at + 1] - 0x80
+            begin = at + 6
+            if length >= 126:
+                length = data[at + 2] << 8 | data[at + 3]
+                begin += 2
+                if length < 126 or data[at + 1] == 0xFF:
                     break
             end = begin + length
-            if data[at + 1] == 0xFF or not 0 < length <= limit or end > size:
+            if not 0 < length <= self._maximum or end > size:
                 break
             pieces.append(data[begin:end])
             masks.append((data[begin - 4 : begin] * (length + 3 >> 2))[:length])
@@ -142,11 +149,11 @@ class FrameReader:
         return xor(b"".join(pieces), b"".join(masks)), data[at:]
 
     def feed_text(self, data: bytes) -> list[bytes | Event]:
-        """Like `feed`, but faster for text: leading messages in one short frame are returned as bytes."""
+        """Like `feed`, but faster for a server: leading text messages in one short frame come as bytes."""
         found: list[bytes | Event] = []
         at = 0
         size = len(data)
-        if self._kind is None and not self._rest and not self._over:
+        if self._message_type is None and not self._rest and not self._ended:
             while size - at >= 8 and data[at] == WHOLE_TEXT:
                 length = data[at + 1] - 0x80
                 begin = at + 6
@@ -165,142 +172,140 @@ class FrameReader:
             found += self.feed(data[at:])
         return found
 
-    def _between(self, size: int) -> bool:
-        """Whether *size* bytes end the last frame of a binary message, or no message has begun."""
-        if self._kind is None:
+    def _reaches_message_boundary(self, size: int) -> bool:
+        """Return True between messages, or if *size* bytes complete a binary message."""
+        if self._message_type is None:
             return True
-        return self._kind is Binary and self._final and 0 < self._left <= size
+        return self._message_type is Binary and self._is_final and 0 < self._missing <= size
 
     def feed(self, data: bytes) -> list[Event]:
-        """Never raises. Linear in the length of *data*."""
+        """Return the events in *data*, in linear time. Errors are events, not exceptions."""
         events: list[Event] = []
-        if self._over:
+        if self._ended:
             return events
-        if self._rest:
-            data, self._rest = self._rest + data, b""
+        data = self._rest + data
         try:
-            at = self._feed(data, events)
-        except _Breach as breach:
-            self._over = True
-            events.append(Invalid(breach.code, breach.why))
-        else:
-            self._rest = data[at:]
+            self._rest = data[self._parse(data, events) :]
+        except _InvalidFrame as error:
+            self._rest = b""
+            self._ended = True
+            events.append(error.event)
         return events
 
-    def _feed(self, data: bytes, events: list[Event]) -> int:
-        """Append the events in *data*; how many of its bytes are used up."""
-        at, size = 0, len(data)
-        while at < size and not self._over:
-            if self._left:
-                at = self._payload(data, at, events)
+    def _parse(self, data: bytes, events: list[Event]) -> int:
+        """Append the events in *data*, and return the number of bytes consumed."""
+        at = 0
+        size = len(data)
+        while at < size and not self._ended:
+            if self._missing:
+                at = self._read_payload(data, at, events)
                 continue
-            end = header_end(data, at)
+            end = _header_end(data, at, self._mask_size)
             if end > size:
                 return at
-            length, mask = read_length(data, at, end), data[end - 4 : end]
+            mask_at = end - self._mask_size
+            length = _read_length(data, at, mask_at)
+            mask = data[mask_at:end]
             opcode = data[at] & 0x0F
             if opcode < 0x8:
-                self._begin(opcode, data[at] >= 0x80, length, mask, events)
-                at = end
+                self._begin_data_frame(opcode, data[at] >= 0x80, length, mask)
+                at = self._read_payload(data, end, events) if end < size or not length else end
                 continue
             if end + length > size:
                 return at
             at = end + length
-            events.append(self._control(opcode, unmask(data[end:at], mask)))
-        return size if self._over else at
+            events.append(self._control_event(opcode, unmask(data[end:at], mask)))
+        return size
 
-    def _payload(self, data: bytes, at: int, events: list[Event]) -> int:
-        """The part of the current frame's payload that is in *data*."""
-        piece = data[at : at + self._left]
-        count = len(piece)
-        self._left -= count
-        self._emit(unmask(piece, self._mask), events)
-        turn = count & 3
-        self._mask = self._mask[turn:] + self._mask[:turn]
-        return at + count
-
-    def _begin(self, opcode: int, final: bool, length: int, mask: bytes, events: list[Event]) -> None:
-        """The header of a data frame [5.4]."""
+    def _begin_data_frame(self, opcode: int, is_final: bool, length: int, mask: bytes) -> None:
+        """Check the order of fragments and the size of their message [5.4]."""
         if opcode == Opcode.CONTINUATION:
-            if self._kind is None:
-                raise _Breach(CloseCode.PROTOCOL_ERROR, "a continuation of nothing")
-        elif self._kind is not None:
-            raise _Breach(CloseCode.PROTOCOL_ERROR, "a new message inside a fragmented one")
+            if self._message_type is None:
+                raise _InvalidFrame("a continuation frame outside a message")
+        elif self._message_type is not None:
+            raise _InvalidFrame("a new message inside a fragmented one")
         else:
-            self._kind = Text if opcode == Opcode.TEXT else Binary
-            self._size = 0
-        self._size += length
-        if self._size > self._maximum:
-            raise _Breach(CloseCode.MESSAGE_TOO_BIG, f"a message of more than {self._maximum} bytes")
-        self._left, self._mask, self._final = length, mask, final
-        if not length:
-            self._emit(b"", events)
+            self._message_type = Text if opcode == Opcode.TEXT else Binary
+            self._message_size = 0
+        self._message_size += length
+        if self._message_size > self._maximum:
+            raise _InvalidFrame(f"a message of more than {self._maximum} bytes", CloseCode.MESSAGE_TOO_BIG)
+        self._missing = length
+        self._mask = mask
+        self._is_final = is_final
 
-    def _emit(self, data: bytes, events: list[Event]) -> None:
-        kind, end = self._kind, self._final and not self._left
-        assert kind is not None
-        events.append(kind(data, end))
-        if end:
-            self._kind = None
+    def _read_payload(self, data: bytes, at: int, events: list[Event]) -> int:
+        """Append the part of the current frame's payload that starts at *at*, and return its end."""
+        assert self._message_type is not None
+        piece = data[at : at + self._missing]
+        self._missing -= len(piece)
+        is_last = self._is_final and not self._missing
+        events.append(self._message_type(unmask(piece, self._mask), is_last))
+        if is_last:
+            self._message_type = None
+        shift = len(piece) & 3
+        self._mask = self._mask[shift:] + self._mask[:shift]
+        return at + len(piece)
 
-    def _control(self, opcode: int, payload: bytes) -> Event:
+    def _control_event(self, opcode: int, payload: bytes) -> Event:
         if opcode == Opcode.PING:
             return Ping(payload)
         if opcode == Opcode.PONG:
             return Pong(payload)
-        self._over = True
-        return parse_close(payload)
+        self._ended = True
+        return _parse_close(payload)
 
 
-def header_end(data: bytes, at: int) -> int:
-    """Where the header that begins at *at* ends, which may be beyond *data*. Raises _Breach."""
+def _header_end(data: bytes, at: int, mask_size: int) -> int:
+    """Validate the header that starts at *at* and return its end, which may lie beyond *data*."""
     first = data[at]
     opcode = first & 0x0F
     if first & 0x70:
-        raise _Breach(CloseCode.PROTOCOL_ERROR, "a reserved bit is set")
+        raise _InvalidFrame("a reserved bit is set")
     if 0x2 < opcode < 0x8 or opcode > 0xA:
-        raise _Breach(CloseCode.PROTOCOL_ERROR, f"the reserved opcode {opcode:#x}")
+        raise _InvalidFrame(f"the reserved opcode {opcode:#x}")
     if opcode >= 0x8 and first < 0x80:
-        raise _Breach(CloseCode.PROTOCOL_ERROR, "a fragmented control frame")
+        raise _InvalidFrame("a fragmented control frame")
     if at + 1 == len(data):
         return at + 2
     second = data[at + 1]
-    if second < 0x80:
-        raise _Breach(CloseCode.PROTOCOL_ERROR, "a client's frame without a mask")
-    if opcode >= 0x8 and second & 0x7F > MAXIMUM_CONTROL:
-        raise _Breach(CloseCode.PROTOCOL_ERROR, "a control frame of more than 125 bytes")
-    return at + {126: 8, 127: 14}.get(second & 0x7F, 6)
+    if (second >= 0x80) != (mask_size > 0):
+        raise _InvalidFrame("a client's frame without a mask" if mask_size else "a masked server frame")
+    length = second & 0x7F
+    if opcode >= 0x8 and length > MAX_CONTROL_BYTES:
+        raise _InvalidFrame("a control frame of more than 125 bytes")
+    return at + {126: 4, 127: 10}.get(length, 2) + mask_size
 
 
-def read_length(data: bytes, at: int, end: int) -> int:
-    """The payload length in the header data[at:end], which must be in its shortest form [5.2]."""
-    if end - at == 6:
+def _read_length(data: bytes, at: int, mask_at: int) -> int:
+    """Return the payload length in `data[at:mask_at]`, which must be in its shortest form [5.2]."""
+    if mask_at - at == 2:
         return data[at + 1] & 0x7F
-    length = int.from_bytes(data[at + 2 : end - 4], "big")
-    if length < (126 if end - at == 8 else 1 << 16):
-        raise _Breach(CloseCode.PROTOCOL_ERROR, "a length that is not in its shortest form")
+    length = int.from_bytes(data[at + 2 : mask_at], "big")
+    if length < (126 if mask_at - at == 4 else 1 << 16):
+        raise _InvalidFrame("a length that is not in its shortest form")
     if length >> 63:
-        raise _Breach(CloseCode.PROTOCOL_ERROR, "a length with its highest bit set")
+        raise _InvalidFrame("a length with its highest bit set")
     return length
 
 
 def unmask(data: bytes, mask: bytes) -> bytes:
-    """*data* XOR the repeated *mask*; the same again masks [5.3]."""
+    """Apply or remove a *mask*, which may be empty [5.3]."""
     size = len(data)
-    return xor(data, (mask * (size // 4 + 1))[:size])
+    return xor(data, (mask * (size // 4 + 1))[:size]) if mask else data
 
 
 def xor(one: bytes, other: bytes) -> bytes:
-    """Byte by byte, of equal lengths."""
+    """Return the XOR of two byte strings of equal length."""
     return (_from_bytes(one) ^ _from_bytes(other)).to_bytes(len(one))
 
 
-def parse_close(payload: bytes) -> Close | Invalid:
-    """The payload of a Close frame [5.5.1, 7.4]."""
+def _parse_close(payload: bytes) -> Close | Invalid:
+    """Parse the payload of a Close frame [5.5.1]."""
     if not payload:
         return Close(CloseCode.NO_STATUS, "")
     code = int.from_bytes(payload[:2], "big")
-    if len(payload) == 1 or not is_close_code(code):
+    if not (1000 <= code <= 1003 or 1007 <= code <= 1014 or 3000 <= code <= 4999):  # [7.4]
         return Invalid(CloseCode.PROTOCOL_ERROR, "a close code that must not be sent")
     try:
         return Close(code, payload[2:].decode("utf-8"))
@@ -308,13 +313,8 @@ def parse_close(payload: bytes) -> Close | Invalid:
         return Invalid(CloseCode.INVALID_PAYLOAD, "a close reason that is not UTF-8")
 
 
-def is_close_code(code: int) -> bool:
-    """Whether a peer may send it: the registered ones but 1004 to 1006 and 1015, and 3000 to 4999."""
-    return 1000 <= code <= 1003 or 1007 <= code <= 1014 or 3000 <= code <= 4999
-
-
 def encode_frame(opcode: Opcode, payload: Octets) -> bytes:
-    """One unmasked, unfragmented frame."""
+    """Return one unmasked, unfragmented frame."""
     size = len(payload)
     if size < 126:
         return bytes((0x80 | opcode, size)) + payload
@@ -339,9 +339,9 @@ def masked_frame(opcode: Opcode, payload: bytes, mask: bytes) -> bytes:
     return bytes((frame[0], frame[1] | 0x80)) + frame[2:start] + mask + frame[start:]
 
 
-def encode_close(code: int, reason: str = "") -> bytes:
-    """A Close frame; NO_STATUS gives an empty one. A reason that is too long is cut."""
+def close_payload(code: int, reason: str = "") -> bytes:
+    """Return the payload of a Close frame, which is empty for NO_STATUS. A long *reason* is truncated."""
     if code == CloseCode.NO_STATUS:
-        return encode_frame(Opcode.CLOSE, b"")
-    text = reason.encode("utf-8")[: MAXIMUM_CONTROL - 2].decode("utf-8", "ignore")
-    return encode_frame(Opcode.CLOSE, code.to_bytes(2, "big") + text.encode("utf-8"))
+        return b""
+    text = reason.encode()[: MAX_CONTROL_BYTES - 2].decode("utf-8", "ignore")
+    return code.to_bytes(2, "big") + text.encode()

@@ -13,22 +13,11 @@ from urllib.parse import urlsplit
 from broker.log_limiter import quote
 from broker.transport.base import Connection, FramingError, Octets, RawConnection, Reader, TransportOptions
 from broker.transport.failures import PREFIX_BYTES, HandshakeError, interrupted, wrong_protocol
-from broker.transport.frames import (
-    Binary,
-    Close,
-    CloseCode,
-    Event,
-    FrameReader,
-    Invalid,
-    Opcode,
-    Ping,
-    Text,
-    encode_close,
-    encode_frame,
-)
+from broker.transport.frames import Invalid, Opcode, Ping, Text, encode_frame
 from broker.transport.http11 import HeadReader, HttpError, Request, response
 from broker.transport.origin import is_allowed_origin, request_peer
 from broker.transport.proxy import TrustedProxies
+from broker.transport.websocket_protocol import WebSocketProtocol
 
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # [4.2.2]
 SUBPROTOCOLS = ("mqtt", "mqttv3.1")  # the first one that a client offers is chosen
@@ -103,7 +92,7 @@ class Door:
         options = self._options
         accepted = check_upgrade(request, options.websocket_origins)
         subprotocol = choose_subprotocol(request, options.websocket_require_subprotocol)
-        connection = WebSocketConnection(raw, options, subprotocol, rest)
+        connection = WebSocketConnection(raw, options, rest)
         connection.peer = request_peer(raw.peer, request, options.websocket_origins)
         raw.write(upgrade_response(accepted, subprotocol))
         return connection
@@ -227,37 +216,52 @@ def upgrade_response(accepted: str, subprotocol: str | None) -> bytes:
 # The connection
 
 
-class WebSocketConnection:
-    """The bytes in the binary messages of a WebSocket, whose raw connection it owns.
+def finish_closing(
+    raw: RawConnection, protocol: WebSocketProtocol, timeout: float
+) -> asyncio.TimerHandle | None:
+    """Close *raw* once the peer has answered the Close frame that was just written, or after *timeout*.
 
-    One `write` is one frame. A peer's Close, like the end of TCP, is the end of the stream; text
-    and what breaks RFC 6455 is a ConnectionError.
+    All other input is discarded. Return the timer, if one was needed.
+    """
+    if protocol.is_finished:
+        raw.close()
+        return None
+    timer = asyncio.get_running_loop().call_later(timeout, raw.close)
+
+    def receive(data: bytes) -> None:
+        for event in protocol.feed(data):
+            protocol.receive_event(event)
+        if protocol.is_finished:
+            timer.cancel()
+            raw.close()
+
+    raw.divert(receive)
+    return timer
+
+
+class WebSocketConnection:
+    """The byte stream in the binary messages of a WebSocket. Each `write` sends one frame.
+
+    The peer's Close frame ends the stream. A text frame or a protocol error makes `read` raise FramingError.
     """
 
-    __slots__ = (
-        "_closed", "_ended", "_failure", "_frames", "_linger", "_payload", "_raw", "_reader", "_rest",
-        "_timer", "peer", "pongs_skipped", "subprotocol",
-    )  # fmt: skip
+    __slots__ = ("_closed", "_linger", "_payload", "_protocol", "_raw", "_reader", "_rest", "_timer", "peer")
 
     read_state = True  # as a Reader: what it was given may still be here
 
-    def __init__(
-        self, raw: RawConnection, options: TransportOptions, subprotocol: str | None, rest: bytes = b""
-    ) -> None:
-        """*rest* is what came after the request head."""
+    def __init__(self, raw: RawConnection, options: TransportOptions, rest: bytes = b"") -> None:
+        """*rest* followed the request head."""
         self.peer = raw.peer
-        self.subprotocol = subprotocol
-        self.pongs_skipped = 0  # Pings without an answer because the peer did not read
         self._raw = raw
+        self._reader: Reader | None = None
         self._rest = rest
         self._linger = options.linger
-        self._frames = FrameReader(options.websocket_maximum_message_size)
-        self._payload: list[bytes] = []
-        self._failure: str | None = None
-        self._ended = False  # our Close is written: no more frames
-        self._closed = False  # by close() or abort()
+        self._protocol = WebSocketProtocol(
+            options.websocket_maximum_message_size, "limits.maximum_packet_size", refused_type=Text
+        )
+        self._payload: list[bytes] = []  # received, but not yet read
+        self._closed = False  # by `close` or `abort`
         self._timer: asyncio.TimerHandle | None = None
-        self._reader: Reader | None = None
 
     @property
     def cost(self) -> int:
@@ -265,16 +269,18 @@ class WebSocketConnection:
         return self._raw.cost + FRAMES
 
     async def read(self) -> bytes:
+        protocol = self._protocol
         while not self._closed:
             if self._payload:
-                return self._unqueue()
-            if self._failure is not None:
-                raise FramingError(self._failure)
-            if self._ended:
-                return b""
-            data, self._rest = self._rest or await self._raw.read(), b""
-            if not data and not self._payload and not self._failure:
-                return b""
+                return self._pop_payload()
+            if isinstance(protocol.ending, Invalid):
+                raise FramingError(f"WebSocket: {protocol.ending.reason}")
+            if protocol.close_sent:
+                break
+            data = self._rest or await self._raw.read()
+            self._rest = b""
+            if not (data or self._payload or protocol.ending):
+                break
             self._feed(data)
         return b""
 
@@ -283,27 +289,28 @@ class WebSocketConnection:
         self._raw.attach(None if reader is None else self)
 
     def has_unread(self) -> bool:
-        return bool(self._payload or self._rest) or self._ended or self._closed or self._raw.has_unread()
+        has_ended = self._closed or self._protocol.close_sent
+        return bool(self._payload or self._rest) or has_ended or self._raw.has_unread()
 
     def left(self) -> None:
         if self._reader is not None:
             self._reader.left()
 
     def take(self, data: bytes) -> bytes:
-        """What the raw connection has: take the frames off here, and wake `read` if anything is left."""
+        """Pass the payload in *data* to the reader, and wake `read` if the reader leaves any."""
         if self._payload or self._rest:
             return data
         self._feed(data)
         if self._payload and self._reader is not None and not self._closed:
-            left = self._reader.take(self._unqueue())
-            if left:
-                self._payload.append(left)
+            unread = self._reader.take(self._pop_payload())
+            if unread:
+                self._payload.append(unread)
         if self._payload:
             self._raw.wake()
         return b""
 
     def write(self, data: Octets) -> None:
-        if data and not self._ended:
+        if data and not self._protocol.close_sent:
             self._raw.write(encode_frame(Opcode.BINARY, data))
 
     def pending(self) -> int:
@@ -314,84 +321,43 @@ class WebSocketConnection:
         await self._raw.drain()
 
     def close(self) -> None:
-        """As Connection.close; the peer has half of the linger time to answer our Close."""
-        if self._closed:
-            return
+        """Send a Close frame. The peer has half of the linger time to answer it."""
         self._closed = True
-        if not self._ended:
-            self._send_close(CloseCode.NORMAL)
+        if frame := self._protocol.send_close():
+            self._raw.write(frame)
+            self._timer = finish_closing(self._raw, self._protocol, self._linger / 2)
 
     def abort(self) -> None:
-        self._closed = self._ended = True
-        self._cancel_timer()
+        self._closed = True
+        self._protocol.send_close()  # the frame is dropped, and so are later writes
+        if self._timer is not None:
+            self._timer.cancel()
         self._raw.abort()
 
     async def wait_closed(self) -> None:
         await self._raw.wait_closed()
 
-    def _unqueue(self) -> bytes:
-        payload, self._payload = self._payload, []
+    def _pop_payload(self) -> bytes:
+        payload = self._payload
+        self._payload = []
         return payload[0] if len(payload) == 1 else b"".join(payload)
 
     def _feed(self, data: bytes) -> None:
-        if not self._ended:
-            payload, data = self._frames.whole(data)
-            if payload:
-                self._payload.append(payload)
-            if not data:
-                return
-        for event in self._frames.feed(data):
-            if self._ended:
-                self._after_close(event)
-            else:
-                self._on_event(event)
-
-    def _on_event(self, event: Event) -> None:
-        match event:
-            case Binary():
-                if event.data:
+        protocol = self._protocol
+        if protocol.close_sent:
+            return
+        payload, data = protocol.feed_binary(data)
+        if payload:
+            self._payload.append(payload)
+        if not data:
+            return
+        for event in protocol.feed(data):
+            if protocol.is_message(event):
+                if event.data and not protocol.close_sent:
                     self._payload.append(event.data)
-            case Ping():
-                self._pong(event.data)
-            case Text():
-                self._failure = "a WebSocket text frame"
-                self._send_close(CloseCode.UNSUPPORTED_DATA, "MQTT is in binary frames")
-            case Close():
-                self._end(event.code)
-            case Invalid():
-                self._failure = f"WebSocket: {event.why}"
-                if event.code is CloseCode.MESSAGE_TOO_BIG:
-                    self._failure += " (limits.maximum_packet_size)"
-                self._end(event.code, event.why)
-
-    def _after_close(self, event: Event) -> None:
-        """Our Close has left: only the peer's one still counts."""
-        if isinstance(event, Close | Invalid):
-            self._hang_up()
-
-    def _pong(self, data: bytes) -> None:
-        if self._raw.pending() > PONG_LIMIT:
-            self.pongs_skipped += 1
-        else:
-            self._raw.write(encode_frame(Opcode.PONG, data))
-
-    def _end(self, code: int, reason: str = "") -> None:
-        """The peer waits for no more than our Close: send it and end TCP [7.1.1]."""
-        self._ended = True
-        self._raw.write(encode_close(code, reason))
-        self._raw.close()
-
-    def _send_close(self, code: CloseCode, reason: str = "") -> None:
-        """Begin the closing handshake [7.1.2]; the peer's Close comes to `_feed`."""
-        self._ended = True
-        self._raw.write(encode_close(code, reason))
-        self._timer = asyncio.get_running_loop().call_later(self._linger / 2, self._raw.close)
-        self._raw.divert(self._feed)
-
-    def _hang_up(self) -> None:
-        self._cancel_timer()
-        self._raw.close()
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+            elif isinstance(event, Ping) and self._raw.pending() > PONG_LIMIT:
+                continue
+            elif reply := protocol.receive_event(event):
+                self._raw.write(reply)
+        if protocol.ending is not None:
+            self._timer = finish_closing(self._raw, protocol, self._linger / 2)

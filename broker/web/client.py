@@ -6,12 +6,15 @@ import asyncio
 import base64
 import contextlib
 import os
+from collections import deque
 from collections.abc import Mapping
 from ssl import SSLContext
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
-from broker.transport.frames import Close, CloseCode, Opcode, masked_frame, parse_close
+from broker.transport.base import CHUNK
+from broker.transport.frames import Close, Event, Invalid, Opcode
 from broker.transport.websocket import accept_key
+from broker.transport.websocket_protocol import WebSocketProtocol
 
 MAX_MESSAGE_BYTES = 257 * 1024 * 1024  # above anything that a broker can be configured to send
 
@@ -40,7 +43,8 @@ class ClientSocket:
         self.reader = reader
         self.writer = writer
         self.headers: dict[str, str] = {}  # of the response, with names in lower case
-        self._close_sent = False
+        self._protocol = WebSocketProtocol(MAX_MESSAGE_BYTES, make_mask=lambda: os.urandom(4))
+        self._events: deque[Event] = deque()  # received, but not yet handled
 
     @classmethod
     async def connect(
@@ -83,44 +87,39 @@ class ClientSocket:
         self.send_frame(Opcode.TEXT, text.encode())
 
     def send_frame(self, opcode: Opcode, payload: bytes) -> None:
-        if not self._close_sent and not self.writer.is_closing():
-            self.writer.write(masked_frame(opcode, payload, os.urandom(4)))
+        self._write(self._protocol.send_frame(opcode, payload))
 
     def send_close(self) -> None:
         """Begin the closing handshake. `receive` raises ConnectionClosed when it is complete."""
-        self.send_frame(Opcode.CLOSE, CloseCode.NORMAL.to_bytes(2))
-        self._close_sent = True
+        self._write(self._protocol.send_close())
+
+    def _write(self, frame: bytes) -> None:
+        if frame and not self.writer.is_closing():
+            self.writer.write(frame)
 
     async def receive(self) -> str:
         """Return the next message, or raise ConnectionClosed. After a cancellation, call only `abort`."""
+        protocol = self._protocol
         message = bytearray()
-        ending = ConnectionClosed()
-        with contextlib.suppress(EOFError, OSError):
-            while True:
-                first, size = await self.reader.readexactly(2)
-                is_invalid = size > 127 or first & 0x70
-                if size in (126, 127):
-                    size = int.from_bytes(await self.reader.readexactly(2 if size == 126 else 8))
-                if is_invalid or len(message) + size > MAX_MESSAGE_BYTES:
-                    ending = ConnectionClosed(reason="the server sent an invalid or oversized frame")
-                    break
-                payload = await self.reader.readexactly(size)
-                opcode = first & 0x0F
-                if opcode == Opcode.CLOSE:
-                    close = parse_close(payload)
-                    ending = ConnectionClosed(
-                        close.code, close.reason if isinstance(close, Close) else close.why
-                    )
-                    self.send_close()
-                    break
-                if opcode == Opcode.PING:
-                    self.send_frame(Opcode.PONG, payload)
-                elif opcode != Opcode.PONG:
-                    message += payload
-                    if first & 0x80:
+        with contextlib.suppress(OSError):
+            while not protocol.is_finished:
+                if not self._events:
+                    if not (data := await self.reader.read(CHUNK)):
+                        break
+                    self._events.extend(protocol.feed(data))
+                elif protocol.is_message(event := self._events.popleft()):
+                    message += event.data
+                    if event.end:
                         return message.decode()
+                else:
+                    self._write(protocol.receive_event(event))
         self.abort()
-        raise ending
+        match protocol.ending:
+            case Close(code, reason):
+                raise ConnectionClosed(code, reason)
+            case Invalid(_, reason):
+                raise ConnectionClosed(reason=f"the server sent an invalid or oversized frame: {reason}")
+        raise ConnectionClosed
 
     def abort(self) -> None:
         """Drop the connection."""

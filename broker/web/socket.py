@@ -20,21 +20,10 @@ from broker.log_limiter import LogLimiter, quote
 from broker.packet.packets import Connect
 from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.transport.base import Peer, RawConnection
-from broker.transport.frames import (
-    Binary,
-    Close,
-    CloseCode,
-    Event,
-    FrameReader,
-    Invalid,
-    Opcode,
-    Ping,
-    Text,
-    encode_close,
-    encode_frame,
-)
+from broker.transport.frames import Binary, Close, CloseCode, Event, Invalid, Text
 from broker.transport.http11 import HttpError, Request
-from broker.transport.websocket import accept_key, upgrade_response
+from broker.transport.websocket import accept_key, finish_closing, upgrade_response
+from broker.transport.websocket_protocol import WebSocketProtocol
 
 log = logging.getLogger("broker.web")
 
@@ -65,6 +54,7 @@ class SocketGroup:
         self.core = core
         self.protocol = protocol
         self.maximum_message_size = maximum_message_size
+        self.size_setting = f"{protocol}.maximum_message_size"
         self.log = LogLimiter(log, core.clock)
         self.sockets: set[WebSocket] = set()
         self.timed: set[WebSocket] = set()  # sockets with blocked output or an unfinished message
@@ -95,7 +85,7 @@ class WebSocket:
 
     __slots__ = (
         "_accepted", "_batch", "_batch_bytes", "_bytes_received", "_bytes_sent", "_ending", "_events",
-        "_frames", "_group", "_partial", "_paused", "_rate", "_raw", "_received_at", "_sent_at",
+        "_group", "_partial", "_paused", "_protocol", "_rate", "_raw", "_received_at", "_sent_at",
         "_unsent_bytes", "client", "closed", "heard", "is_blocked", "peer", "read_state",
     )  # fmt: skip
 
@@ -114,9 +104,13 @@ class WebSocket:
         self._rate = InputRate(limits) if limits_input(limits) else None
         self._accepted = False
         self._ending = ("", 0, "")  # `ended_by`, reason and text for `on_disconnect`
-        self._frames = FrameReader(group.maximum_message_size)
+        self._protocol = WebSocketProtocol(
+            group.maximum_message_size,
+            group.size_setting,
+            refused_type=None if self.accepts_binary else Binary,
+        )
         self._events: list[bytes | Event] = []  # not yet handled, last first
-        self._partial = bytearray()  # an unfinished message, counted in the budget
+        self._partial: bytes | bytearray = b""  # an unfinished message, counted in the budget
         self._paused = False  # input waits until the output has drained
         self._batch: list[bytes] = []
         self._batch_bytes = 0
@@ -265,7 +259,7 @@ class WebSocket:
         if data and not self.closed:
             self._bytes_received += len(data)
             self._group.core.stats.bytes_received += len(data)
-            self._events = self._frames.feed_text(data)
+            self._events = self._protocol.feed_text(data)
             self._events.reverse()
         events = self._events
         deadline = monotonic() + TIME_SLICE_SECONDS
@@ -307,22 +301,17 @@ class WebSocket:
 
     def _handle_event(self, event: Event) -> bytes | None:
         """Return the message that *event* completes, if any."""
-        match event:
-            case Binary() if not self.accepts_binary:
-                self.close(CloseCode.UNSUPPORTED_DATA, "expected a text message")
-            case Text() | Binary():
-                return event.data if event.end and not self._partial else self._add_fragment(event)
-            case Ping():
-                self.send(encode_frame(Opcode.PONG, event.data))
+        protocol = self._protocol
+        if protocol.is_message(event):
+            return event.data if event.end and not self._partial else self._add_fragment(event)
+        if reply := protocol.receive_event(event):
+            self.send(reply)
+        match protocol.ending:
             case Close():
-                self.send(encode_close(event.code))
                 self._end("client", ReasonCode.SUCCESS, "")
                 self._raw.close()
-            case Invalid():
-                too_big = event.code is CloseCode.MESSAGE_TOO_BIG
-                setting = f" ({self._group.protocol}.maximum_message_size)" if too_big else ""
-                self.close(event.code, event.why + setting)
-                self._raw.close()
+            case Invalid(code, reason):
+                self.close(code, reason)
         return None
 
     def _add_fragment(self, fragment: Text | Binary) -> bytes | None:
@@ -336,6 +325,8 @@ class WebSocket:
         if not (core.budget.try_reserve(size) or core.budget.try_overdraw(size, held)):
             self.close(CloseCode.TRY_AGAIN_LATER, "memory limit reached (capacity.maximum_bytes)")
             return None
+        if not held:
+            self._partial = bytearray()
         self._partial += fragment.data
         if not held or (held + size) // PROGRESS_BYTES > held // PROGRESS_BYTES:
             self._received_at = core.clock()
@@ -344,7 +335,7 @@ class WebSocket:
 
     def _drop_partial(self) -> None:
         self._group.core.budget.release(len(self._partial))
-        self._partial.clear()
+        self._partial = b""
 
     def _fail(self) -> None:
         log.exception("%s client %s: unexpected error", self._group.protocol, self.peer.address)
@@ -463,19 +454,14 @@ class WebSocket:
         if reason_code is None:
             reason_code = DISCONNECT_REASONS.get(code, ReasonCode.UNSPECIFIED_ERROR)
         if self._accepted:  # otherwise the listener sends an HTTP error
-            self.send(encode_close(code, reason))
+            self.send(self._protocol.send_close(code, reason))
             self.flush()
-            asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_SECONDS, self._raw.close)
-            self._raw.divert(self._await_close_frame)
+            finish_closing(self._raw, self._protocol, CLOSE_TIMEOUT_SECONDS)
             if code not in (CloseCode.NORMAL, CloseCode.GOING_AWAY):
                 details = (self._group.protocol, self.peer.address, code, quote(reason))
                 template = "closed %s client %s with %d: %s"
                 self._group.log.log(logging.INFO, code, peer_host(self.peer), template, *details)
         self._end("server", reason_code, reason)
-
-    def _await_close_frame(self, data: bytes) -> None:
-        if any(isinstance(event, Close | Invalid) for event in self._frames.feed(data)):
-            self._raw.close()
 
     def _end(self, ended_by: str, reason_code: int, text: str) -> None:
         self.flush()

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import cycle
 
 from broker.transport.frames import (
-    MAXIMUM_CONTROL,
+    MAX_CONTROL_BYTES,
     Binary,
     Close,
     CloseCode,
@@ -17,7 +17,7 @@ from broker.transport.frames import (
     Ping,
     Pong,
     Text,
-    encode_close,
+    close_payload,
     encode_frame,
     unmask,
 )
@@ -46,7 +46,7 @@ def read(pieces: Sequence[bytes], maximum: int) -> list[Event]:
     reader, found = FrameReader(maximum), list[Event]()
     for piece in pieces:
         events = reader.feed(piece)
-        assert len(reader._rest) < HEADER + MAXIMUM_CONTROL, "more is held than a header and a control frame"
+        assert len(reader._rest) < HEADER + MAX_CONTROL_BYTES, "more than a control frame is buffered"
         assert not (found and isinstance(found[-1], Close | Invalid) and events), "something after the end"
         found += [Invalid(event.code, "") if isinstance(event, Invalid) else event for event in events]
     return joined(found)
@@ -69,9 +69,8 @@ def check_answer(event: Event) -> None:
     if isinstance(event, Ping):
         assert encode_frame(Opcode.PONG, event.data) == bytes((0x8A, len(event.data))) + event.data
     elif isinstance(event, Close | Invalid):
-        reason = event.reason if isinstance(event, Close) else event.why
-        frame = encode_close(event.code, reason)
-        assert frame[0] == 0x88 and frame[1] == len(frame) - 2 <= MAXIMUM_CONTROL
+        frame = encode_frame(Opcode.CLOSE, close_payload(event.code, event.reason))
+        assert frame[0] == 0x88 and frame[1] == len(frame) - 2 <= MAX_CONTROL_BYTES
         assert event.code == CloseCode.NO_STATUS or int.from_bytes(frame[2:4], "big") == event.code
         frame[4:].decode()
 
@@ -88,7 +87,7 @@ def plain(raw: bytes, maximum: int) -> Iterator[Event]:
         control = opcode >= 8
         unknown = first & 0x70 or opcode not in set(Opcode) or (control and not final)
         if unknown or (
-            second is not None and (second < 0x80 or (control and second > 0x80 + MAXIMUM_CONTROL))
+            second is not None and (second < 0x80 or (control and second > 0x80 + MAX_CONTROL_BYTES))
         ):
             yield Invalid(CloseCode.PROTOCOL_ERROR, "")
             return

@@ -19,7 +19,7 @@ from broker.transport.frames import (
     Ping,
     Pong,
     Text,
-    encode_close,
+    close_payload,
     encode_frame,
 )
 
@@ -37,6 +37,10 @@ def masked(first: int, payload: bytes = b"", mask: bytes = MASK, form: int = 0) 
     else:
         length = bytes([0x80 | size])
     return bytes([first]) + length + mask + bytes(b ^ mask[i % 4] for i, b in enumerate(payload))
+
+
+def encode_close(code: int, reason: str = "") -> bytes:
+    return encode_frame(Opcode.CLOSE, close_payload(code, reason))
 
 
 def invalid(events: list[Event]) -> CloseCode | None:
@@ -252,7 +256,7 @@ def test_the_quick_way_finds_what_feed_finds(raw: bytes, data: st.DataObject, ma
     plain, quick = FrameReader(maximum), FrameReader(maximum)
     events: list[Event] = []
     for a, b in pairwise(borders):
-        payload, rest = quick.whole(raw[a:b])
+        payload, rest = quick.feed_binary(raw[a:b])
         events += [Binary(payload, True), *quick.feed(rest)]
     assert stream(events) == stream([event for a, b in pairwise(borders) for event in plain.feed(raw[a:b])])
 
@@ -260,13 +264,13 @@ def test_the_quick_way_finds_what_feed_finds(raw: bytes, data: st.DataObject, ma
 def test_the_quick_way_takes_all_that_is_ordinary() -> None:
     payloads = [b"x" * size for size in (1, 2, 5, 125, 126, 127, 3000, 65535)]
     raw, reader = b"".join(masked(0x82, payload) for payload in payloads), FrameReader(MAXIMUM)
-    assert reader.whole(raw) == (b"".join(payloads), b"")
+    assert reader.feed_binary(raw) == (b"".join(payloads), b"")
     head, tail = raw[:-1000], raw[-1000:]
-    payload, rest = reader.whole(head)
+    payload, rest = reader.feed_binary(head)
     assert payload == b"".join(payloads[:-1])
     assert reader.feed(rest) == [Binary(b"x" * (65535 - 1000), False)]
-    assert reader.whole(tail + masked(0x82, b"more")) == (b"x" * 1000 + b"more", b"")
-    assert reader.whole(masked(0x82, b"and more")) == (b"and more", b"")
+    assert reader.feed_binary(tail + masked(0x82, b"more")) == (b"x" * 1000 + b"more", b"")
+    assert reader.feed_binary(masked(0x82, b"and more")) == (b"and more", b"")
 
 
 @pytest.mark.parametrize(
@@ -286,6 +290,6 @@ def test_the_quick_way_leaves_what_is_not(raw: bytes, maximum: int) -> None:
         plain, quick = FrameReader(maximum), FrameReader(maximum)
         events: list[Event] = []
         for piece in (raw[:cut], raw[cut:]):
-            payload, rest = quick.whole(piece)
+            payload, rest = quick.feed_binary(piece)
             events += [Binary(payload, True), *quick.feed(rest)]
         assert stream(events) == stream([*plain.feed(raw[:cut]), *plain.feed(raw[cut:])])

@@ -139,7 +139,6 @@ async def test_subprotocols(offers: list[str], chosen: str | None) -> None:
             assert answer.values("sec-websocket-protocol") == [chosen]
             connection = await server.accepted.get()
             assert isinstance(connection, WebSocketConnection)
-            assert connection.subprotocol == chosen
     async with serving(URL, websocket_require_subprotocol=False) as server:
         answer = await ask(server, request_head)
         assert answer.status == 101

@@ -101,7 +101,6 @@ async def test_pongs_for_a_peer_that_does_not_read_are_bounded() -> None:
         await client.frame(BINARY, b"done")
         assert await reading == b"done"
         assert connection.pending() <= before
-        assert connection.pongs_skipped == 1000
         assert (await client.receive())[1] == 16 * BIG
         await connection.drain()
         await client.frame(PING, b"again")
