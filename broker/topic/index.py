@@ -20,7 +20,7 @@ BUNCH: Final = 16
 
 
 class TopicIndex(Generic[V]):
-    """Values by Topic Name. It has no lock, so use it in one event loop. It may change during `find`."""
+    """Values by Topic Name. It has no lock, so use it in one event loop. It may change during `slices`."""
 
     __slots__ = ("_branch", "_root", "_values")
 
@@ -61,21 +61,13 @@ class TopicIndex(Generic[V]):
         self._discard(topic_name)
         return self._values.pop(topic_name)
 
-    def find(self, topic_filter: str) -> Iterator[tuple[str, V]]:
-        """Yield each matching name with its current value. *topic_filter* must have no share prefix.
-
-        The index may change between steps. A name that exists throughout is yielded once, a removed one is
-        skipped, and an added one may appear. The order is stable while nothing changes. One step can scan
-        many names; use `slices` to bound the work.
-        """
-        values = self._values
-        for _, names in self._bunches(topic_filter, BUNCH):
-            for topic_name in names:
-                if topic_name in values:
-                    yield topic_name, values[topic_name]
-
     def slices(self, topic_filter: str, size: int = 256) -> Iterator[list[V]]:
-        """Yield the values of `find` in lists, possibly empty, that each cost about *size* steps."""
+        """Yield the values of the matching names in lists, possibly empty, that each cost about *size* steps.
+
+        *topic_filter* must have no share prefix. The index may change between lists. A name that exists
+        throughout is yielded once, a removed one is skipped, and an added one may appear. The order is stable
+        while nothing changes.
+        """
         values, left = self._values, size
         found: list[V] = []
         for looked_at, names in self._bunches(topic_filter, size):

@@ -132,12 +132,6 @@ class SharedGroup(Generic[S]):
         subset._whole = self
         return subset
 
-    def others(self, subscriber: S) -> Iterator[tuple[S, Subscription]]:
-        """The members except *subscriber*."""
-        for member in self:
-            if member[0] is not subscriber:
-                yield member
-
     def _close_holes(self) -> None:
         before = sum(member is not None for member in self._ring[: self.next_place])
         self._ring = [member for member in self._ring if member is not None]

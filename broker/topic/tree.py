@@ -113,11 +113,6 @@ class SubscriptionTree(Generic[S]):
             self._changed(topic_filter)
         return True
 
-    def unsubscribe_all(self, subscriber: S, topic_filters: Iterable[str]) -> None:
-        """Remove those of *topic_filters* that *subscriber* has; the lock is free between two of them."""
-        for topic_filter in topic_filters:
-            self.unsubscribe(subscriber, topic_filter)
-
     def advance_generation(self) -> None:
         """Expire the caches that depend on `generation`, although no subscription has changed."""
         with self._lock:

@@ -335,7 +335,6 @@ class TransportOptions:
     handshake_timeout: float = 10.0  # seconds for TLS, and again for the HTTP upgrade
     maximum_handshakes: int = 10_000  # TLS and HTTP upgrades under way at once, per listener
     linger: float = 1.0  # seconds from close() to the end, whatever the peer does
-    websocket_path: str = ""  # only this path is served; empty: the path of the listen address, or any
     websocket_origins: tuple[str, ...] = ()  # allowed Origin values; empty or "*": all
     websocket_require_subprotocol: bool = True  # else a client that offers none is accepted
     websocket_maximum_message_size: int = (16 << 20) + 1024  # bytes of one message, over all its frames

@@ -194,9 +194,7 @@ def _prepare(
         )
     if not (address.encrypted or address.websocket or (proxies and proxies.protocol)):
         return None
-    door = (
-        Door(options, options.websocket_path or address.path, routes, proxies) if address.websocket else None
-    )
+    door = Door(options, address.path, routes, proxies) if address.websocket else None
 
     async def prepare(raw: RawConnection) -> Connection | None:
         connection = raw

@@ -126,8 +126,8 @@ class MemoryConnection:
 
     cost = 2200
 
-    def __init__(self, incoming: _Flow, outgoing: _Flow, peer: Peer, linger: float) -> None:
-        self.peer = peer
+    def __init__(self, incoming: _Flow, outgoing: _Flow, linger: float) -> None:
+        self.peer = MEMORY
         self.other: MemoryConnection | None = None  # the other end; it is lost when this one aborts
         self._incoming = incoming
         self._outgoing = outgoing
@@ -189,13 +189,11 @@ class MemoryConnection:
         self._gone.set()
 
 
-def pipe(
-    *, linger: float = 1.0, near: Peer = MEMORY, far: Peer = MEMORY
-) -> tuple[MemoryConnection, MemoryConnection]:
-    """Two Connections: what one writes the other reads. *near* is the peer the first one shows."""
+def pipe(*, linger: float = 1.0) -> tuple[MemoryConnection, MemoryConnection]:
+    """Return two connections, each of which reads what the other writes."""
     there, back = _Flow(), _Flow()
-    first = MemoryConnection(back, there, near, linger)
-    second = MemoryConnection(there, back, far, linger)
+    first = MemoryConnection(back, there, linger)
+    second = MemoryConnection(there, back, linger)
     first.other, second.other = second, first
     return first, second
 

@@ -14,7 +14,7 @@ from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 from tests.fuzz.pieces import Draw, record, split_records
 from tests.fuzz.target import Target
-from tests.topic.make import Peer
+from tests.topic.make import Peer, find
 
 NAMES = ("a", "a/b", "a/b/c", "b/a", "/", "$x/y")
 MOST = 60  # records of one input that are played
@@ -67,7 +67,7 @@ class Walk:
 
     def __init__(self, index: TopicIndex[int], topic_filter: str) -> None:
         self.topic_filter = topic_filter
-        self.steps = index.find(topic_filter)
+        self.steps = find(index, topic_filter)
         self.stayed, self.known = set(index), set(index)
         self.found: list[str] = []
 
@@ -121,7 +121,8 @@ class Play:
         for topic_filter in filters:
             del self.subscribed[peer, topic_filter]
         for tree in self.trees:
-            tree.unsubscribe_all(peer, filters)
+            for each in filters:
+                tree.unsubscribe(peer, each)
 
     def look_up(self, draw: Draw) -> None:
         topic_name = text(draw)
@@ -180,9 +181,9 @@ class Play:
         if topic_filter.startswith("$share/"):
             return
         expected = {name: value for name, value in self.stored.items() if match(topic_filter, name)}
-        assert sorted(self.index.find(topic_filter)) == sorted(expected.items())
+        assert sorted(find(self.index, topic_filter)) == sorted(expected.items())
         slices = [value for part in self.index.slices(topic_filter, size) for value in part]
-        assert slices == [value for _, value in self.index.find(topic_filter)]
+        assert slices == [value for _, value in find(self.index, topic_filter)]
         for name in expected:
             assert matches(topic_filter, name)
         if len(self.walks) < WALKS:

@@ -71,3 +71,9 @@ topic_filters = st.one_of(
     _plain.map(lambda parents: f"{parents}/#"),
     st.just("#"),
 )
+
+
+def find(index: TopicIndex[int], topic_filter: str) -> Iterator[tuple[str, int | None]]:
+    """Yield the names and values that `slices` visits, one at a time."""
+    for _, names in index._bunches(topic_filter, 16):
+        yield from ((name, index.get(name)) for name in names if name in index)

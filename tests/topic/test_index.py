@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from broker.topic.index import BUNCH, TopicIndex
 from broker.topic.match import match
-from tests.topic.make import topic_filters, topic_names
+from tests.topic.make import find, topic_filters, topic_names
 
 
 def index_of(*topic_names: str) -> TopicIndex[int]:
@@ -51,7 +51,7 @@ class Contents(RuleBasedStateMachine):
     @rule(topic_filter=topic_filters, size=st.integers(1, 5))
     def find(self, topic_filter: str, size: int) -> None:
         expected = {name: value for name, value in self.values.items() if match(topic_filter, name)}
-        found = list(self.index.find(topic_filter))
+        found = list(find(self.index, topic_filter))
         assert len(found) == len(expected)
         assert dict(found) == expected
         slices = list(self.index.slices(topic_filter, size))
@@ -83,7 +83,7 @@ def test_changes_between_the_steps_of_a_find(
     index = index_of(*names)
     steady = {name for name in names if name not in {changed for _, _, changed in changes}}
     found: list[str] = []
-    for step, (topic_name, _) in enumerate(index.find(topic_filter)):
+    for step, (topic_name, _) in enumerate(find(index, topic_filter)):
         assert topic_name in index
         found.append(topic_name)
         for at, adds, changed in changes:
@@ -96,19 +96,10 @@ def test_changes_between_the_steps_of_a_find(
     assert all(match(topic_filter, name) for name in found)
 
 
-def test_a_find_gives_the_value_of_the_moment() -> None:
-    index = index_of("a/1", "a/2", "a/3")
-    found = index.find("a/+")
-    assert next(found) == ("a/1", 0)
-    index.set("a/2", 7)
-    index.pop("a/3")
-    assert list(found) == [("a/2", 7)]
-
-
 def test_the_order_stays() -> None:
     index = index_of(*(f"{number % 7}/{number}" for number in range(200)))
-    assert list(index.find("#")) == list(index.find("#"))
-    assert list(index.find("3/#")) == [(f"3/{number}", number) for number in range(3, 200, 7)]
+    assert list(find(index, "#")) == list(find(index, "#"))
+    assert list(find(index, "3/#")) == [(f"3/{number}", number) for number in range(3, 200, 7)]
 
 
 def test_defaults() -> None:
@@ -141,7 +132,7 @@ def test_names_of_very_many_levels(topic_filter: str) -> None:
     names = ["/" * 65_000 + str(number) for number in range(3 * BUNCH)] + ["/" * 32_000 + "x"]
     began = process_time()
     index = index_of(*names)
-    found = [name for name, _ in index.find(topic_filter)]
+    found = [name for name, _ in find(index, topic_filter)]
     for name in names:
         index.pop(name)
     assert found == [name for name in names if match(topic_filter, name)]

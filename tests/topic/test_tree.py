@@ -99,7 +99,8 @@ class Subscribing(RuleBasedStateMachine):
         peer = self.peers[number]
         filters = [topic_filter for owner, topic_filter in self.model if owner is peer]
         for tree in (self.merging, self.separate):
-            tree.unsubscribe_all(peer, filters)
+            for each in filters:
+                tree.unsubscribe(peer, each)
         for topic_filter in filters:
             del self.model[peer, topic_filter]
 
@@ -207,7 +208,8 @@ NESTED = ["+", "+/#", "+/a", "+/+", "+/a/#", "+/a/b", "#", "a/#", "a/+"]
 def test_a_removed_filter_takes_no_other_with_it(kept: str) -> None:
     peer, other = Peer("a"), Peer("b")
     tree = tree_of((peer, Subscription(kept)), *((other, Subscription(one)) for one in NESTED))
-    tree.unsubscribe_all(other, NESTED)
+    for each in NESTED:
+        tree.unsubscribe(other, each)
     for topic_name in ("a", "a/a", "a/a/b", "b/c"):
         assert [one.subscriber for one in tree.match(topic_name).direct] == [peer] * match(kept, topic_name)
     tree.unsubscribe(peer, kept)
@@ -366,7 +368,8 @@ def test_threads() -> None:
                 group.choose("message")
             if not existed or (found, member) != expected:
                 wrong.append(f"{number}: {topic_filter} {sorted(has)}")
-        tree.unsubscribe_all(peer, list(has))
+        for each in list(has):
+            tree.unsubscribe(peer, each)
 
     threads = [Thread(target=hammer, args=(number,)) for number in range(4)]
     for thread in threads:

@@ -167,26 +167,23 @@ async def test_origins(origin: str | None, status: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("url", "setting", "path", "status"),
+    ("url", "path", "status"),
     [
-        (URL, "", "/anything", 101),
-        (URL + "/", "", "/anything", 101),
-        (URL + "/mqtt", "", "/mqtt", 101),
-        (URL + "/mqtt", "", "/mqtt?token=1", 101),
-        (URL + "/mqtt", "", "/mqtt/", 404),
-        (URL + "/mqtt", "", "/", 404),
-        (URL + "/mqtt", "/other", "/other", 101),
-        (URL + "/mqtt", "/other", "/mqtt", 404),
-        (URL, "/other", "/", 404),
+        (URL, "/anything", 101),
+        (URL + "/", "/anything", 101),
+        (URL + "/mqtt", "/mqtt", 101),
+        (URL + "/mqtt", "/mqtt?token=1", 101),
+        (URL + "/mqtt", "/mqtt/", 404),
+        (URL + "/mqtt", "/", 404),
     ],
 )
 @run
-async def test_paths(url: str, setting: str, path: str, status: int) -> None:
-    async with serving(url, websocket_path=setting) as server:
+async def test_paths(url: str, path: str, status: int) -> None:
+    async with serving(url) as server:
         answer = await ask(server, upgrade(first=f"GET {path} HTTP/1.1"))
         assert answer.status == status
         if status == 404:
-            assert (setting or "/mqtt").encode() in answer.rest
+            assert b"/mqtt" in answer.rest
 
 
 @run
