@@ -305,6 +305,49 @@ class RawConnection(Connection, Protocol):
         """
 
 
+class LayeredConnection:
+    """The base of a Connection that owns a raw one and acts as its Reader, such as TLS or WebSocket."""
+
+    __slots__ = ("_raw", "_reader", "peer")
+
+    overhead_bytes = 0  # approximate memory of this layer while it is idle
+    read_state = True  # the layer may still hold input that it has taken
+
+    def __init__(self, raw: RawConnection) -> None:
+        self.peer = raw.peer
+        self._raw = raw
+        self._reader: Reader | None = None
+
+    @property
+    def cost(self) -> int:
+        return self._raw.cost + self.overhead_bytes
+
+    def attach(self, reader: Reader | None) -> None:
+        self._reader = reader
+        self._raw.attach(None if reader is None else self)
+
+    def take(self, data: bytes) -> bytes:
+        """Leave *data* for `read`. A subclass may decode it and pass it to its own reader instead."""
+        return data
+
+    def left(self) -> None:
+        if self._reader is not None:
+            self._reader.left()
+
+    def wake(self) -> None:
+        self._raw.wake()
+
+    def pending(self) -> int:
+        """Return the unsent bytes, including this layer's framing."""
+        return self._raw.pending()
+
+    async def drain(self) -> None:
+        await self._raw.drain()
+
+    async def wait_closed(self) -> None:
+        await self._raw.wait_closed()
+
+
 Accept = Callable[[Connection], None]
 
 

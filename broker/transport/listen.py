@@ -30,6 +30,7 @@ from broker.transport.base import (
     Peer,
     RawConnection,
     TransportOptions,
+    host_of,
     host_port,
     is_loopback,
 )
@@ -343,7 +344,7 @@ class SocketListener:
 
     def _peer(self, address: str) -> Peer:
         scheme = self._address.scheme
-        local = scheme == "unix" or is_loopback(address.rpartition(":")[0].strip("[]"))
+        local = scheme == "unix" or is_loopback(host_of(address))
         return Peer(address=address, transport=scheme, local=local, listener=self.url)
 
     async def _run_prepare(self, prepare: Prepare, raw: RawConnection) -> Connection | None:

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
-from broker.transport.base import Octets, RawConnection, Reader, host_of, host_port
+from broker.transport.base import LayeredConnection, Octets, RawConnection, Reader, host_of, host_port
 from broker.transport.failures import HandshakeError, SilentPeerError, interrupted
 from broker.transport.http11 import HttpError, Request
 
@@ -143,23 +143,16 @@ def _parse_ip(host: str | bytes) -> IPv4Address | IPv6Address:
     return getattr(address, "ipv4_mapped", None) or address
 
 
-class ProxiedConnection:
+class ProxiedConnection(LayeredConnection):
     """A RawConnection with the client's address in place of the proxy's. Its peer is never local."""
 
-    __slots__ = ("_raw", "_reader", "_rest", "peer")
-
-    read_state = True  # as a Reader, which it is only to keep new input behind `_rest`
+    __slots__ = ("_rest",)
 
     def __init__(self, raw: RawConnection, address: str, rest: bytes = b"") -> None:
         """*rest* was read together with the header."""
+        super().__init__(raw)
         self.peer = raw.peer._replace(address=address, local=False, remote_reason="it came through a proxy")
-        self._raw = raw
         self._rest = rest
-        self._reader: Reader | None = None
-
-    @property
-    def cost(self) -> int:
-        return self._raw.cost
 
     async def read(self) -> bytes:
         return self._take_rest() or await self._raw.read()
@@ -172,21 +165,12 @@ class ProxiedConnection:
         return rest
 
     def attach(self, reader: Reader | None) -> None:
+        """Stand between the raw connection and *reader* only while new input must wait behind `_rest`."""
         self._reader = reader
         self._raw.attach(self if self._rest and reader is not None else reader)
 
-    def take(self, data: bytes) -> bytes:
-        return data
-
-    def left(self) -> None:
-        if self._reader is not None:
-            self._reader.left()
-
     def has_unread(self) -> bool:
         return bool(self._rest) or self._raw.has_unread()
-
-    def wake(self) -> None:
-        self._raw.wake()
 
     def divert(self, sink: Callable[[bytes], None]) -> None:
         if rest := self._take_rest():
@@ -196,12 +180,6 @@ class ProxiedConnection:
     def write(self, data: Octets) -> None:
         self._raw.write(data)
 
-    def pending(self) -> int:
-        return self._raw.pending()
-
-    async def drain(self) -> None:
-        await self._raw.drain()
-
     def close(self) -> None:
         self._take_rest()
         self._raw.close()
@@ -209,6 +187,3 @@ class ProxiedConnection:
     def abort(self) -> None:
         self._take_rest()
         self._raw.abort()
-
-    async def wait_closed(self) -> None:
-        await self._raw.wait_closed()

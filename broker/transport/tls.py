@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Literal
 
 from broker.errors import ConfigError
-from broker.transport.base import CHUNK, FramingError, Octets, RawConnection, Reader
+from broker.transport.base import CHUNK, FramingError, LayeredConnection, Octets, RawConnection
 from broker.transport.failures import PREFIX_BYTES, interrupted, tls_failure, wrong_protocol
 
 RECORD = 16 * 1024  # bytes, the most that one TLS record carries
-OPENSSL = 20_000  # bytes that one connection takes there, about
 
 _MINIMUM = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _CLIENT_CERTIFICATES = {
@@ -123,36 +122,26 @@ async def handshake(raw: RawConnection, context: ssl.SSLContext, seconds: float)
         raise interrupted("TLS handshake", prefix, error, seconds) from None
 
 
-class TlsConnection:
+class TlsConnection(LayeredConnection):
     """TLS records over a connection, which it owns. Closing sends close_notify, then ends TCP.
 
     Not asyncio's own TLS: that one ends a connection with unread input by a reset, which can
     destroy what was written last.
     """
 
-    __slots__ = (
-        "_closing", "_ended", "_failure", "_incoming", "_left", "_outgoing", "_raw", "_reader", "_tls",
-        "peer",
-    )  # fmt: skip
+    __slots__ = ("_closing", "_ended", "_failure", "_incoming", "_left", "_outgoing", "_tls")
 
-    read_state = True  # as a Reader: what it was given may still be here
+    overhead_bytes = 20_000  # mostly inside OpenSSL
 
     def __init__(self, raw: RawConnection, context: ssl.SSLContext) -> None:
-        self.peer = raw.peer
-        self._raw = raw
+        super().__init__(raw)
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._ended = False  # the peer sent close_notify
         self._closing = False
-        self._reader: Reader | None = None
         self._left = b""  # what the Reader left of what was decrypted
         self._failure: ssl.SSLError | None = None  # what `read` has to tell
-
-    @property
-    def cost(self) -> int:
-        """See Connection."""
-        return self._raw.cost + OPENSSL
 
     def continue_handshake(self, data: bytes) -> bool:
         """Process *data*; return True if the handshake is complete. Raise ssl.SSLError after the alert."""
@@ -182,17 +171,9 @@ class TlsConnection:
             raise FramingError(f"TLS failed: {failure.reason or failure}") from failure
         return b""
 
-    def attach(self, reader: Reader | None) -> None:
-        self._reader = reader
-        self._raw.attach(None if reader is None else self)
-
     def has_unread(self) -> bool:
         inside = self._incoming.pending or self._tls.pending()  # perhaps not yet a whole record
         return bool(self._left or inside) or self._ended or self._closing or self._raw.has_unread()
-
-    def left(self) -> None:
-        if self._reader is not None:
-            self._reader.left()
 
     def take(self, chunk: bytes) -> bytes:
         """What the raw connection has: decrypt it here, and wake `read` only if something is left for it."""
@@ -207,9 +188,6 @@ class TlsConnection:
             self._raw.wake()
         return b""
 
-    def wake(self) -> None:
-        self._raw.wake()
-
     def write(self, data: Octets) -> None:
         if self._closing:
             return
@@ -219,13 +197,6 @@ class TlsConnection:
                 self._flush()
         except ssl.SSLError:  # only after an earlier failure, which read() tells
             self.abort()
-
-    def pending(self) -> int:
-        """Bytes with TLS around them."""
-        return self._raw.pending()
-
-    async def drain(self) -> None:
-        await self._raw.drain()
 
     def close(self) -> None:
         if self._closing:
@@ -241,9 +212,6 @@ class TlsConnection:
     def abort(self) -> None:
         self._closing = True
         self._raw.abort()
-
-    async def wait_closed(self) -> None:
-        await self._raw.wait_closed()
 
     def divert(self, sink: Callable[[bytes], None]) -> None:
         def receive(data: bytes) -> None:

@@ -11,7 +11,14 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from broker.log_limiter import quote
-from broker.transport.base import Connection, FramingError, Octets, RawConnection, Reader, TransportOptions
+from broker.transport.base import (
+    Connection,
+    FramingError,
+    LayeredConnection,
+    Octets,
+    RawConnection,
+    TransportOptions,
+)
 from broker.transport.failures import PREFIX_BYTES, HandshakeError, interrupted, wrong_protocol
 from broker.transport.frames import Invalid, Opcode, Ping, Text, encode_frame
 from broker.transport.http11 import HeadReader, HttpError, Request, response
@@ -21,7 +28,6 @@ from broker.transport.websocket_protocol import WebSocketProtocol
 
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # [4.2.2]
 SUBPROTOCOLS = ("mqtt", "mqttv3.1")  # the first one that a client offers is chosen
-FRAMES = 1000  # bytes that a connection takes besides the raw one, about
 PONG_LIMIT = 64 * 1024  # bytes pending, beyond which a Ping gets no Pong
 
 
@@ -239,21 +245,19 @@ def finish_closing(
     return timer
 
 
-class WebSocketConnection:
+class WebSocketConnection(LayeredConnection):
     """The byte stream in the binary messages of a WebSocket. Each `write` sends one frame.
 
     The peer's Close frame ends the stream. A text frame or a protocol error makes `read` raise FramingError.
     """
 
-    __slots__ = ("_closed", "_linger", "_payload", "_protocol", "_raw", "_reader", "_rest", "_timer", "peer")
+    __slots__ = ("_closed", "_linger", "_payload", "_protocol", "_rest", "_timer")
 
-    read_state = True  # as a Reader: what it was given may still be here
+    overhead_bytes = 1000
 
     def __init__(self, raw: RawConnection, options: TransportOptions, rest: bytes = b"") -> None:
         """*rest* followed the request head."""
-        self.peer = raw.peer
-        self._raw = raw
-        self._reader: Reader | None = None
+        super().__init__(raw)
         self._rest = rest
         self._linger = options.linger
         self._protocol = WebSocketProtocol(
@@ -262,11 +266,6 @@ class WebSocketConnection:
         self._payload: list[bytes] = []  # received, but not yet read
         self._closed = False  # by `close` or `abort`
         self._timer: asyncio.TimerHandle | None = None
-
-    @property
-    def cost(self) -> int:
-        """See Connection."""
-        return self._raw.cost + FRAMES
 
     async def read(self) -> bytes:
         protocol = self._protocol
@@ -284,17 +283,9 @@ class WebSocketConnection:
             self._feed(data)
         return b""
 
-    def attach(self, reader: Reader | None) -> None:
-        self._reader = reader
-        self._raw.attach(None if reader is None else self)
-
     def has_unread(self) -> bool:
         has_ended = self._closed or self._protocol.close_sent
         return bool(self._payload or self._rest) or has_ended or self._raw.has_unread()
-
-    def left(self) -> None:
-        if self._reader is not None:
-            self._reader.left()
 
     def take(self, data: bytes) -> bytes:
         """Pass the payload in *data* to the reader, and wake `read` if the reader leaves any."""
@@ -313,13 +304,6 @@ class WebSocketConnection:
         if data and not self._protocol.close_sent:
             self._raw.write(encode_frame(Opcode.BINARY, data))
 
-    def pending(self) -> int:
-        """Bytes with frames around them."""
-        return self._raw.pending()
-
-    async def drain(self) -> None:
-        await self._raw.drain()
-
     def close(self) -> None:
         """Send a Close frame. The peer has half of the linger time to answer it."""
         self._closed = True
@@ -333,9 +317,6 @@ class WebSocketConnection:
         if self._timer is not None:
             self._timer.cancel()
         self._raw.abort()
-
-    async def wait_closed(self) -> None:
-        await self._raw.wait_closed()
 
     def _pop_payload(self) -> bytes:
         payload = self._payload
