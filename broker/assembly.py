@@ -61,7 +61,7 @@ from broker.store.sqlite import SqliteStore
 from broker.sys_topics import SysTopics
 from broker.threads import acquire_in_thread
 from broker.topic.tree import SubscriptionTree
-from broker.transport.base import Awake, LoopIteration
+from broker.transport.base import BusyPoller, LoopIteration
 
 if TYPE_CHECKING:
     from broker.cluster.node import Node
@@ -236,7 +236,7 @@ def build_core(
         dropped=dropped,
         drop_observers=drop_observers,
         flush_pending=flush_pending,
-        loop_iteration=LoopIteration(Awake(capacity.stay_awake)),
+        loop_iteration=LoopIteration(BusyPoller(capacity.stay_awake)),
         clients=clients,
         takeovers=TakeoverLimiter(limits.maximum_takeovers, limits.takeover_period),
     )

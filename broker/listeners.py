@@ -90,7 +90,7 @@ class Listeners(Service):
         config = self._core.config
         return TransportOptions(
             engine=config.transport.engine,
-            turn=self._core.loop_iteration,
+            loop_iteration=self._core.loop_iteration,
             ssl_context=partial(self._contexts.__getitem__, settings.tls),
             paced_accept=settings.auth.enabled,
             handshake_timeout=settings.tls.handshake_timeout,

@@ -305,7 +305,7 @@ class Client:
             return b""
         return remainder
 
-    def left(self) -> None:
+    def on_readable(self) -> None:
         """Start the read loop, because the transport has buffered input or has reached its end."""
         self._start_reading(b"")
 

@@ -163,7 +163,7 @@ class MqttServer(Service):
         core.flow.connection_opened(client)
         connection.attach(client)
         if connection.has_unread():
-            client.left()
+            client.on_readable()
 
     def _report_refusal(self, peer: Peer, broker_is_full: bool) -> None:
         """Log and count a connection that is closed before anything is read from it."""

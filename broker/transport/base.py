@@ -1,4 +1,4 @@
-"""The seam between bytes and protocols: Connection, Listener and what a peer is."""
+"""The interfaces between transports and protocols, and the helpers that the transports share."""
 
 from __future__ import annotations
 
@@ -13,31 +13,29 @@ from functools import cache
 from time import monotonic
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
-CHUNK: Final = 64 * 1024  # bytes of one read, and the most that waits unread in one connection
-PEERS = 128  # that are remembered, of each listener
-KEPT = 4 * 1024 * 1024  # bytes
-Octets = bytes | memoryview  # what is written; whoever holds a view holds all of what it is a part of
+READ_BYTES: Final = 64 * 1024  # the size of one read, and the limit on a connection's unread input
+MAX_CACHED_PEERS = 128  # for each listener
+MALLOC_PROBE_BYTES = 4 * 1024 * 1024
+Octets = bytes | memoryview  # output; a view keeps its whole underlying buffer alive
 
-# Of Awake
-SOON: Final = 250e-6  # seconds of sleep that are so short that it may pay to stay awake
-TRIAL: Final = 3  # how often something must come late, or not at all, before that is given up
-SURE: Final = 12  # the same where it has paid for long
-PAUSE: Final = 16  # short sleeps from one trial to the next,
-LONGEST_PAUSE: Final = 1024  # up to so many as long as trials are in vain
-LONGEST_TURN: Final = 500e-6  # seconds; then all else in the event loop has its turn
+SHORT_SLEEP_SECONDS: Final = 250e-6  # after sleeps this short, polling may pay
+TRIAL_CREDIT: Final = 3  # misses that end a trial of polling
+MAX_CREDIT: Final = 12  # misses that end polling after it has paid for a long time
+MIN_TRIAL_GAP: Final = 16  # short sleeps between two trials; doubles after each failed trial
+MAX_TRIAL_GAP: Final = 1024
+MAX_POLLING_SECONDS: Final = 500e-6  # then the rest of the event loop gets to run
 
 T = TypeVar("T")
 
 
 @cache
-def keep_memory() -> None:
-    """Have the C library keep what large packets take, 8 MiB at most, for the next ones. Once is enough.
+def raise_malloc_threshold() -> None:
+    """Make the C library keep up to 8 MiB of freed memory for later large packets.
 
-    glibc learns from the largest block it was given back: as long as that was small, it returns to the system
-    what is free above 128 KiB, and each buffer of a large packet costs page faults. Messages of 256 KiB took
-    500 us, and 105 with this; of 4 KiB, with long reads, 2.9 and 1.4 (CPython 3.11, 2 cores).
+    glibc adapts to the largest block that has been freed. Until that is large, it returns free memory above
+    128 KiB to the system, and every buffer of a large packet causes page faults.
     """
-    bytes(KEPT)
+    bytes(MALLOC_PROBE_BYTES)
 
 
 def host_port(host: str, port: int) -> str:
@@ -49,8 +47,8 @@ def host_of(address: str) -> str:
     return "" if address.startswith("unix:") else address.rpartition(":")[0].strip("[]")
 
 
-def unpacked_address(number: int) -> str:
-    """What Peers have noted, as text."""
+def unpack_address(number: int) -> str:
+    """Return the text of an address that PeerCache has packed into a number."""
     return host_port(socket.inet_ntoa((number >> 16).to_bytes(4, "big")), number & 0xFFFF)
 
 
@@ -58,97 +56,93 @@ def is_loopback(host: str) -> bool:
     return host == "::1" or host.startswith(("127.", "::ffff:127."))
 
 
-class Awake:
-    """Whether to look for more, for a moment, before the event loop may fall asleep: where that pays.
+class BusyPoller:
+    """Polls for input briefly before the event loop sleeps, as long as that pays (`capacity.stay_awake`).
 
-    To fall asleep and to be woken takes 20 to 100 us on a virtual machine, and who waits for our answer falls
-    asleep as well; if nobody does, most answers take 20. QoS 1, one message at a time: 7,800 a second,
-    11,200 with this; QoS 2 at window 20: 70,000 and 102,000 (mosquitto 11,000 and 56,000; CPython 3.11, 2
-    cores). Only who has slept shortly, time and again, tries it, and if it is in vain ever more rarely: then
-    it takes less than a hundredth of the time. Where it is not, what 20,000 events a second leave of a core.
+    Sleeping and waking is slow on virtual machines, and a client that waits for a reply falls asleep too.
+    After repeated short sleeps, the poller starts a trial. Input that arrives in time earns a credit, a miss
+    costs one, and polling stops at zero. Failed trials become rarer, which keeps their cost below 1 %.
     """
 
-    __slots__ = ("_lasts", "_monotonic", "_pause", "_pays", "_short", "_slept", "_until")
+    __slots__ = ("_credit", "_deadline", "_duration", "_monotonic", "_sleep_count", "_slept_at", "_trial_gap")
 
-    def __init__(self, lasts: float, monotonic: Callable[[], float] = monotonic) -> None:
-        """*lasts*: seconds to look; 0: not at all, as where nobody else could run meanwhile."""
-        self._lasts = lasts if (os.cpu_count() or 1) > 1 else 0.0
+    def __init__(self, duration: float, monotonic: Callable[[], float] = monotonic) -> None:
+        """*duration* is in seconds, and 0 disables polling. So does a single core, which the peer needs."""
+        self._duration = duration if (os.cpu_count() or 1) > 1 else 0.0
         self._monotonic = monotonic
-        self._pays = 0  # times that it may still be in vain; 0: it is not done
-        self._short = 0  # short sleeps since the last trial
-        self._pause = PAUSE
-        self._slept = 0.0  # from then on, or from before
-        self._until = 0.0  # nobody looks for more after that
+        self._credit = 0
+        self._sleep_count = 0  # short sleeps since the last trial
+        self._trial_gap = MIN_TRIAL_GAP
+        self._slept_at = 0.0  # the loop fell asleep no earlier than this
+        self._deadline = 0.0  # for all polling since the last wake-up
 
-    def woken(self) -> None:
-        """There is something to do."""
+    def record_wakeup(self) -> None:
         now = self._monotonic()
-        self._until = now + LONGEST_TURN
-        if self._pays or not self._lasts or now - self._slept > SOON:
+        self._deadline = now + MAX_POLLING_SECONDS
+        if self._credit or not self._duration or now - self._slept_at > SHORT_SLEEP_SECONDS:
             return
-        self._short += 1
-        if self._short >= self._pause:
-            self._short, self._pays = 0, TRIAL
+        self._sleep_count += 1
+        if self._sleep_count >= self._trial_gap:
+            self._sleep_count = 0
+            self._credit = TRIAL_CREDIT
 
-    def look(self, find: Callable[[], Sequence[T]]) -> Sequence[T]:
-        """All is done: what *find* finds while it pays to look. Nothing: the loop may sleep."""
-        now = begun = self._monotonic()
-        if self._pays and now < self._until:
-            # A trial takes longer: who is asleep because we were is late the first time.
-            until = begun + (self._lasts if self._pays > TRIAL else 2 * self._lasts)
+    def poll(self, find: Callable[[], Sequence[T]]) -> Sequence[T]:
+        """Call *find* until it returns something. Return nothing if the loop should sleep instead."""
+        now = started_at = self._monotonic()
+        if self._credit and now < self._deadline:
+            # A trial polls longer, because a peer that fell asleep along with us is late the first time.
+            until = started_at + (self._duration if self._credit > TRIAL_CREDIT else 2 * self._duration)
             while now < until:
                 found = find()
                 if found:
-                    self._learn(now - begun < self._lasts)
+                    self._update_credit(now - started_at < self._duration)
                     return found
                 now = self._monotonic()
-            self._learn(False)
-        self._slept = now
+            self._update_credit(False)
+        self._slept_at = now
         return ()
 
-    def _learn(self, in_time: bool) -> None:
-        """Something came *in_time*, or not."""
+    def _update_credit(self, in_time: bool) -> None:
         if in_time:
-            self._pays = min(self._pays + 1, SURE)
-            if self._pays == SURE:
-                self._pause = PAUSE
+            self._credit = min(self._credit + 1, MAX_CREDIT)
+            if self._credit == MAX_CREDIT:
+                self._trial_gap = MIN_TRIAL_GAP
         else:
-            self._pays -= 1
-            if not self._pays:
-                self._pause = min(2 * self._pause, LONGEST_PAUSE)
+            self._credit -= 1
+            if not self._credit:
+                self._trial_gap = min(2 * self._trial_gap, MAX_TRIAL_GAP)
 
 
 class LoopIteration:
-    """The turn of the event loop in which a Poll reads its connections; one for all listeners of a broker.
+    """Defers writes until the epoll engine has read all ready connections. Shared by a broker's listeners.
 
-    What was read leads to writes, and all of them wait for its end: one write for each connection. If they
-    waited for the loop's next turn it would look for whoever is ready once more: with small reads that is a
-    quarter more CPU (50 topics, 100 messages outstanding: 1.50 us each, 1.20 with this; CPython 3.11).
+    Each connection then gets one write. `call_soon` would achieve that too, but at the cost of another poll.
     """
 
-    __slots__ = ("_later", "_reading", "awake")
+    __slots__ = ("_callbacks", "_reading", "busy_poller")
 
-    def __init__(self, awake: Awake | None = None) -> None:
-        self.awake = awake or Awake(0)
-        self._later: list[Callable[[], None]] = []
+    def __init__(self, busy_poller: BusyPoller | None = None) -> None:
+        self.busy_poller = busy_poller or BusyPoller(0)
+        self._callbacks: list[Callable[[], None]] = []
         self._reading = False
 
     def begin(self) -> None:
         self._reading = True
 
     def end(self) -> None:
-        """Call all that waits. None of them may raise."""
+        """Run the deferred callbacks, which must not raise."""
         self._reading = False
-        later, self._later = self._later, []
-        for call in later:
-            call()
+        callbacks = self._callbacks
+        self._callbacks = []
+        for callback in callbacks:
+            callback()
 
-    def at_end(self, call: Callable[[], None]) -> None:
-        """Call it at the end of this turn; of the loop's, where no Poll is reading."""
+    def at_end(self, callback: Callable[[], None]) -> None:
+        """Run *callback* after the current reads, or in the loop's next iteration if there are none."""
         if self._reading:
-            self._later.append(call)
+            self._callbacks.append(callback)
         else:
-            asyncio.get_running_loop().call_soon(call)
+            asyncio.get_running_loop().call_soon(callback)
 
 
 class FramingError(ConnectionError):
@@ -156,10 +150,10 @@ class FramingError(ConnectionError):
 
 
 class Peer(NamedTuple):
-    """Who is at the other end.
+    """The other end of a connection.
 
     *address* is `host:port` (IPv6 in brackets), `unix:/path` or `memory`; *transport* is `tcp`,
-    `tls`, `ws`, `wss`, `unix` or `memory`; *local* tells a peer on this machine (loopback, Unix
+    `tls`, `ws`, `wss`, `unix` or `memory`; *local* marks a peer on this machine (loopback, Unix
     socket, memory); *certificate* is `SSLSocket.getpeercert()` of a verified client certificate.
     *remote_reason* explains why a peer with a loopback address is not *local*.
     """
@@ -172,136 +166,125 @@ class Peer(NamedTuple):
     remote_reason: str = ""
 
 
-class Peers:
-    """The peers of open connections: who begins is asked for a few times, all others hardly ever."""
+class PeerCache:
+    """Builds Peer objects on demand. They are needed a few times during login, and rarely afterwards."""
 
-    __slots__ = ("_last", "_make", "_numbers")
+    __slots__ = ("_make_peer", "_packed", "_recent")
 
-    def __init__(self, make: Callable[[str], Peer]) -> None:
-        """*make* makes a Peer of an address."""
-        self._make = make
-        self._last: dict[int | str, Peer] = {}
-        self._numbers = array("Q")  # IPv4 addresses and ports by descriptor: as text they take 64 bytes each
+    def __init__(self, make_peer: Callable[[str], Peer]) -> None:
+        self._make_peer = make_peer
+        self._recent: dict[int | str, Peer] = {}
+        self._packed = array("Q")  # IPv4 address and port by descriptor; much smaller than their text
 
-    def note(self, descriptor: int, name: tuple[Any, ...]) -> str | None:
-        """The address of a socket's *name*; None if it is noted as a number."""
-        host, text = name[0], host_port(name[0], name[1])
+    def add(self, descriptor: int, name: tuple[Any, ...]) -> str | None:
+        """Pack an IPv4 socket *name* and return None. For IPv6, return the address for the caller to keep."""
+        host = name[0]
+        text = host_port(host, name[1])
         if ":" in host:
             return text
-        while descriptor >= len(self._numbers):
-            self._numbers.append(0)
+        while descriptor >= len(self._packed):
+            self._packed.append(0)
         number = int.from_bytes(socket.inet_aton(host), "big") << 16 | name[1]
-        self._numbers[descriptor] = number
-        self._remember(number, text)
+        self._packed[descriptor] = number
+        self._cache(number, text)
         return None
 
-    def number(self, descriptor: int) -> int:
-        """What was noted, for `unpacked_address`."""
-        return self._numbers[descriptor]
+    def packed_address(self, descriptor: int) -> int:
+        return self._packed[descriptor]
 
-    def of(self, address: int | str) -> Peer:
-        """The Peer of an address, or of its number."""
-        found = self._last.get(address)
-        if found is None:
-            text = address if isinstance(address, str) else unpacked_address(address)
-            found = self._remember(address, text)
-        return found
+    def get(self, address: int | str) -> Peer:
+        """Return the Peer of a packed or textual address."""
+        peer = self._recent.get(address)
+        if peer is None:
+            peer = self._cache(address, address if isinstance(address, str) else unpack_address(address))
+        return peer
 
-    def _remember(self, address: int | str, text: str) -> Peer:
-        if len(self._last) >= PEERS:
-            self._last.clear()
-        found = self._last[address] = self._make(text)
-        return found
+    def _cache(self, address: int | str, text: str) -> Peer:
+        if len(self._recent) >= MAX_CACHED_PEERS:
+            self._recent.clear()
+        peer = self._recent[address] = self._make_peer(text)
+        return peer
 
 
 class Reader(Protocol):
-    """Who has a Connection and waits in its `read` only when there is something to read.
-
-    A task that waits takes three times the memory of the connection.
-    """
+    """Receives a connection's input by callback. A task waiting in `read` would cost far more memory."""
 
     @property
     def read_state(self) -> int:
-        """Whether something that was taken may not be done with yet."""
+        """Nonzero while the reader may still be processing input that it has taken."""
 
     def take(self, data: bytes) -> bytes:
-        """*data* arrived, with nothing unread before it; gives what `read` shall give.
+        """Handle new input, and return the part to leave for `read`. No unread input precedes *data*.
 
-        Must not raise; may call anything of the connection.
+        It may call any method of the connection, and must not raise.
         """
 
-    def left(self) -> None:
-        """Somebody must read: something was left, or it is the end. Told at least once; must not raise."""
+    def on_readable(self) -> None:
+        """Start reading: there is unread input, or the stream has ended. May be repeated; must not raise."""
 
 
 class Connection(Protocol):
-    """A byte stream both ways. Knows nothing of MQTT.
-
-    `read` is called by one coroutine only. `write` never waits and never raises: after an error
-    or `close` it drops the bytes, and `read` tells.
-    """
+    """A two-way byte stream, independent of MQTT. Only one coroutine may call `read`."""
 
     @property
     def cost(self) -> int:
-        """Bytes of memory that it takes while it is idle, with the Client on it, about."""
+        """The approximate memory of the idle connection and its Client, in bytes."""
 
     @property
     def peer(self) -> Peer:
-        """Who is at the other end; keep it rather than ask twice."""
+        """The other end. It may be rebuilt for each access."""
 
     async def read(self) -> bytes:
-        """The next bytes, at most CHUNK; empty at the end of the stream or after `close`.
+        """Return up to READ_BYTES, or nothing at the end of the stream or after `close`.
 
-        Raises ConnectionError when the network failed, or its subclass FramingError.
+        Raise ConnectionError if the network failed, or its subclass FramingError.
         """
 
     def attach(self, reader: Reader | None) -> None:
-        """Give what arrives to *reader* first, at once, in the turn in which it arrives; None: no more.
+        """Offer new input to *reader* as soon as it arrives. None detaches the reader.
 
-        Order is kept: while anything is unread, new bytes queue behind it and pass *reader* by. Who
-        attaches itself asks `has_unread` once, and again each time it leaves `read` for good.
+        To keep the order, new input bypasses the reader while anything is unread. The reader must therefore
+        check `has_unread` after attaching, and whenever it stops calling `read`.
         """
 
     def has_unread(self) -> bool:
-        """Whether `read` may have something to give at once, if only the end."""
+        """Return True if `read` may return at once, with data or at the end of the stream."""
 
     def write(self, data: Octets) -> None:
-        """Take *data* for the peer. Costs one system call when nothing is pending."""
+        """Send or buffer *data*, with one system call if nothing is pending. Never wait or raise.
+
+        After `close` or an error, the data is dropped. `read` reports the error.
+        """
 
     def pending(self) -> int:
-        """Bytes taken by `write` that the kernel has not accepted yet."""
+        """Return the number of written bytes that the kernel has not accepted yet."""
 
     async def drain(self) -> None:
-        """Wait until `pending()` is 0 or the connection is lost. Never raises but CancelledError."""
+        """Wait until nothing is pending or the connection is lost. Raise only CancelledError."""
 
     def close(self) -> None:
-        """End in order: what is pending leaves first, then the peer reads the end of the stream.
+        """Send the pending output, then end the stream. Discard further input. Repeated calls do nothing.
 
-        What still comes in is thrown away. Ends by itself within the connection's linger time
-        even if the peer never reads and never closes. Calling it again does nothing.
+        The connection ends within its linger time, even if the peer neither reads nor closes.
         """
 
     def abort(self) -> None:
-        """Drop everything and close at once."""
+        """Drop all buffered data and close at once."""
 
     async def wait_closed(self) -> None:
-        """Wait until the connection is gone. Never raises but CancelledError."""
+        """Wait until the connection has ended. Raise only CancelledError."""
 
 
 class RawConnection(Connection, Protocol):
     """A Connection that another one can be built on."""
 
     def wake(self) -> None:
-        """Make a waiting `read` return what there is, though it be nothing.
-
-        For a protocol above, which is attached and has more to tell.
-        """
+        """Make a waiting `read` return, even with no data, because the layer above has input of its own."""
 
     def divert(self, sink: Callable[[bytes], None]) -> None:
-        """Give what comes in to *sink* from now on; `read` is at its end.
+        """Pass all further input to *sink*, for a closing handshake of the layer above.
 
-        For a protocol above that closes with a handshake of its own. The linger time starts here;
-        *sink* must not raise.
+        This ends the stream for `read` and starts the linger time. *sink* must not raise.
         """
 
 
@@ -330,9 +313,9 @@ class LayeredConnection:
         """Leave *data* for `read`. A subclass may decode it and pass it to its own reader instead."""
         return data
 
-    def left(self) -> None:
+    def on_readable(self) -> None:
         if self._reader is not None:
-            self._reader.left()
+            self._reader.on_readable()
 
     def wake(self) -> None:
         self._raw.wake()
@@ -352,31 +335,31 @@ Accept = Callable[[Connection], None]
 
 
 class Listener(Protocol):
-    """Something that makes Connections and hands each to the function given at construction."""
+    """Accepts connections and passes each to an `Accept` callback."""
 
-    url: str  # after start() with the bound host and port
+    url: str  # has the bound port after `start`
     encrypted: bool
     local: bool  # reachable from this machine only
 
     async def start(self) -> None:
-        """Bind and accept. Raises OSError."""
+        """Bind and start accepting. Raise OSError."""
 
     async def stop(self) -> None:
-        """Accept nothing more. Connections that were handed over live on."""
+        """Stop accepting. Connections that were handed over stay open."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportOptions:
     """The settings of a listener."""
 
-    engine: Literal["auto", "epoll", "asyncio"] = "auto"  # what moves the bytes of sockets; auto: epoll
-    turn: LoopIteration = field(default_factory=LoopIteration)
+    engine: Literal["auto", "epoll", "asyncio"] = "auto"  # auto prefers epoll
+    loop_iteration: LoopIteration = field(default_factory=LoopIteration)
     # A function is called for each connection, so that a reload can replace the context.
     ssl_context: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None
     backlog: int = 1024
     paced_accept: bool = False  # see Acceptor
     handshake_timeout: float = 10.0  # seconds for TLS, and again for the HTTP upgrade
-    maximum_handshakes: int = 10_000  # TLS and HTTP upgrades under way at once, per listener
+    maximum_handshakes: int = 10_000  # TLS and HTTP upgrades in progress, per listener
     linger: float = 1.0  # seconds from close() to the end, whatever the peer does
     websocket_origins: tuple[str, ...] = ()  # allowed Origin values; empty or "*": all
     websocket_require_subprotocol: bool = True  # else a client that offers none is accepted

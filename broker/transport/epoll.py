@@ -1,7 +1,7 @@
-"""TCP and Unix sockets by epoll: a connection is one small object, with no task, timer or future of its own.
+"""TCP and Unix sockets on epoll. A connection is one small object, with no task, timer or future.
 
-The event loop watches the epoll, not the sockets. Against asyncio's transports this halves the time of a
-connection from accept to close and the memory of an idle one; tcp.py is what it must behave like.
+The event loop watches only the epoll descriptor. This takes less time and memory per connection than
+asyncio's transports. The behaviour must match tcp.py.
 """
 
 from __future__ import annotations
@@ -17,32 +17,32 @@ from time import monotonic
 from typing import Any, ClassVar, Final
 
 from broker.transport.base import (
-    CHUNK,
+    READ_BYTES,
     LoopIteration,
     Octets,
     Peer,
-    Peers,
+    PeerCache,
     Reader,
-    keep_memory,
-    unpacked_address,
+    raise_malloc_threshold,
 )
 from broker.transport.loop import DaemonLoop, DirectSelector
 
-READ: Final = 0x1  # EPOLLIN and EPOLLOUT, which select has on Linux only
+# The bits of a connection's state. READ and WRITE are EPOLLIN and EPOLLOUT, which exist only on Linux.
+READ: Final = 0x1
 WRITE: Final = 0x4
-EVENTS: Final = READ | WRITE  # what the epoll tells us of; the other bits of a connection's state:
-EOF: Final = 0x10  # the peer writes no more
-CLOSING: Final = 0x20  # close was called
-MUTE: Final = 0x40  # write() takes nothing more
-FAST: Final = 0x80  # it is read LONG at a time
-# Bytes of one read where the Reader was done at once with a full one. With half of it publishers of 4 KiB
-# fell asleep with each read, and to wake them was a quarter of the work: 390,000 a second, 595,000 with this.
-LONG: Final = 512 * 1024
-MOST_FAST = 16  # connections of one listener that are FAST, or hold what they were read then
-TURN: Final = 256  # connections that are looked at in one go; the next one begins with the others
-# So many connections, or bytes, are read before anything is written, if so many are ready: who is read with
-# others is answered with them, in few writes. It must not be all: then the clients and we would take turns.
-ENOUGH, ENOUGH_BYTES = 64, CHUNK
+EVENTS: Final = READ | WRITE  # the bits that are registered with epoll
+EOF: Final = 0x10  # the peer has stopped writing
+CLOSING: Final = 0x20  # `close` or `abort` was called
+DROPS_WRITES: Final = 0x40
+LONG_READS: Final = 0x80  # the reader keeps up with full reads, so it gets LONG_READ_BYTES at a time
+
+LONG_READ_BYTES: Final = 512 * 1024  # with less, a fast publisher blocks and must be woken after each read
+MAX_LONG_READERS = 16  # connections of one listener that get long reads or still hold the data of one
+MAX_EVENTS: Final = 256  # from one poll; the next poll begins with the other connections
+# Reading a batch of connections before writing combines the replies into few writes. Without a limit, the
+# broker and its clients would alternate instead of working in parallel.
+BATCH_CONNECTIONS = 64
+BATCH_BYTES = READ_BYTES
 SAMPLED_WAKEUPS: Final = 512
 RECENT_WAKEUPS: Final = 64  # the load is classified this often
 # Polling for replies pays with a few clients that wait for each other. With a crowd it only burns CPU.
@@ -54,25 +54,27 @@ MIN_READS_PER_INTERVAL: Final = 1.25  # with fewer, moderation would add more wa
 Ready = Sequence[tuple[int, int]]  # descriptors and their events
 
 log = logging.getLogger(__name__)
-read = os.read  # found sooner, once a read
+read = os.read  # saves an attribute lookup in each read
 
 
-class Poll:
-    """The epoll of one listener and the connections in it. It ends with the last of them."""
+class EpollEngine:
+    """The epoll object of one listener, and its connections. It outlives the listener until they close."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, peer: Callable[[str], Peer],
-        linger: float, turn: LoopIteration, long: bool,
+        self, loop: asyncio.AbstractEventLoop, make_peer: Callable[[str], Peer],
+        linger: float, iteration: LoopIteration, long_reads: bool,
     ) -> None:  # fmt: skip
-        """*peer* makes a Peer of an address; *linger* is in seconds; *long*: there may be long reads."""
-        self.loop, self.linger, self._one_turn = loop, linger, turn
-        self._most_fast = MOST_FAST if long else 0
-        self._fast: list[EpollConnection] = []
-        self.peers = Peers(peer)
-        self._connections: list[EpollConnection | None] = []  # by descriptor: those are small and dense
+        """*make_peer* builds the Peer of an address. *linger* is in seconds."""
+        self.loop = loop
+        self.linger = linger
+        self._iteration = iteration
+        self._max_long_readers = MAX_LONG_READERS if long_reads else 0
+        self._long_readers: list[EpollConnection] = []
+        self.peers = PeerCache(make_peer)
+        self._connections: list[EpollConnection | None] = []  # by descriptor, as those are small and dense
         self.epoll = select.epoll()
-        self._find: Callable[[], Ready] = partial(self.epoll.poll, 0, TURN)
-        self.others_wait = False  # a task has something to do
+        self._poll: Callable[[], Ready] = partial(self.epoll.poll, 0, MAX_EVENTS)
+        self.task_is_ready = False  # busy polling would delay that task
         self._wakers: list[int] = [-1] * (SAMPLED_WAKEUPS - RECENT_WAKEUPS)  # a descriptor for each wake-up
         self._recent_reads = 0
         self._classified_at = monotonic()
@@ -80,16 +82,16 @@ class Poll:
         self._serves_fleet = False
         self._moderator: DirectSelector | None = None  # set while wake-ups are moderated; see loop.py
         self._count = 0
-        self._wanted = True
+        self._is_listening = True
         if isinstance(loop, DaemonLoop):
-            loop.add_direct_reader(self.epoll.fileno(), self._turn)
+            loop.add_direct_reader(self.epoll.fileno(), self._handle_wakeup)
         else:
-            loop.add_reader(self.epoll.fileno(), self._turn)
+            loop.add_reader(self.epoll.fileno(), self._handle_wakeup)
 
     def add(self, descriptor: int, name: str | tuple[Any, ...]) -> EpollConnection:
-        """A connection of *descriptor*, which is its own from now on. Raises OSError.
+        """Return a connection that owns *descriptor*. Raise OSError.
 
-        *name* is that of the peer, as the socket has it, or its address.
+        *name* is the peer's socket name, or its address as text.
         """
         try:
             os.set_blocking(descriptor, False)
@@ -100,43 +102,45 @@ class Poll:
         connections = self._connections
         while descriptor >= len(connections):
             connections.append(None)
-        address = name if isinstance(name, str) else self.peers.note(descriptor, name)
+        address = name if isinstance(name, str) else self.peers.add(descriptor, name)
         connection = connections[descriptor] = EpollConnection(self, descriptor, address)
         self._count += 1
         return connection
 
-    def may_be_fast(self, connection: EpollConnection) -> bool:
-        """Whether *connection* may be FAST; those that hold nothing more of what they were read make room."""
-        fast = self._fast
-        if connection in fast:
+    def grant_long_reads(self, connection: EpollConnection) -> bool:
+        """Return True if *connection* may use long reads. Connections that hold no input make room for it."""
+        if connection in self._long_readers:
             return True
-        if len(fast) >= self._most_fast:
-            fast = self._fast = [each for each in fast if each.is_behind()]
-        if len(fast) >= self._most_fast:
+        if len(self._long_readers) >= self._max_long_readers:
+            for each in self._long_readers:
+                each.end_long_reads()
+            self._long_readers = [each for each in self._long_readers if each.holds_input()]
+        if len(self._long_readers) >= self._max_long_readers:
             return False
-        fast.append(connection)
+        self._long_readers.append(connection)
         return True
 
-    def forget(self, descriptor: int) -> None:
-        if self._fast:
-            self._fast = [each for each in self._fast if each is not self._connections[descriptor]]
+    def remove(self, descriptor: int) -> None:
+        connection = self._connections[descriptor]
+        if connection is not None and connection in self._long_readers:
+            self._long_readers.remove(connection)
         self._connections[descriptor] = None
         self._count -= 1
-        self._end_if_done()
+        self._close_if_unused()
 
     def release(self) -> None:
-        """The listener adds no more."""
-        self._wanted = False
-        self._end_if_done()
+        """Close the epoll object after the last connection, because the listener has stopped."""
+        self._is_listening = False
+        self._close_if_unused()
 
-    def _end_if_done(self) -> None:
-        if not self._count and not self._wanted and not self.epoll.closed:
+    def _close_if_unused(self) -> None:
+        if not self._count and not self._is_listening and not self.epoll.closed:
             self.loop.remove_reader(self.epoll.fileno())
             self.epoll.close()
 
-    def _turn(self) -> None:
-        """Read the connections that are ready, then poll briefly if a reply is expected; see Awake."""
-        ready = self._find()
+    def _handle_wakeup(self) -> None:
+        """Read the connections that are ready, then poll briefly if a reply is expected; see BusyPoller."""
+        ready = self._poll()
         if ready:
             self._wakers.append(ready[-1][0])
             self._recent_reads += len(ready)
@@ -145,14 +149,14 @@ class Poll:
         if self._serves_crowd:
             if self._moderator is not None:
                 self._moderator.delay_next_wakeup()
-            self._serve(ready, 0 if self._serves_fleet else ENOUGH)
+            self._serve(ready, 0 if self._serves_fleet else BATCH_CONNECTIONS)
             return
-        awake = self._one_turn.awake
-        awake.woken()
-        self.others_wait = False
+        poller = self._iteration.busy_poller
+        poller.record_wakeup()
+        self.task_is_ready = False
         while ready:
-            self._serve(ready, ENOUGH)
-            ready = () if self.others_wait or self.epoll.closed else awake.look(self._find)
+            self._serve(ready, BATCH_CONNECTIONS)
+            ready = () if self.task_is_ready or self.epoll.closed else poller.poll(self._poll)
 
     def _classify_load(self) -> None:
         """Choose how to wait for input, based on the latest wake-ups."""
@@ -172,116 +176,107 @@ class Poll:
     def _serve(self, ready: Ready, left: int) -> None:
         """Read the *ready* connections, look for more until *left* have been read, and then write."""
         connections = self._connections
-        room = ENOUGH_BYTES
-        self._one_turn.begin()
+        room = BATCH_BYTES
+        self._iteration.begin()
         try:
             while ready:
                 left -= len(ready)
                 for descriptor, events in ready:
                     connection = connections[descriptor]
-                    if connection is None:  # it went within this turn
+                    if connection is None:  # closed earlier in this batch
                         continue
                     try:
                         if events == READ:
                             room -= connection.receive()
                         else:
-                            connection.ready(events)
+                            connection.handle_events(events)
                     except Exception:
-                        log.exception("%s: unexpected error, connection dropped", connection.address)
+                        log.exception("%s: unexpected error, connection dropped", connection.peer.address)
                         connection.abort()
-                ready = self._find() if left > 0 and room > 0 and not self.epoll.closed else ()
+                ready = self._poll() if left > 0 and room > 0 and not self.epoll.closed else ()
         finally:
-            self._one_turn.end()
+            self._iteration.end()
 
     def __del__(self) -> None:
-        """A loop that ends before its connections leaves no descriptor open."""
+        """Close the remaining descriptors if the loop ended before its connections."""
         for connection in self._connections:
             if connection is not None:
                 os.close(connection.descriptor)
 
 
-class Rest:
-    """What most connections do without, most of the time."""
+class OptionalState:
+    """The buffers, waiters and timer that an idle connection does not need."""
 
-    __slots__ = ("chunks", "drained", "error", "gone", "out", "sink", "timer", "unread", "waiter")
+    __slots__ = ("chunks", "closed", "drained", "error", "out", "sink", "timer", "unread", "waiter")
 
     def __init__(self) -> None:
-        self.chunks: list[bytes] | None = None  # what nobody has read
-        self.unread = 0  # bytes of it: no more than CHUNK, or what was the last long read
-        self.out: bytearray | None = None  # what the kernel did not take yet
+        self.chunks: list[bytes] | None = None  # unread input
+        self.unread = 0  # bytes in `chunks`: at most READ_BYTES, or one long read
+        self.out: bytearray | None = None  # output that the kernel has not accepted
         self.error: OSError | None = None
         self.sink: Callable[[bytes], None] | None = None
         self.waiter: asyncio.Future[None] | None = None
         self.drained: asyncio.Event | None = None
-        self.gone: asyncio.Event | None = None
+        self.closed: asyncio.Event | None = None
         self.timer: asyncio.TimerHandle | None = None
 
 
-NOTHING: Final = Rest()  # of all that have none; nobody changes it
+NO_OPTIONAL_STATE: Final = OptionalState()  # shared by idle connections, so never modify it
 
 
 class EpollConnection:
     """One accepted TCP or Unix socket.
 
-    What an idle connection does not need is in its Rest, which is made when it does. A write that fails does
-    not end the connection: what the peer said before it went is read first.
+    A failed write does not end the connection at once: the input that the peer sent earlier is read first.
     """
 
-    __slots__ = ("_address", "_poll", "_reader", "_rest", "_state", "descriptor")
+    __slots__ = ("_address", "_engine", "_optional", "_reader", "_state", "descriptor")
 
     cost: ClassVar[int] = 450
 
-    def __init__(self, poll: Poll, descriptor: int, address: str | None) -> None:
-        """*address* is None if *poll* has it."""
-        self._poll = poll
+    def __init__(self, engine: EpollEngine, descriptor: int, address: str | None) -> None:
+        """*address* is None if `engine.peers` holds it in packed form."""
+        self._engine = engine
         self.descriptor = descriptor  # -1 once it is closed
         self._address: str | int | None = address
-        self._state = READ  # bits, see above
+        self._state = READ  # a set of the bits above
         self._reader: Reader | None = None
-        self._rest = NOTHING
+        self._optional = NO_OPTIONAL_STATE
 
-    def _own(self) -> Rest:
-        """Its Rest, to put something there."""
-        if self._rest is NOTHING:
-            self._rest = Rest()
-        return self._rest
-
-    @property
-    def address(self) -> str:
-        """Of the peer, as in Peer."""
-        known = self._address
-        if known is None:
-            known = self._poll.peers.number(self.descriptor)
-        return known if isinstance(known, str) else unpacked_address(known)
+    def _allocate(self) -> OptionalState:
+        """Return this connection's optional state for writing, allocating it on first use."""
+        if self._optional is NO_OPTIONAL_STATE:
+            self._optional = OptionalState()
+        return self._optional
 
     @property
     def peer(self) -> Peer:
-        known = self._address
-        peers = self._poll.peers
-        return peers.of(peers.number(self.descriptor) if known is None else known)
+        address = self._address
+        peers = self._engine.peers
+        return peers.get(peers.packed_address(self.descriptor) if address is None else address)
 
     async def read(self) -> bytes:
         if not self.has_unread():
-            waiter = self._own().waiter = self._poll.loop.create_future()
+            waiter = self._allocate().waiter = self._engine.loop.create_future()
             await waiter
-        rest = self._rest
-        if rest.chunks is not None:
-            return self._unqueue(rest.chunks)
-        if rest.error is not None and not self._state & CLOSING and rest.sink is None:
-            raise ConnectionError(str(rest.error)) from rest.error
+        optional = self._optional
+        if optional.chunks is not None:
+            return self._pop_unread(optional.chunks)
+        if optional.error is not None and not self._state & CLOSING and optional.sink is None:
+            raise ConnectionError(str(optional.error)) from optional.error
         return b""
 
     def attach(self, reader: Reader | None) -> None:
         self._reader = reader
 
     def has_unread(self) -> bool:
-        rest = self._rest
-        return self._state & (EOF | CLOSING) > 0 or rest.chunks is not None or rest.sink is not None
+        optional = self._optional
+        return self._state & (EOF | CLOSING) > 0 or optional.chunks is not None or optional.sink is not None
 
     def write(self, data: Octets) -> None:
-        if self._state & MUTE:
+        if self._state & DROPS_WRITES:
             return
-        out = self._rest.out
+        out = self._optional.out
         if out is not None:
             out += data
             return
@@ -293,16 +288,16 @@ class EpollConnection:
             self._stop_writing(error)
             return
         if sent < len(data):
-            self._own().out = bytearray(memoryview(data)[sent:])  # no more room than that
-            self._watch(self._state | WRITE)
+            self._allocate().out = bytearray(memoryview(data)[sent:])  # copies only the unsent part
+            self._set_state(self._state | WRITE)
 
     def pending(self) -> int:
-        out = self._rest.out
+        out = self._optional.out
         return 0 if out is None else len(out)
 
     async def drain(self) -> None:
-        while self._rest.out is not None:
-            self._own().drained = drained = self._rest.drained or asyncio.Event()
+        while self._optional.out is not None:
+            self._allocate().drained = drained = self._optional.drained or asyncio.Event()
             await drained.wait()
 
     def close(self) -> None:
@@ -310,34 +305,34 @@ class EpollConnection:
             return
         self._stop_reading()
         if self.descriptor >= 0:
-            if self._rest.out is None:
+            if self._optional.out is None:
                 self._end_writing()
             else:
                 self._start_timer()
 
     def abort(self) -> None:
         self._stop_reading()
-        self._lose(None)
+        self._close_socket(None)
 
     async def wait_closed(self) -> None:
         if self.descriptor >= 0:
-            gone = self._own().gone = self._rest.gone or asyncio.Event()
-            await gone.wait()
+            closed = self._allocate().closed = self._optional.closed or asyncio.Event()
+            await closed.wait()
 
     def wake(self) -> None:
-        waiter = self._rest.waiter
+        waiter = self._optional.waiter
         if waiter is not None:
-            self._own().waiter = None
+            self._allocate().waiter = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
         elif self._reader is not None:
-            self._reader.left()
+            self._reader.on_readable()
 
     def divert(self, sink: Callable[[bytes], None]) -> None:
         if self._state & CLOSING or self.descriptor < 0:
             return
-        unread = self._rest.chunks
-        self._own().sink = sink
+        unread = self._optional.chunks
+        self._allocate().sink = sink
         self._start_timer()
         self._drop_unread()
         if self._state & EOF:
@@ -345,50 +340,51 @@ class EpollConnection:
         elif unread is not None:
             sink(b"".join(unread))
 
-    def _unqueue(self, chunks: list[bytes]) -> bytes:
-        rest = self._own()
-        rest.chunks, rest.unread = None, 0
+    def _pop_unread(self, chunks: list[bytes]) -> bytes:
+        optional = self._allocate()
+        optional.chunks = None
+        optional.unread = 0
         if not self._state & (READ | EOF):
-            self._watch(self._state | READ)
+            self._set_state(self._state | READ)
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def _drop_unread(self) -> None:
-        if self._rest.chunks is not None:
-            self._unqueue(self._rest.chunks)
+        if self._optional.chunks is not None:
+            self._pop_unread(self._optional.chunks)
         self.wake()
 
     def _stop_reading(self) -> None:
-        self._state |= CLOSING | MUTE
-        if self._rest.sink is not None:
-            self._own().sink = None
+        self._state |= CLOSING | DROPS_WRITES
+        if self._optional.sink is not None:
+            self._allocate().sink = None
         self._drop_unread()
 
     def _start_timer(self) -> None:
-        if self._rest.timer is None:
-            self._own().timer = self._poll.loop.call_later(self._poll.linger, self.abort)
+        if self._optional.timer is None:
+            self._allocate().timer = self._engine.loop.call_later(self._engine.linger, self.abort)
 
-    # What the epoll tells
+    # Events from epoll
 
-    def ready(self, events: int) -> None:
-        """Anything but READ alone."""
+    def handle_events(self, events: int) -> None:
+        """Handle any combination of events other than READ alone."""
         if self._state & WRITE and events & ~READ:
             self._send_more()
         if self._state & READ and events & ~WRITE:
             self.receive()
 
     def receive(self) -> int:
-        """One read; how many bytes it brought. Who waits for it is woken, unless the Reader takes all."""
-        rest = self._rest
-        unread = rest.unread
-        if unread >= CHUNK:  # only now: who reads within a turn of the loop spares two system calls
-            self._watch(self._state & ~READ)
+        """Read once and return the number of bytes. Wake `read` unless the reader takes them all."""
+        optional = self._optional
+        unread = optional.unread
+        if unread >= READ_BYTES:  # pausing this late saves two system calls if `read` is prompt
+            self._set_state(self._state & ~READ)
             return 0
         try:
-            data = read(self.descriptor, LONG if self._state & FAST else CHUNK - unread)
+            data = read(self.descriptor, LONG_READ_BYTES if self._state & LONG_READS else READ_BYTES - unread)
         except BlockingIOError:
             return 0
         except OSError as error:
-            self._lose(error)
+            self._close_socket(error)
             return 0
         size = len(data)
         if not size:
@@ -396,62 +392,65 @@ class EpollConnection:
             return 0
         if self._state & CLOSING:
             return size
-        if rest.sink is not None:
-            rest.sink(data)
+        if optional.sink is not None:
+            optional.sink(data)
             return size
         reader = self._reader
         if not unread and reader is not None:
             data = reader.take(data)
             if reader.read_state:
-                self._poll.others_wait = True
+                self._engine.task_is_ready = True
             if not data or self._state & CLOSING:
-                if size >= CHUNK or self._state & FAST:
-                    self._pace(size)
+                if size >= READ_BYTES or self._state & LONG_READS:
+                    self._adjust_read_size(size)
                 return size
-        rest = self._own()
-        if rest.chunks is None:
-            rest.chunks = [data]
+        optional = self._allocate()
+        if optional.chunks is None:
+            optional.chunks = [data]
         else:
-            rest.chunks.append(data)
-        rest.unread = unread + len(data)
-        self._state &= ~FAST
-        self._poll.others_wait = True
+            optional.chunks.append(data)
+        optional.unread = unread + len(data)
+        self._state &= ~LONG_READS
+        self._engine.task_is_ready = True
         self.wake()
         return size
 
-    def _pace(self, size: int) -> None:
-        """The Reader took all of the last read, which brought *size* bytes: be FAST, or not.
+    def _adjust_read_size(self, size: int) -> None:
+        """Start or stop long reads after the reader has taken all *size* bytes of a read.
 
-        Who does not take what is written is not: answers to a long read are long, too.
+        A peer with blocked output gets none, because the replies to a long read are long too.
         """
-        reader, state = self._reader, self._state
-        if size >= CHUNK:
-            keep_memory()
-        if reader is None or reader.read_state or size < CHUNK // 4 or self._rest.out is not None:
-            self._state &= ~FAST
-        elif size >= CHUNK and not state & (EOF | CLOSING | MUTE | FAST) and self._poll.may_be_fast(self):
-            self._state |= FAST
+        reader = self._reader
+        is_eligible = not self._state & (EOF | CLOSING | DROPS_WRITES | LONG_READS)
+        if size >= READ_BYTES:
+            raise_malloc_threshold()
+        if reader is None or reader.read_state or size < READ_BYTES // 4 or self._optional.out is not None:
+            self._state &= ~LONG_READS
+        elif size >= READ_BYTES and is_eligible and self._engine.grant_long_reads(self):
+            self._state |= LONG_READS
 
-    def is_behind(self) -> bool:
-        """Be FAST no more; whether much of what was read may still be held."""
-        self._state &= ~FAST
-        return self._rest.unread > 0 or (self._reader is not None and self._reader.read_state > 0)
+    def end_long_reads(self) -> None:
+        self._state &= ~LONG_READS
+
+    def holds_input(self) -> bool:
+        """Return True if this connection or its reader may still hold the data of a read."""
+        return self._optional.unread > 0 or (self._reader is not None and self._reader.read_state > 0)
 
     def _end_of_stream(self) -> None:
-        """The peer writes no more. Our side stays open, so that answers can still leave."""
+        """Handle the end of the peer's output. Our side stays open, so that replies can still be sent."""
         self._state |= EOF
-        if self._rest.error is not None:
-            self._lose(None)
+        if self._optional.error is not None:
+            self._close_socket(None)
             return
-        self._watch(self._state & ~READ)
+        self._set_state(self._state & ~READ)
         self.wake()
-        if self._rest.sink is not None:
+        if self._optional.sink is not None:
             self.close()
-        elif self._state & CLOSING and self._rest.out is None:
-            self._lose(None)
+        elif self._state & CLOSING and self._optional.out is None:
+            self._close_socket(None)
 
     def _send_more(self) -> None:
-        out = self._rest.out
+        out = self._optional.out
         if out is None:
             return
         try:
@@ -463,32 +462,32 @@ class EpollConnection:
             return
         del out[:sent]
         if not out:
-            self._tell_drained()
+            self._notify_drained()
             if self._state & CLOSING:
                 self._end_writing()
 
     def _stop_writing(self, error: OSError) -> None:
-        """The peer takes no more; `read` tells, after what it said before."""
+        """Handle a failed write. `read` raises the error after returning the peer's earlier input."""
         if self._state & (EOF | CLOSING) or not isinstance(error, ConnectionError):
-            self._lose(error)
+            self._close_socket(error)
         else:
-            self._own().error = error.with_traceback(None)
-            self._state |= MUTE
-            self._tell_drained()
+            self._allocate().error = error.with_traceback(None)
+            self._state |= DROPS_WRITES
+            self._notify_drained()
 
-    def _tell_drained(self) -> None:
-        if self._rest.out is not None:
-            self._own().out = None
-        self._watch(self._state & ~WRITE)
-        drained = self._rest.drained
+    def _notify_drained(self) -> None:
+        if self._optional.out is not None:
+            self._allocate().out = None
+        self._set_state(self._state & ~WRITE)
+        drained = self._optional.drained
         if drained is not None:
-            self._own().drained = None
+            self._allocate().drained = None
             drained.set()
 
     def _end_writing(self) -> None:
-        """Nothing is pending. With unread input a close would send RST: our side ends, then the peer's."""
-        if self._state & EOF or self._rest.error is not None or self._has_ended():
-            self._lose(None)
+        """Shut down our side and wait for the peer's. A full close with unread input would send RST."""
+        if self._state & EOF or self._optional.error is not None or self._peer_has_closed():
+            self._close_socket(None)
             return
         self._start_timer()
         try:
@@ -497,59 +496,61 @@ class EpollConnection:
                 sock.shutdown(socket.SHUT_WR)
             finally:
                 sock.detach()
-        except OSError:  # the peer is gone already
-            self._lose(None)
+        except OSError:  # the peer has already disconnected
+            self._close_socket(None)
 
-    def _has_ended(self) -> bool:
-        """Whether the peer's end is here already, as after DISCONNECT: that spares a timer and a shutdown."""
+    def _peer_has_closed(self) -> bool:
+        """Return True if the peer has closed, as after DISCONNECT. That saves a timer and a shutdown."""
         try:
-            return not os.read(self.descriptor, CHUNK)
+            return not os.read(self.descriptor, READ_BYTES)
         except BlockingIOError:
             return False
         except OSError:
             return True
 
-    def _watch(self, state: int) -> None:
-        """Its state is *state* from now on, as to the events."""
-        before, self._state = self._state, state
-        old, events = before & EVENTS, state & EVENTS
+    def _set_state(self, state: int) -> None:
+        """Set the state, and update the registration with epoll to match it."""
+        before = self._state
+        self._state = state
+        old = before & EVENTS
+        events = state & EVENTS
         if old == events:
             return
-        epoll, descriptor = self._poll.epoll, self.descriptor
+        epoll = self._engine.epoll
         try:
             if not old:
-                epoll.register(descriptor, events)
+                epoll.register(self.descriptor, events)
             elif events:
-                epoll.modify(descriptor, events)
-            else:  # not modify: 0 would still tell of a peer that is gone, again and again
-                epoll.unregister(descriptor)
-        except OSError as error:  # no memory
+                epoll.modify(self.descriptor, events)
+            else:  # even with an empty mask, epoll would keep reporting a hang-up
+                epoll.unregister(self.descriptor)
+        except OSError as error:  # the kernel is out of memory
             self._state = before
-            self._lose(error)
+            self._close_socket(error)
 
-    def _lose(self, error: OSError | None) -> None:
-        """The end of the socket."""
+    def _close_socket(self, error: OSError | None) -> None:
+        """Close the socket and wake all waiters."""
         descriptor = self.descriptor
         if descriptor < 0:
             return
         if self._address is None:
-            self._address = self._poll.peers.number(descriptor)
+            self._address = self._engine.peers.packed_address(descriptor)
         self.descriptor = -1
-        if self._state & EVENTS:  # a close takes it out only if no other process has the socket
+        if self._state & EVENTS:  # closing unregisters the socket only if no other process shares it
             try:
-                self._poll.epoll.unregister(descriptor)
+                self._engine.epoll.unregister(descriptor)
             except OSError:
                 pass
         os.close(descriptor)
-        self._poll.forget(descriptor)
-        if error is not None and self._rest.error is None:
-            self._own().error = error.with_traceback(None)  # its frames hold us
-        self._state = self._state & ~EVENTS | EOF | MUTE
-        timer = self._rest.timer
+        self._engine.remove(descriptor)
+        if error is not None and self._optional.error is None:
+            self._allocate().error = error.with_traceback(None)  # avoids a reference cycle
+        self._state = self._state & ~EVENTS | EOF | DROPS_WRITES
+        timer = self._optional.timer
         if timer is not None:
-            self._own().timer = None
+            self._allocate().timer = None
             timer.cancel()
         self.wake()
-        self._tell_drained()
-        if self._rest.gone is not None:
-            self._rest.gone.set()
+        self._notify_drained()
+        if self._optional.closed is not None:
+            self._optional.closed.set()

@@ -14,13 +14,13 @@ from broker.errors import BrokerError
 MAXIMUM_HEADERS = 100
 MAXIMUM_CHUNK_LINE_BYTES = 4096
 
-# Strict on purpose: what two programs can read in two ways is how requests are smuggled.
+# Strict on purpose: input that two programs can parse differently allows request smuggling.
 # Repetitions are possessive, so matching never backtracks and takes linear time.
 _TOKEN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]++"
 _REQUEST_LINE = re.compile(rb"(" + _TOKEN + rb") ([\x21-\x7e]++) HTTP/([0-9])\.([0-9])")
 _HEADER = re.compile(rb"(" + _TOKEN + rb"):([^\x00-\x08\x0a-\x1f\x7f]*+)")
 _EMPTY_LINES = re.compile(rb"(?:\r\n)++")
-_JUNK = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]|\r[^\n]|(?<!\r)\n")
+_INVALID_BYTES = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]|\r[^\n]|(?<!\r)\n")
 _ABSOLUTE = re.compile(r"https?://[^/?#]++", re.IGNORECASE)
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,16}+)[ \t]*+(?:;[^\r\n]*+)?")
 _LINE_BREAK = re.compile(r"[\r\n\0]")
@@ -40,7 +40,7 @@ class HttpError(BrokerError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """A request head. Header names are in lower case; *path* is as it came, not percent-decoded."""
+    """A request head. Header names are in lower case; *path* is not percent-decoded."""
 
     method: str
     target: str
@@ -50,12 +50,12 @@ class Request:
     headers: Mapping[str, list[str]] = field(default_factory=dict)
 
     def tokens(self, name: str) -> list[str]:
-        """The comma-separated values of all headers of this name, in order."""
+        """Return the comma-separated values of all headers of this name, in order."""
         values = ",".join(self.headers.get(name, ())).split(",")
         return [value for value in map(str.strip, values) if value]
 
     def only(self, name: str) -> str | None:
-        """The value of a header that may appear once; None without it. Raises HttpError 400."""
+        """Return the value of a header, or None if it is absent. Raise HttpError 400 if it is repeated."""
         values = self.headers.get(name, [])
         if len(values) > 1:
             raise HttpError(400, f"{name} appears twice")
@@ -79,7 +79,7 @@ class Request:
 
 
 class HeadReader:
-    """Chunks in, one Request out. Owns the bytes of the head; *rest* is what followed it."""
+    """Collects and parses one request head. Afterwards, `rest` holds the bytes that followed it."""
 
     def __init__(self, maximum_size: int, maximum_headers: int = MAXIMUM_HEADERS) -> None:
         """*maximum_size* is in bytes, over the whole head."""
@@ -90,22 +90,23 @@ class HeadReader:
         self._maximum_headers = maximum_headers
 
     def feed(self, data: bytes) -> Request | None:
-        """The Request once its head is whole. Raises HttpError, as early as the bytes allow."""
-        buffer, seen = self._buffer, len(self._buffer)
+        """Return the Request once its head is complete. Raise HttpError as early as possible."""
+        buffer = self._buffer
+        seen = len(buffer)
         buffer += data
         if empty_lines := _EMPTY_LINES.match(buffer, self._start):
             self._start = empty_lines.end()
         end = buffer.find(b"\r\n\r\n", max(self._start, seen - 3))
         limit = len(buffer) if end < 0 else end
-        unsure = 0 if end >= 0 else 3  # bytes, which may be of the CR LF CR LF that ends it
-        if limit - unsure > self._maximum_size:
+        terminator_bytes = 0 if end >= 0 else 3  # the last bytes may belong to the final CR LF CR LF
+        if limit - terminator_bytes > self._maximum_size:
             in_request_line = buffer.find(b"\r", self._start, self._maximum_size + 1) < 0
             raise HttpError(
                 414 if in_request_line else 431,
                 f"the request head is larger than {self._maximum_size} bytes",
                 detail="websocket.maximum_header_size",
             )
-        if _JUNK.search(buffer, max(0, seen - 1), limit):
+        if _INVALID_BYTES.search(buffer, max(0, seen - 1), limit):
             raise HttpError(400, "this port expects HTTP/1.1 with CR LF at the end of every line")
         if end < 0:
             return None
@@ -172,17 +173,18 @@ class BodyReader:
 
 
 def parse_head(head: bytes, maximum_headers: int = MAXIMUM_HEADERS) -> Request:
-    """The Request in the lines of *head*, without its last line ends. Raises HttpError."""
+    """Parse a request head without its final CR LF CR LF. Raise HttpError."""
     first, *lines = head.split(b"\r\n")
     if len(lines) > maximum_headers:
         raise HttpError(431, f"there are more than {maximum_headers} headers")
     match = _REQUEST_LINE.fullmatch(first)
     if match is None:
         raise HttpError(400, "the request line is not METHOD, target and HTTP/1.1")
-    method, target = match[1].decode("ascii"), match[2].decode("ascii")
+    method = match[1].decode("ascii")
+    target = match[2].decode("ascii")
     version = int(match[3]), int(match[4])
     if version[0] != 1:
-        raise HttpError(505, "only HTTP/1.1 is spoken here")
+        raise HttpError(505, "only HTTP/1.1 is supported")
     path, query = _split_target(target)
     request = Request(
         method=method, target=target, path=path, query=query, version=version, headers=_headers(lines)
@@ -192,7 +194,7 @@ def parse_head(head: bytes, maximum_headers: int = MAXIMUM_HEADERS) -> Request:
 
 
 def _split_target(target: str) -> tuple[str, str]:
-    """Path and query of an origin-form or absolute-form target; other forms have a path without `/`."""
+    """Return the path and the query. Only origin-form and absolute-form targets give a leading `/`."""
     if "#" in target:
         raise HttpError(400, "the request target has a fragment")
     origin = _ABSOLUTE.match(target)
@@ -207,7 +209,7 @@ def _headers(lines: list[bytes]) -> dict[str, list[str]]:
     headers: dict[str, list[str]] = {}
     for line in lines:
         match = _HEADER.fullmatch(line)
-        if match is None:  # also a line that continues another one, and a blank before the colon
+        if match is None:  # includes folded lines and a space before the colon
             raise HttpError(400, "a header line is not name: value")
         value = match[2].strip(b" \t").decode("latin-1")
         headers.setdefault(match[1].decode("ascii").lower(), []).append(value)
@@ -215,7 +217,7 @@ def _headers(lines: list[bytes]) -> dict[str, list[str]]:
 
 
 def _check_framing(request: Request) -> None:
-    """Host [RFC 9112 3.2] and the two ways to say how long a body is [RFC 9112 6.3]."""
+    """Validate Host [RFC 9112 3.2] and the headers that give the body's length [RFC 9112 6.3]."""
     host = request.only("host")
     if not host and request.version >= (1, 1):
         raise HttpError(400, "Host is missing")
@@ -233,9 +235,9 @@ def response(
     *,
     head_only: bool = False,
 ) -> bytes:
-    """A whole response. Content-Length is added but for 1xx and 204; *head_only* answers HEAD.
+    """Encode a response, adding Content-Length except for 1xx and 204. *head_only* answers HEAD.
 
-    Raises ValueError for a line break in a header.
+    Raise ValueError for a line break in a header.
     """
     lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}"]
     lines += [f"{name}: {value}" for name, value in headers]

@@ -1,4 +1,4 @@
-"""Listen addresses: what `tcp://0.0.0.0:1883` and its like say, their sockets, and who is accepted there."""
+"""Parse listen addresses such as `tcp://0.0.0.0:1883`, bind their sockets and set up new connections."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from broker.log_limiter import LogLimiter
 from broker.transport import tls
 from broker.transport.accept import Acceptor
 from broker.transport.base import (
-    CHUNK,
+    READ_BYTES,
     Accept,
     Connection,
     Listener,
@@ -34,14 +34,14 @@ from broker.transport.base import (
     host_port,
     is_loopback,
 )
-from broker.transport.epoll import Poll
+from broker.transport.epoll import EpollEngine
 from broker.transport.failures import HandshakeError, SilentPeerError
 from broker.transport.memory import MemoryListener
 from broker.transport.proxy import TrustedProxies
 from broker.transport.tcp import AcceptedSocket, ProactorConnection, TcpConnection
-from broker.transport.websocket import Door, Handler
+from broker.transport.websocket import Handler, HttpRouter
 
-UNSENT = 512 * 1024  # bytes that the kernel takes and does not send yet; by itself it takes megabytes
+KERNEL_UNSENT_BYTES = 512 * 1024  # unsent output that the kernel may hold; its default is megabytes
 BIND_ATTEMPTS = 16  # for port 0 on several families, which must agree on one free port
 
 log = logging.getLogger(__name__)
@@ -51,12 +51,12 @@ log = logging.getLogger(__name__)
 # The registered ports of MQTT. None is registered for MQTT over WebSocket: these two are customary.
 DEFAULT_PORTS = {"tcp": 1883, "tls": 8883, "ws": 8083, "wss": 8084}
 SCHEME_ALIASES = {"mqtt": "tcp", "mqtts": "tls"}
-UNIX_PATH_MAXIMUM = 107  # bytes, what fits into sockaddr_un
+MAX_UNIX_PATH_BYTES = 107  # the size of the path in sockaddr_un
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Address:
-    """A listen address taken apart. *host* is empty for all interfaces of both families."""
+    """A parsed listen address. *host* is empty for all interfaces of both families."""
 
     scheme: str  # tcp, tls, ws, wss or unix
     host: str = ""
@@ -72,7 +72,7 @@ class Address:
         return self.scheme in ("ws", "wss")
 
     def __str__(self) -> str:
-        """The URL; `parse_address` reads it again."""
+        """Return the URL in a form that `parse_address` accepts."""
         if self.scheme == "unix":
             return f"unix:{self.path}"
         return f"{self.scheme}://{host_port(self.host or '*', self.port)}{self.path}"
@@ -89,7 +89,7 @@ def parse_address(url: str) -> Address:
     try:
         parts = urlsplit(_expand_short_form(url))
     except ValueError:
-        raise _bad(url, "the host is invalid; IPv6 goes into brackets, as in tcp://[::1]:1883") from None
+        raise _invalid(url, "the host is invalid; put IPv6 in brackets, as in tcp://[::1]:1883") from None
     scheme = SCHEME_ALIASES.get(parts.scheme, parts.scheme)
     if scheme not in DEFAULT_PORTS:
         raise _unknown_form(url)
@@ -97,7 +97,7 @@ def parse_address(url: str) -> Address:
     port = _parse_port(url, parts)
     host = parts.hostname or ""
     if host.isdigit() and port is None:
-        raise _bad(url, f"{host} is not a host; for that port, write {scheme}://127.0.0.1:{host}")
+        raise _invalid(url, f"{host} is not a host; for that port, write {scheme}://127.0.0.1:{host}")
     return Address(
         scheme=scheme,
         host="" if host == "*" else host,
@@ -119,44 +119,44 @@ def _expand_short_form(url: str) -> str:
 
 def _parse_port(url: str, parts: SplitResult) -> int | None:
     if parts.netloc.rpartition("]")[2].count(":") > 1:
-        raise _bad(url, "IPv6 goes into brackets, as in tcp://[::1]:1883")
+        raise _invalid(url, "put IPv6 in brackets, as in tcp://[::1]:1883")
     try:
         return parts.port
     except ValueError:
-        raise _bad(url, "the port must be a number from 0 to 65535") from None
+        raise _invalid(url, "the port must be a number from 0 to 65535") from None
 
 
 def _unknown_form(url: str) -> ConfigError:
-    return _bad(
+    return _invalid(
         url, "it must begin with tcp://, tls://, ws://, wss:// or unix:, or be HOST:PORT or a port number"
     )
 
 
 def _parse_unix(url: str) -> Address:
     if not system.has_unix_sockets():
-        raise _bad(url, "this system has no Unix sockets; use tcp://127.0.0.1:1883")
+        raise _invalid(url, "this system has no Unix sockets; use tcp://127.0.0.1:1883")
     path = url.removeprefix("unix:")
     if path.startswith("///"):
         path = path[2:]
     if not path or path.startswith("//") or path.endswith("/") or "\0" in path:
-        raise _bad(url, "give the path of a socket file, as in unix:/run/pybroker.sock")
-    if len(os.fsencode(path)) > UNIX_PATH_MAXIMUM:
-        raise _bad(url, f"the path of a socket file has at most {UNIX_PATH_MAXIMUM} bytes")
+        raise _invalid(url, "give the path of a socket file, as in unix:/run/pybroker.sock")
+    if len(os.fsencode(path)) > MAX_UNIX_PATH_BYTES:
+        raise _invalid(url, f"the path of a socket file has at most {MAX_UNIX_PATH_BYTES} bytes")
     return Address(scheme="unix", path=path)
 
 
 def _check_parts(url: str, parts: SplitResult) -> None:
     if parts.username is not None or parts.password is not None:
-        raise _bad(url, "a listen address has no user name or password; leave out what is before @")
+        raise _invalid(url, "a listen address has no user name or password; remove the part before @")
     if parts.query or parts.fragment:
-        raise _bad(url, "a listen address has no ? and no #")
+        raise _invalid(url, "a listen address has no ? and no #")
     if parts.path not in ("", "/") and parts.scheme in ("tcp", "tls"):
-        raise _bad(url, "only ws:// and wss:// have a path; leave it out")
+        raise _invalid(url, "only ws:// and wss:// have a path; remove it")
     if any(character.isspace() for character in url):
-        raise _bad(url, "take out the white space")
+        raise _invalid(url, "remove the white space")
 
 
-def _bad(url: str, why: str) -> ConfigError:
+def _invalid(url: str, why: str) -> ConfigError:
     return ConfigError(f"listen address {url!r} cannot be used: {why}")
 
 
@@ -170,9 +170,9 @@ def listen(
     routes: Mapping[str, Handler] | None = None,
     proxies: TrustedProxies | None = None,
 ) -> Listener:
-    """A Listener for *url*, not started. *accept* gets each connection when it can be used.
+    """Return an unstarted listener for *url*. *accept* gets each connection after its handshakes.
 
-    *routes* serve further paths of a ws:// or wss:// address. Raises ConfigError.
+    *routes* serve further paths of a ws:// or wss:// address. Raise ConfigError.
     """
     if url == MemoryListener.url:
         return MemoryListener(options, accept)
@@ -186,7 +186,7 @@ def _prepare(
     routes: Mapping[str, Handler] | None,
     proxies: TrustedProxies | None,
 ) -> Prepare | None:
-    """What a connection goes through first; None when a plain socket is all."""
+    """Return the function that runs a connection's handshakes, or None if the address needs none."""
     context = options.ssl_context if address.encrypted else None
     if address.encrypted and context is None:
         raise ConfigError(
@@ -195,7 +195,7 @@ def _prepare(
         )
     if not (address.encrypted or address.websocket or (proxies and proxies.protocol)):
         return None
-    door = Door(options, address.path, routes, proxies) if address.websocket else None
+    router = HttpRouter(options, address.path, routes, proxies) if address.websocket else None
 
     async def prepare(raw: RawConnection) -> Connection | None:
         connection = raw
@@ -204,7 +204,7 @@ def _prepare(
         if context is not None:
             current = context() if callable(context) else context
             connection = await tls.handshake(connection, current, options.handshake_timeout)
-        return connection if door is None else await door.admit(connection)
+        return connection if router is None else await router.admit(connection)
 
     return prepare
 
@@ -213,11 +213,11 @@ Prepare = Callable[[RawConnection], Awaitable[Connection | None]]
 
 
 class SocketListener:
-    """Listens on one Address: as many sockets as its host name has addresses, or one socket file.
+    """Listens on a socket file, or on every IP address of a host name.
 
-    With *prepare* each connection first goes through that coroutine (TLS, HTTP upgrade), in the task
-    that admits it; it returns what *accept* gets, or None for a connection that it dealt with itself,
-    and raises OSError, usually a HandshakeError, when the peer failed.
+    *prepare* runs the handshakes (PROXY, TLS, HTTP upgrade) of each connection in a task. It returns the
+    connection for *accept*, or None if it has served the peer itself. It raises OSError, usually a
+    HandshakeError, if the peer fails.
     """
 
     def __init__(
@@ -230,26 +230,31 @@ class SocketListener:
         self._options = options
         self._accept = accept
         self._prepare = prepare
-        self._by_epoll = uses_epoll(options.engine)
-        self._poll: Poll | None = None  # what has our connections, unless asyncio has
-        self._buffer = memoryview(bytearray(0 if self._by_epoll else CHUNK))
+        self._uses_epoll = uses_epoll(options.engine)
+        self._engine: EpollEngine | None = None  # None with the asyncio engine
+        self._buffer = memoryview(bytearray(0 if self._uses_epoll else READ_BYTES))
         self._sockets: list[socket.socket] = []
         self._acceptors: list[Acceptor] = []
         self._log = LogLimiter(log)
         self._admitting: set[asyncio.Task[None]] = set()
-        self._socket_file: tuple[int, int] | None = None  # device and inode, to unlink no file but ours
+        self._socket_file: tuple[int, int] | None = None  # device and inode, so that only our file is removed
 
     async def start(self) -> None:
         try:
             self._sockets = await self._bind()
             for sock in self._sockets:
                 sock.listen(self._options.backlog)
-            if self._by_epoll:
-                loop, options, plain = asyncio.get_running_loop(), self._options, self._prepare is None
-                self._poll = Poll(loop, self._peer, options.linger, options.turn, long=plain)
+            if self._uses_epoll:
+                self._engine = EpollEngine(
+                    asyncio.get_running_loop(),
+                    self._peer,
+                    self._options.linger,
+                    self._options.loop_iteration,
+                    long_reads=self._prepare is None,
+                )
             for sock in self._sockets:
                 self._acceptors.append(
-                    Acceptor(sock, self.url, self._begin, self._log, self._options.paced_accept)
+                    Acceptor(sock, self.url, self._on_accept, self._log, self._options.paced_accept)
                 )
         except OSError as error:
             await self.stop()
@@ -262,11 +267,11 @@ class SocketListener:
         for sock in self._sockets:
             sock.close()
         self._sockets.clear()
-        if self._poll is not None:
-            self._poll.release()
-            self._poll = None
+        if self._engine is not None:
+            self._engine.release()
+            self._engine = None
         self._unlink()
-        await asyncio.sleep(0)  # every task has begun, so it closes its socket when it is cancelled
+        await asyncio.sleep(0)  # a task must have started to close its socket when it is cancelled
         tasks = tuple(self._admitting)
         for task in tasks:
             task.cancel()
@@ -285,12 +290,12 @@ class SocketListener:
         return sockets
 
     def _unlink(self) -> None:
-        ours, self._socket_file = self._socket_file, None
-        if ours is not None and ours == _inode(self._address.path):
+        if self._socket_file is not None and self._socket_file == _inode(self._address.path):
             with contextlib.suppress(OSError):
                 os.unlink(self._address.path)
+        self._socket_file = None
 
-    def _begin(self, family: int, descriptor: int, name: str | tuple[Any, ...]) -> None:
+    def _on_accept(self, family: int, descriptor: int, name: str | tuple[Any, ...]) -> None:
         if self._address.scheme == "unix":
             name = self.url
         maximum = self._options.maximum_handshakes
@@ -299,11 +304,11 @@ class SocketListener:
             self._log_refusal(logging.WARNING, "handshakes", _address_of(name), why)
             socket.close(descriptor)
             return
-        if self._poll is None:
+        if self._engine is None:
             self._spawn(self._connect(family, descriptor, _address_of(name)))
             return
         try:
-            raw = self._poll.add(descriptor, name)
+            raw = self._engine.add(descriptor, name)
         except OSError as error:
             self._log_refusal(logging.ERROR, "epoll", _address_of(name), f"cannot watch the socket: {error}")
             return
@@ -381,45 +386,44 @@ def _address_of(name: str | tuple[Any, ...]) -> str:
 
 
 def uses_epoll(engine: str) -> bool:
-    """Whether connections are those of epoll.py. Raises ConfigError."""
+    """Return True if the setting *engine* selects epoll on this system. Raise ConfigError."""
     if engine == "epoll" and not system.has_epoll():
         raise ConfigError("transport.engine: this system has no epoll; choose auto or asyncio")
     return engine != "asyncio" and system.has_epoll()
 
 
 def _set_options(sock: socket.socket) -> None:
-    """What the sockets accepted from *sock* inherit: small packets leave at once, and a peer that does not
-    read costs the machine as much as it may cost us, and no more."""
+    """Send small packets at once and limit the kernel's unsent output. Accepted sockets inherit both."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # Linux and macOS have the option, but conda's Python for Linux lacks the constant.
     option = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
     if option is not None:
         with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, option, UNSENT)
+            sock.setsockopt(socket.IPPROTO_TCP, option, KERNEL_UNSENT_BYTES)
 
 
 async def bind_tcp(host: str, port: int) -> list[socket.socket]:
-    """A bound socket for each address of *host*, all on one port. Raises OSError."""
+    """Return a bound socket for each address of *host*, all on one port. Raise OSError."""
     loop = asyncio.get_running_loop()
     infos = await loop.getaddrinfo(
         host or None, port, type=socket.SOCK_STREAM, proto=socket.IPPROTO_TCP, flags=socket.AI_PASSIVE
     )
-    places = list(dict.fromkeys((family, name) for family, _, _, _, name in infos))
+    addresses = list(dict.fromkeys((family, name) for family, _, _, _, name in infos))
     for _ in range(BIND_ATTEMPTS - 1):
         try:
-            return _bind_places(places, port)
+            return _bind_all(addresses, port)
         except OSError as error:
             if port or error.errno != errno.EADDRINUSE:
                 raise
-    return _bind_places(places, port)
+    return _bind_all(addresses, port)
 
 
-def _bind_places(places: Iterable[tuple[int, Any]], port: int) -> list[socket.socket]:
-    """Families that this machine does not have are left out, unless nothing remains."""
+def _bind_all(addresses: Iterable[tuple[int, Any]], port: int) -> list[socket.socket]:
+    """Bind each address, skipping those that this machine lacks. Raise OSError if none remains."""
     sockets: list[socket.socket] = []
-    missing = OSError(errno.EADDRNOTAVAIL, "the host has no address here")
+    missing = OSError(errno.EADDRNOTAVAIL, "the host has no address on this machine")
     try:
-        for family, name in places:
+        for family, name in addresses:
             try:
                 sockets.append(_bind_one(family, (name[0], port, *name[2:])))
             except OSError as error:
@@ -453,7 +457,7 @@ def _bind_one(family: int, name: tuple[Any, ...]) -> socket.socket:
 
 
 def bind_unix(path: str) -> socket.socket:
-    """A socket bound to *path*; a socket file that nothing answers on is replaced. Raises OSError."""
+    """Return a socket bound to *path*, replacing a stale socket file. Raise OSError."""
     _remove_stale(path)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -471,7 +475,7 @@ def _remove_stale(path: str) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(mode):
-        raise OSError(errno.EEXIST, "a file that is no socket has this name; remove it or choose another")
+        raise OSError(errno.EEXIST, "the file exists and is not a socket; remove it or choose another path")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
@@ -479,9 +483,9 @@ def _remove_stale(path: str) -> None:
         except ConnectionRefusedError:
             os.unlink(path)
             return
-        except BlockingIOError:  # its backlog is full, so somebody listens
+        except BlockingIOError:  # its backlog is full, so a process is listening
             pass
-    raise OSError(errno.EADDRINUSE, "another process answers on this socket")
+    raise OSError(errno.EADDRINUSE, "another process is listening on this socket")
 
 
 def _inode(path: str) -> tuple[int, int] | None:

@@ -7,28 +7,26 @@ from collections import deque
 
 from broker.transport.base import Accept, Connection, Octets, Peer, Reader, TransportOptions
 
-INBOX = 64 * 1024  # bytes that a reader holds; what is written beyond is pending, as with TCP
+INBOX_BYTES = 64 * 1024  # the receive buffer; further output counts as pending, as with TCP
 
 MEMORY = Peer(address="memory", transport="memory", local=True, listener="memory:")
 
 
 class _Flow:
-    """One direction: bytes that were written and not read yet, and how it ended.
-
-    Owned by both ends. The writer ends it with `end`; either side cuts it with `cut`.
-    """
+    """The unread bytes of one direction. The writer finishes it with `end`; either side can `discard` them."""
 
     __slots__ = (
-        "_cut", "_drained", "_offering", "_unread", "_waiter", "chunks", "ended", "error", "reader", "size",
+        "_discarded", "_drained", "_offering", "_unread", "_waiter", "chunks", "ended", "error", "reader",
+        "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.chunks: deque[bytes | memoryview] = deque()
         self.size = 0
-        self._cut = False
-        self._unread = False  # what is in chunks was offered to the Reader, or there was none
+        self._discarded = False
+        self._unread = False  # `chunks` wait for `get`: the reader left them, or there is no reader
         self.ended = False  # no more bytes will be written
-        self.error: str | None = None  # what the reader hears once the bytes are used up
+        self.error: str | None = None  # raised after the last chunk has been read
         self.reader: Reader | None = None
         self._offering: asyncio.Handle | None = None
         self._waiter: asyncio.Future[None] | None = None
@@ -38,10 +36,10 @@ class _Flow:
         if data and not self.ended:
             self.chunks.append(bytes(data))
             self.size += len(data)
-            self._arrived()
+            self._notify_reader()
 
     def pending(self) -> int:
-        return max(0, self.size - INBOX)
+        return max(0, self.size - INBOX_BYTES)
 
     async def get(self) -> bytes:
         while not self.chunks:
@@ -62,37 +60,38 @@ class _Flow:
 
     def end(self) -> None:
         self.ended = True
-        self._arrived()
+        self._notify_reader()
 
-    def cut(self, error: str | None = None) -> None:
-        """Throw the bytes away and end."""
+    def discard(self, error: str | None = None) -> None:
+        """Discard the unread bytes and end the stream."""
         self.chunks.clear()
         self.size = 0
-        self._cut = True
+        self._discarded = True
         self.error = error
-        self._tell_drained()
+        self._notify_drained()
         self.ended = True
         self.wake()
 
     def wake(self) -> None:
-        waiter, self._waiter = self._waiter, None
+        waiter = self._waiter
+        self._waiter = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
         elif self.reader is not None:
-            self.reader.left()
+            self.reader.on_readable()
 
-    def _arrived(self) -> None:
+    def _notify_reader(self) -> None:
         if self.reader is None:
             self._unread = bool(self.chunks)
             self.wake()
-        elif self._offering is None:  # a turn later, as with a socket: not within the writer's call
+        elif self._offering is None:  # as with a socket, the reader never runs inside `write`
             self._offering = asyncio.get_running_loop().call_soon(self._offer)
 
     def _offer(self) -> None:
         self._offering = None
         while self.chunks and not self._unread and self.reader is not None:
             left = self.reader.take(self._unqueue())
-            if left and not self._cut:
+            if left and not self._discarded:
                 self.chunks.appendleft(left)
                 self.size += len(left)
                 break
@@ -101,9 +100,9 @@ class _Flow:
             self.wake()
 
     def _unqueue(self) -> bytes:
-        """Up to INBOX bytes; a longer chunk is split."""
+        """Remove and return up to INBOX_BYTES."""
         parts: list[bytes | memoryview] = []
-        room = INBOX
+        room = INBOX_BYTES
         while self.chunks and room:
             chunk = self.chunks.popleft()
             if len(chunk) > room:
@@ -111,18 +110,18 @@ class _Flow:
                 chunk = chunk[:room]
             parts.append(chunk)
             room -= len(chunk)
-        self.size -= INBOX - room
-        self._tell_drained()
+        self.size -= INBOX_BYTES - room
+        self._notify_drained()
         return b"".join(parts)
 
-    def _tell_drained(self) -> None:
+    def _notify_drained(self) -> None:
         if self._drained is not None and not self.pending():
-            drained, self._drained = self._drained, None
-            drained.set()
+            self._drained.set()
+            self._drained = None
 
 
 class MemoryConnection:
-    """One end. Back-pressure as with TCP: 64 KiB wait at the reader, what is beyond is `pending`."""
+    """One end of a `pipe`, with back-pressure as in TCP."""
 
     cost = 2200
 
@@ -133,7 +132,7 @@ class MemoryConnection:
         self._outgoing = outgoing
         self._linger = linger  # seconds; a timer runs only while bytes are pending after close()
         self._closing = False
-        self._gone = asyncio.Event()
+        self._closed = asyncio.Event()
         self._closer: asyncio.Task[None] | None = None
 
     async def read(self) -> bytes:
@@ -159,26 +158,26 @@ class MemoryConnection:
         if self._closing:
             return
         self._closing = True
-        self._incoming.cut()
+        self._incoming.discard()
         self._outgoing.end()
         if self._outgoing.pending():
             self._closer = asyncio.get_running_loop().create_task(self._finish())
         else:
-            self._gone.set()
+            self._closed.set()
 
     def abort(self) -> None:
-        """The other end reads ConnectionResetError."""
-        if self._gone.is_set():
+        """Close at once. The other end's `read` raises ConnectionResetError."""
+        if self._closed.is_set():
             return
         self._closing = True
-        self._incoming.cut()
-        self._outgoing.cut("the connection was aborted by its peer")
-        self._gone.set()
+        self._incoming.discard()
+        self._outgoing.discard("the connection was aborted by its peer")
+        self._closed.set()
         if self.other is not None:
-            self.other._gone.set()
+            self.other._closed.set()
 
     async def wait_closed(self) -> None:
-        await self._gone.wait()
+        await self._closed.wait()
 
     async def _finish(self) -> None:
         try:
@@ -186,7 +185,7 @@ class MemoryConnection:
                 await self._outgoing.drain()
         except TimeoutError:
             self.abort()
-        self._gone.set()
+        self._closed.set()
 
 
 def pipe(*, linger: float = 1.0) -> tuple[MemoryConnection, MemoryConnection]:
@@ -194,12 +193,13 @@ def pipe(*, linger: float = 1.0) -> tuple[MemoryConnection, MemoryConnection]:
     there, back = _Flow(), _Flow()
     first = MemoryConnection(back, there, linger)
     second = MemoryConnection(there, back, linger)
-    first.other, second.other = second, first
+    first.other = second
+    second.other = first
     return first, second
 
 
 class MemoryListener:
-    """A listener without a socket: `connect` gives the client's end."""
+    """A listener without a socket."""
 
     url = "memory:"
     encrypted = False
@@ -217,7 +217,7 @@ class MemoryListener:
         self._open = False
 
     def connect(self) -> Connection:
-        """A new connection to this listener. Raises ConnectionRefusedError unless it was started."""
+        """Return the client's end of a new connection. Raise ConnectionRefusedError unless started."""
         if not self._open:
             raise ConnectionRefusedError("the memory listener is not started")
         client, server = pipe(linger=self._linger)

@@ -1,7 +1,7 @@
 """Which web pages may connect, and which HTTP requests count as coming from this machine.
 
 A loopback address proves little for HTTP. A browser on this machine opens WebSockets for any site it
-visits [RFC 6455 10.2], and a reverse proxy connects on behalf of anybody.
+visits [RFC 6455 10.2], and a reverse proxy connects on behalf of remote clients.
 """
 
 from __future__ import annotations

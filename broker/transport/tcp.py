@@ -1,4 +1,4 @@
-"""TCP and Unix sockets by asyncio's transports: the portable way."""
+"""TCP and Unix sockets on asyncio's transports. This engine works on every system."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 from typing import cast
 
-from broker.transport.base import CHUNK, Octets, Peer, Reader, keep_memory
+from broker.transport.base import READ_BYTES, Octets, Peer, Reader, raise_malloc_threshold
 
 # The loop on Windows reports no progress within one write, so a large write would look like a stall.
 WRITE_SLICE_BYTES = 256 * 1024
@@ -32,30 +32,12 @@ class AcceptedSocket(socket.socket):
 class TcpConnection(asyncio.BufferedProtocol):
     """One accepted TCP or Unix socket.
 
-    The transport reads into *buffer*, which all connections of a listener share: what arrived is
-    copied out before the next read, so no read pays for a large buffer of its own.
+    All connections of a listener share one read *buffer*. Input is copied out before the next read.
     """
 
     __slots__ = (
-        "_buffer",
-        "_chunks",
-        "_closing",
-        "_drained",
-        "_eof",
-        "_error",
-        "_gone",
-        "_linger",
-        "_loop",
-        "_lost",
-        "_paused",
-        "_reader",
-        "_sink",
-        "_timer",
-        "_transport",
-        "_unread",
-        "_unsent",
-        "_waiter",
-       
+        "_buffer", "_chunks", "_closed", "_closing", "_drained", "_eof", "_error", "_linger", "_loop",
+        "_lost", "_paused", "_reader", "_sink", "_timer", "_transport", "_unread", "_unsent", "_waiter",
         "peer",
     )  # fmt: skip
 
@@ -70,8 +52,8 @@ class TcpConnection(asyncio.BufferedProtocol):
         self._linger = linger
         self._transport: asyncio.Transport | None = None
         self._chunks: list[bytes] = []
-        self._unread = 0  # bytes in _chunks, at most CHUNK plus a read that was already under way
-        self._paused = False  # the transport does not read
+        self._unread = 0  # bytes in _chunks, at most READ_BYTES plus a read that was already under way
+        self._paused = False  # reading is paused
         self._eof = False
         self._closing = False
         self._lost = False
@@ -79,18 +61,18 @@ class TcpConnection(asyncio.BufferedProtocol):
         self._sink: Callable[[bytes], None] | None = None
         self._reader: Reader | None = None
         self._waiter: asyncio.Future[None] | None = None
-        self._drained: asyncio.Event | None = None  # these two exist only while somebody waits
-        self._gone: asyncio.Event | None = None
+        self._drained: asyncio.Event | None = None  # both events are created by their first waiter
+        self._closed: asyncio.Event | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    # What the Connection is asked
+    # The RawConnection interface
 
     async def read(self) -> bytes:
         if not self.has_unread():
             self._waiter = self._loop.create_future()
             await self._waiter
         if self._chunks:
-            return self._unqueue()
+            return self._pop_unread()
         if self._error is not None and not self._closing and self._sink is None:
             raise ConnectionError(str(self._error)) from self._error
         return b""
@@ -153,40 +135,43 @@ class TcpConnection(asyncio.BufferedProtocol):
 
     async def wait_closed(self) -> None:
         if not self._lost:
-            self._gone = self._gone or asyncio.Event()
-            await self._gone.wait()
+            self._closed = self._closed or asyncio.Event()
+            await self._closed.wait()
 
     def divert(self, sink: Callable[[bytes], None]) -> None:
         if self._closing or self._lost:
             return
-        unread, self._chunks, self._sink = self._chunks, [], sink
+        unread = b"".join(self._chunks)
+        self._sink = sink
         self._start_timer()
         self._stop_reading()
         if self._eof:
             self.close()
         elif unread:
-            sink(b"".join(unread))
+            sink(unread)
 
     def _end_writing(self, transport: asyncio.Transport) -> None:
-        """Nothing is pending. A full close with unread input would make the kernel send RST, which
-        can destroy what was written last; so only our side ends, until the peer ends its own."""
+        """Shut down our side and wait for the peer's.
+
+        A full close with unread input would send RST, which can destroy the last output.
+        """
         if self._eof or not transport.can_write_eof():
             transport.close()
             return
         try:
             transport.write_eof()
-        except OSError:  # the peer is gone already
+        except OSError:  # the peer has already disconnected
             transport.abort()
 
-    def _unqueue(self) -> bytes:
+    def _pop_unread(self) -> bytes:
         chunks = self._chunks
         data = chunks[0] if len(chunks) == 1 else b"".join(chunks)
         chunks.clear()
-        if len(data) > CHUNK:
-            chunks.append(data[CHUNK:])
-            data = data[:CHUNK]
+        if len(data) > READ_BYTES:
+            chunks.append(data[READ_BYTES:])
+            data = data[:READ_BYTES]
         self._unread -= len(data)
-        if self._paused and self._unread < CHUNK:
+        if self._paused and self._unread < READ_BYTES:
             self._resume()
         return data
 
@@ -207,18 +192,19 @@ class TcpConnection(asyncio.BufferedProtocol):
             self._timer = self._loop.call_later(self._linger, self.abort)
 
     def wake(self) -> None:
-        waiter, self._waiter = self._waiter, None
+        waiter = self._waiter
+        self._waiter = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
         elif self._reader is not None:
-            self._reader.left()
+            self._reader.on_readable()
 
-    def _tell_drained(self) -> None:
-        drained, self._drained = self._drained, None
-        if drained is not None:
-            drained.set()
+    def _notify_drained(self) -> None:
+        if self._drained is not None:
+            self._drained.set()
+            self._drained = None
 
-    # What the transport tells
+    # Callbacks from the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -226,14 +212,14 @@ class TcpConnection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         # The loop on Windows delivers the rest of a completed read even after pause_reading().
-        return self._buffer[: CHUNK - self._unread] if 0 < self._unread < CHUNK else self._buffer
+        return self._buffer[: READ_BYTES - self._unread] if 0 < self._unread < READ_BYTES else self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._closing:
             return
         data = bytes(self._buffer[:nbytes])
-        if nbytes >= CHUNK:
-            keep_memory()
+        if nbytes >= READ_BYTES:
+            raise_malloc_threshold()
         if self._sink is not None:
             self._sink(data)
             return
@@ -243,13 +229,13 @@ class TcpConnection(asyncio.BufferedProtocol):
                 return
         self._chunks.append(data)
         self._unread += len(data)
-        if self._unread >= CHUNK and self._transport is not None:
+        if self._unread >= READ_BYTES and self._transport is not None:
             self._paused = True
             self._transport.pause_reading()
         self.wake()
 
     def eof_received(self) -> bool:
-        """The peer writes no more. True keeps our side open, so that answers can still leave."""
+        """Return True to keep our side open, so that replies can still be sent."""
         self._eof = True
         self.wake()
         if self._unsent is not None and (self._closing or self._sink is not None):
@@ -268,20 +254,20 @@ class TcpConnection(asyncio.BufferedProtocol):
         self._write_slices(transport)
         if self.pending():
             return
-        self._tell_drained()
+        self._notify_drained()
         if self._closing and not transport.is_closing():
             self._end_writing(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._unsent = None
         self._lost = self._eof = True
-        self._error = None if exc is None else exc.with_traceback(None)  # its frames hold us
+        self._error = None if exc is None else exc.with_traceback(None)  # avoids a reference cycle
         if self._timer is not None:
             self._timer.cancel()
         self.wake()
-        self._tell_drained()
-        if self._gone is not None:
-            self._gone.set()
+        self._notify_drained()
+        if self._closed is not None:
+            self._closed.set()
 
 
 class ProactorConnection(TcpConnection):
@@ -289,4 +275,4 @@ class ProactorConnection(TcpConnection):
 
     __slots__ = ()
 
-    cost = TcpConnection.cost + CHUNK
+    cost = TcpConnection.cost + READ_BYTES

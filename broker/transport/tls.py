@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Literal
 
 from broker.errors import ConfigError
-from broker.transport.base import CHUNK, FramingError, LayeredConnection, Octets, RawConnection
+from broker.transport.base import READ_BYTES, FramingError, LayeredConnection, Octets, RawConnection
 from broker.transport.failures import PREFIX_BYTES, interrupted, tls_failure, wrong_protocol
 
-RECORD = 16 * 1024  # bytes, the most that one TLS record carries
+MAX_RECORD_BYTES = 16 * 1024  # of plaintext
 
-_MINIMUM = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+_TLS_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _CLIENT_CERTIFICATES = {
     "none": ssl.CERT_NONE,
     "optional": ssl.CERT_OPTIONAL,
@@ -33,22 +33,22 @@ def server_context(
     ciphers: str | None = None,
     alpn: Sequence[str] = ("mqtt",),
 ) -> ssl.SSLContext:
-    """A server's context from PEM files. *ciphers* is an OpenSSL list and does not touch TLS 1.3.
+    """Build a server's context from PEM files. Raise ConfigError, naming the file and the problem.
 
-    A client that offers no protocol of *alpn* is served all the same. Raises ConfigError that
-    names the file and what is wrong with it.
+    *ciphers* is an OpenSSL list and does not affect TLS 1.3. A client that offers none of the *alpn*
+    protocols is still accepted.
     """
-    if minimum not in _MINIMUM:
+    if minimum not in _TLS_VERSIONS:
         raise ConfigError(f"TLS: minimum {minimum!r} is unknown; choose 1.2 or 1.3")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = _MINIMUM[minimum]
+    context.minimum_version = _TLS_VERSIONS[minimum]
     context.options |= ssl.OP_NO_RENEGOTIATION
     if alpn:
         context.set_alpn_protocols(list(alpn))
     if ciphers is not None:
         _set_ciphers(context, ciphers)
     _load_chain(context, Path(certfile), Path(keyfile), password)
-    _ask_for_certificates(context, client_ca, client_certificates)
+    _request_client_certificates(context, client_ca, client_certificates)
     return context
 
 
@@ -56,7 +56,7 @@ def _set_ciphers(context: ssl.SSLContext, ciphers: str) -> None:
     try:
         context.set_ciphers(ciphers)
     except ssl.SSLError:
-        raise ConfigError(f"TLS: OpenSSL knows no cipher in {ciphers!r}; see `openssl ciphers`") from None
+        raise ConfigError(f"TLS: no known cipher in {ciphers!r}; see `openssl ciphers`") from None
 
 
 def _load_chain(context: ssl.SSLContext, certfile: Path, keyfile: Path, password: str | None) -> None:
@@ -83,11 +83,11 @@ def _check_pem(path: Path, what: str, label: bytes) -> bytes:
     except OSError as error:
         raise ConfigError(f"TLS: {what} {path} cannot be read: {error.strerror}") from error
     if label not in content:
-        raise ConfigError(f"TLS: {what} {path} is no PEM file with a {label.strip(b'-').decode()} in it")
+        raise ConfigError(f"TLS: {what} {path} is not a PEM file with a {label.strip(b'-').decode()}")
     return content
 
 
-def _ask_for_certificates(context: ssl.SSLContext, client_ca: str | Path | None, mode: str) -> None:
+def _request_client_certificates(context: ssl.SSLContext, client_ca: str | Path | None, mode: str) -> None:
     if mode not in _CLIENT_CERTIFICATES:
         raise ConfigError(f"TLS: client_certificates {mode!r} is unknown; choose none, optional or required")
     if (client_ca is None) != (mode == "none"):
@@ -125,13 +125,12 @@ async def handshake(raw: RawConnection, context: ssl.SSLContext, seconds: float)
 class TlsConnection(LayeredConnection):
     """TLS records over a connection, which it owns. Closing sends close_notify, then ends TCP.
 
-    Not asyncio's own TLS: that one ends a connection with unread input by a reset, which can
-    destroy what was written last.
+    asyncio's own TLS resets a connection that has unread input, which can destroy the last output.
     """
 
-    __slots__ = ("_closing", "_ended", "_failure", "_incoming", "_left", "_outgoing", "_tls")
+    __slots__ = ("_closing", "_ended", "_failure", "_incoming", "_outgoing", "_tls", "_unread")
 
-    overhead_bytes = 20_000  # mostly inside OpenSSL
+    overhead_bytes = 20_000  # mostly buffered OpenSSL
 
     def __init__(self, raw: RawConnection, context: ssl.SSLContext) -> None:
         super().__init__(raw)
@@ -140,8 +139,8 @@ class TlsConnection(LayeredConnection):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._ended = False  # the peer sent close_notify
         self._closing = False
-        self._left = b""  # what the Reader left of what was decrypted
-        self._failure: ssl.SSLError | None = None  # what `read` has to tell
+        self._unread = b""  # plaintext that the reader did not take
+        self._failure: ssl.SSLError | None = None  # for `read` to raise
 
     def continue_handshake(self, data: bytes) -> bool:
         """Process *data*; return True if the handshake is complete. Raise ssl.SSLError after the alert."""
@@ -157,34 +156,36 @@ class TlsConnection(LayeredConnection):
 
     async def read(self) -> bytes:
         while not self._closing:
-            data, self._left = self._left or self._decrypt(), b""
+            data = self._unread or self._decrypt()
+            self._unread = b""
             if data or self._ended:
                 return data
             if self._closing:
                 break
             chunk = await self._raw.read()
-            if not chunk and not self._left:
+            if not chunk and not self._unread:
                 break
             self._incoming.write(chunk)
-        failure, self._failure = self._failure, None
+        failure = self._failure
+        self._failure = None
         if failure is not None:
             raise FramingError(f"TLS failed: {failure.reason or failure}") from failure
         return b""
 
     def has_unread(self) -> bool:
-        inside = self._incoming.pending or self._tls.pending()  # perhaps not yet a whole record
-        return bool(self._left or inside) or self._ended or self._closing or self._raw.has_unread()
+        buffered = self._incoming.pending or self._tls.pending()  # perhaps not yet a whole record
+        return bool(self._unread or buffered) or self._ended or self._closing or self._raw.has_unread()
 
     def take(self, chunk: bytes) -> bytes:
-        """What the raw connection has: decrypt it here, and wake `read` only if something is left for it."""
-        if self._left:
+        """Pass the plaintext in *chunk* to the reader, and wake `read` if the reader leaves any."""
+        if self._unread:
             return chunk
         self._incoming.write(chunk)
         while not self._closing and (plain := self._decrypt()):
-            self._left = plain if self._reader is None else self._reader.take(plain)
-            if self._left:
+            self._unread = plain if self._reader is None else self._reader.take(plain)
+            if self._unread:
                 break
-        if self._left or self._ended:
+        if self._unread or self._ended:
             self._raw.wake()
         return b""
 
@@ -192,10 +193,10 @@ class TlsConnection(LayeredConnection):
         if self._closing:
             return
         try:
-            for at in range(0, len(data), CHUNK):
-                self._tls.write(data[at : at + CHUNK])
+            for at in range(0, len(data), READ_BYTES):
+                self._tls.write(data[at : at + READ_BYTES])
                 self._flush()
-        except ssl.SSLError:  # only after an earlier failure, which read() tells
+        except ssl.SSLError:  # only after an earlier failure, which `read` reports
             self.abort()
 
     def close(self) -> None:
@@ -204,7 +205,7 @@ class TlsConnection(LayeredConnection):
         self._closing = True
         try:
             self._tls.unwrap()
-        except (ssl.SSLError, ValueError):  # it wants the peer's close_notify; ours is ready to leave
+        except (ssl.SSLError, ValueError):  # ours is queued; do not wait for the peer's close_notify
             pass
         self._flush()
         self._raw.close()
@@ -222,17 +223,17 @@ class TlsConnection(LayeredConnection):
                 self.close()
 
         self._raw.divert(receive)
-        receive(b"")  # what came earlier in one chunk with what was read
+        receive(b"")  # records that arrived earlier and have not been decrypted
 
     def _decrypt(self) -> bytes:
-        """What can be decrypted now, at most CHUNK bytes. Closes at a failure, after what was before it."""
+        """Return up to READ_BYTES of plaintext. On a failure, close once the earlier data is returned."""
         parts: list[bytes] = []
-        room, incoming, tls = CHUNK, self._incoming, self._tls
+        room = READ_BYTES
         try:
-            while room >= RECORD and self._failure is None:
-                if not incoming.pending and not tls.pending():
-                    break  # the exception that would tell costs more than a record
-                part = tls.read(RECORD)
+            while room >= MAX_RECORD_BYTES and self._failure is None:
+                if not self._incoming.pending and not self._tls.pending():
+                    break  # cheaper than catching SSLWantReadError
+                part = self._tls.read(MAX_RECORD_BYTES)
                 if not part:
                     self._ended = True
                     break

@@ -1,10 +1,9 @@
-"""WebSocket: the HTTP upgrade, a Connection made of frames, and which path leads where [RFC 6455]."""
+"""The HTTP routes of a WebSocket listener, the upgrade, and MQTT over WebSocket [RFC 6455]."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import binascii
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -28,7 +27,7 @@ from broker.transport.websocket_protocol import WebSocketProtocol
 
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # [4.2.2]
 SUBPROTOCOLS = ("mqtt", "mqttv3.1")  # the first one that a client offers is chosen
-PONG_LIMIT = 64 * 1024  # bytes pending, beyond which a Ping gets no Pong
+PONG_LIMIT_BYTES = 64 * 1024  # with more unsent output than this, a Ping gets no Pong
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +43,8 @@ class KeepAlive:
 Handler = Callable[[Request, RawConnection, bytes], Awaitable[Connection | KeepAlive | None]]
 
 
-class Door:
-    """The HTTP side of one ws:// or wss:// listener: a head, then the handler of its path."""
+class HttpRouter:
+    """Reads the requests on a ws:// or wss:// listener and passes each to the handler of its path."""
 
     def __init__(
         self,
@@ -94,7 +93,7 @@ class Door:
             raise HttpError(404, f"Wrong path. MQTT over WebSocket is at {self._path}", detail=detail)
         if not request.tokens("upgrade") or request.method == "HEAD":
             detail = "the request is not an upgrade; a proxy must pass on Upgrade and Connection"
-            raise HttpError(426, self._help(raw), [("Upgrade", "websocket")], detail=detail)
+            raise HttpError(426, self._help_text(raw), [("Upgrade", "websocket")], detail=detail)
         options = self._options
         accepted = check_upgrade(request, options.websocket_origins)
         subprotocol = choose_subprotocol(request, options.websocket_require_subprotocol)
@@ -103,12 +102,12 @@ class Door:
         raw.write(upgrade_response(accepted, subprotocol))
         return connection
 
-    def _help(self, raw: RawConnection) -> str:
+    def _help_text(self, raw: RawConnection) -> str:
         listener = urlsplit(raw.peer.listener)
         where = f"{listener.scheme}://HOST:{listener.port}{self._path or '/mqtt'}"
         return (
             "This is an MQTT broker, and this port speaks MQTT over WebSocket.\n"
-            f"Connect to it with an MQTT client, not with a browser's address line: {where}\n"
+            f"Connect to it with an MQTT client, not with a browser's address bar: {where}\n"
             "The WebSocket subprotocol is mqtt."
         )
 
@@ -165,10 +164,9 @@ def refuse(raw: RawConnection, error: HttpError, *, head_only: bool = False) -> 
 
 
 def check_upgrade(request: Request, origins: tuple[str, ...]) -> str:
-    """The Sec-WebSocket-Accept for a right upgrade request [4.2.1]. Raises HttpError.
+    """Validate an upgrade request and return its Sec-WebSocket-Accept [4.2.1]. Raise HttpError.
 
-    *origins* are the allowed ones, empty or `*` for all. A request without Origin does not come from a
-    browser's page, so it passes.
+    An empty *origins* or `*` allows every origin. A request without Origin is not from a page, so it passes.
     """
     if request.method != "GET" or request.version < (1, 1) or request.has_body:
         raise HttpError(400, "An upgrade is an HTTP/1.1 GET without a body.")
@@ -181,7 +179,7 @@ def check_upgrade(request: Request, origins: tuple[str, ...]) -> str:
             426, "The WebSocket version is 13.", [("Upgrade", "websocket"), ("Sec-WebSocket-Version", "13")]
         )
     key = request.only("sec-websocket-key") or ""
-    if not is_key(key):
+    if not _is_valid_key(key):
         raise HttpError(400, "Sec-WebSocket-Key is not the base64 of 16 bytes.")
     origin = request.only("origin")
     if origin is not None and not is_allowed_origin(origin, origins):
@@ -195,15 +193,15 @@ def accept_key(key: str) -> str:
     return base64.b64encode(hashlib.sha1(key.encode("ascii") + GUID).digest()).decode("ascii")
 
 
-def is_key(key: str) -> bool:
+def _is_valid_key(key: str) -> bool:
     try:
         return len(key) == 24 and len(base64.b64decode(key, validate=True)) == 16
-    except (binascii.Error, ValueError):
+    except ValueError:
         return False
 
 
 def choose_subprotocol(request: Request, required: bool) -> str | None:
-    """Ours that the client offers, `mqtt` before `mqttv3.1`. Raises HttpError 400 [MQTT5 6]."""
+    """Return the preferred MQTT subprotocol that the client offers. Raise HttpError 400 [MQTT5 6]."""
     if name := request.subprotocol(SUBPROTOCOLS):
         return name
     if required:
@@ -336,7 +334,7 @@ class WebSocketConnection(LayeredConnection):
             if protocol.is_message(event):
                 if event.data and not protocol.close_sent:
                     self._payload.append(event.data)
-            elif isinstance(event, Ping) and self._raw.pending() > PONG_LIMIT:
+            elif isinstance(event, Ping) and self._raw.pending() > PONG_LIMIT_BYTES:
                 continue
             elif reply := protocol.receive_event(event):
                 self._raw.write(reply)

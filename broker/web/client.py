@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from ssl import SSLContext
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
-from broker.transport.base import CHUNK
+from broker.transport.base import READ_BYTES
 from broker.transport.frames import Close, Event, Invalid, Opcode
 from broker.transport.websocket import accept_key
 from broker.transport.websocket_protocol import WebSocketProtocol
@@ -104,7 +104,7 @@ class ClientSocket:
         with contextlib.suppress(OSError):
             while not protocol.is_finished:
                 if not self._events:
-                    if not (data := await self.reader.read(CHUNK)):
+                    if not (data := await self.reader.read(READ_BYTES)):
                         break
                     self._events.extend(protocol.feed(data))
                 elif protocol.is_message(event := self._events.popleft()):

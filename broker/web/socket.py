@@ -172,7 +172,7 @@ class WebSocket:
             self._raw.attach(self)
             self.take(rest)
             if self._raw.has_unread():
-                self.left()
+                self.on_readable()
 
     def accept(self, request: Request, subprotocol: str | None = None) -> None:
         """Complete the upgrade."""
@@ -216,7 +216,7 @@ class WebSocket:
             self.read_state = False
         return b""
 
-    def left(self) -> None:
+    def on_readable(self) -> None:
         """Read what the transport has kept, which may be the end of the stream."""
         # A write can fail inside `take`, so decide only once the current callback has returned.
         asyncio.get_running_loop().call_soon(self._resume)

@@ -299,7 +299,7 @@ async def test_what_a_turn_brings_is_written_before_the_loop_goes_on() -> None:
     for _ in range(2):
         async with broker:
             for number, listener in enumerate(broker._listeners):
-                assert isinstance(listener, SocketListener) and listener._poll is not None
+                assert isinstance(listener, SocketListener) and listener._engine is not None
                 port = int(broker.addresses[number].rpartition(":")[2])
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(encode(Connect(f"c{number}"), Version.MQTT_5))
@@ -307,7 +307,7 @@ async def test_what_a_turn_brings_is_written_before_the_loop_goes_on() -> None:
                 await until(lambda: f"c{number}" in broker.clients)  # noqa: B023
                 before = broker.stats.bytes_sent
                 writer.write(b"\xc0\0")
-                assert select.select([listener._poll.epoll], [], [], 10)[0]
-                listener._poll._turn()  # and nothing else
+                assert select.select([listener._engine.epoll], [], [], 10)[0]
+                listener._engine._handle_wakeup()  # and nothing else
                 assert broker.stats.bytes_sent == before + 2
                 writer.close()

@@ -55,11 +55,11 @@ def test_another_process_has_the_same_build(tmp_path: Path) -> None:
 
 # By tests.
 REPLACED = {
+    "BATCH_BYTES",
+    "BATCH_CONNECTIONS",
     "CACHED_SUBSCRIPTIONS",
-    "ENOUGH",
-    "ENOUGH_BYTES",
     "MAX_CACHED_TOPICS",
-    "MOST_FAST",
+    "MAX_LONG_READERS",
     "SHARE",
     "TIME_SLICE_SECONDS",
     "_FIRST_BYTES",

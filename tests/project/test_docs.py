@@ -15,7 +15,7 @@ from broker import Broker, ConfigError
 from broker import config as settings
 from broker.config import changed_settings, every_setting, load
 from broker.config.reference import describe, regenerate
-from broker.transport.listen import DEFAULT_PORTS, UNIX_PATH_MAXIMUM, parse_address
+from broker.transport.listen import DEFAULT_PORTS, MAX_UNIX_PATH_BYTES, parse_address
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "benchmarks/README.md"]
@@ -89,7 +89,7 @@ def flat(table: dict[str, object], prefix: str = "") -> Iterator[tuple[str, obje
 def test_the_addresses_and_their_ports() -> None:
     table = dict(re.findall(r"^\| `(\w+)://.* \| (\d+) \|$", TRANSPORTS.read_text(), re.MULTILINE))
     assert {scheme: int(port) for scheme, port in table.items()} == DEFAULT_PORTS
-    assert f"{UNIX_PATH_MAXIMUM} bytes on Linux" in TRANSPORTS.read_text()
+    assert f"{MAX_UNIX_PATH_BYTES} bytes on Linux" in TRANSPORTS.read_text()
     for url in re.findall(r"`((?:tcp|tls|ws|wss)://[^`/]+)`", TRANSPORTS.read_text()):
         if url != "tcp://host:port" and ":port" not in url:
             parse_address(url)

@@ -29,7 +29,7 @@ from broker.packet.wire import TopicNames
 from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
 from broker.topic.subscription import SHARED
 from broker.topic.tree import CACHED_NAMES, MAX_COMMON_ROUTES
-from broker.transport.base import PEERS, Peer
+from broker.transport.base import MAX_CACHED_PEERS, Peer
 from broker.transport.epoll import SAMPLED_WAKEUPS
 from tests.soak.census import census
 from tests.soak.churn import churn
@@ -58,10 +58,10 @@ BOUNDED: dict[str, int] = {
     "all SharedEmptyInflight": MAX_SHARED_EMPTY_TABLES,
     "all ConnectOptions": MAX_INTERNED_OPTIONS,
     "all Options": SHARED,
-    **dict.fromkeys(("Peers._last", "all Peer"), 3 * PEERS),  # listeners
-    "Peer": 3 * PEERS * len(Peer._fields),  # as tuples they are tables
-    "Poll._connections": 20_000,  # the highest descriptor that there was
-    "Poll._wakers": 2 * SAMPLED_WAKEUPS,  # for each of the two listeners
+    **dict.fromkeys(("PeerCache._recent", "all Peer"), 3 * MAX_CACHED_PEERS),  # listeners
+    "Peer": 3 * MAX_CACHED_PEERS * len(Peer._fields),  # as tuples they are tables
+    "EpollEngine._connections": 20_000,  # the highest descriptor that there was
+    "EpollEngine._wakers": 2 * SAMPLED_WAKEUPS,  # for each of the two listeners
     "CommitPacer.waits": 1000,  # the waiters of the last tenth of a second
     "SubscriptionTree._common_routes": MAX_COMMON_ROUTES,
     "rows of meta": 10,

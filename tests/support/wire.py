@@ -66,7 +66,7 @@ class Wire:
         """Somebody must read."""
         self.incoming.arrival.set()
         if self.reader is not None:
-            self.reader.left()
+            self.reader.on_readable()
 
     def write(self, data: Octets) -> None:
         if self.closed or self.aborted:

@@ -13,7 +13,7 @@ import time
 import pytest
 
 from broker.transport.accept import accept_from
-from broker.transport.base import CHUNK, Peer
+from broker.transport.base import READ_BYTES, Peer
 from broker.transport.tcp import TcpConnection
 from tests.transport.sockets import PATIENCE, run, send, serving
 
@@ -57,10 +57,10 @@ async def test_connection_that_fails_in_the_backlog_does_not_pause_the_listener(
 
 @run
 async def test_read_that_completes_after_a_pause_is_kept():
-    connection = TcpConnection(memoryview(bytearray(CHUNK)), 1, Peer("test", "tcp"))
-    for data in b"a" * 10, b"b" * CHUNK:
+    connection = TcpConnection(memoryview(bytearray(READ_BYTES)), 1, Peer("test", "tcp"))
+    for data in b"a" * 10, b"b" * READ_BYTES:
         asyncio.protocols._feed_data_to_buffered_proto(connection, data)  # as the loop on Windows does
-    assert await connection.read() == b"a" * 10 + b"b" * (CHUNK - 10)
+    assert await connection.read() == b"a" * 10 + b"b" * (READ_BYTES - 10)
     assert await connection.read() == b"b" * 10
 
 

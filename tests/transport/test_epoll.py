@@ -1,4 +1,4 @@
-"""What epoll.py does beyond what every Connection does: turns, watching, and the end of the Poll."""
+"""What epoll.py does beyond what every Connection does: turns, watching, and the end of the EpollEngine."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ import pytest
 
 from broker.errors import ConfigError
 from broker.transport import epoll, tcp
-from broker.transport.base import CHUNK, Awake, Connection, LoopIteration, TransportOptions
-from broker.transport.epoll import EVENTS, LONG, READ, TURN, EpollConnection, Poll
+from broker.transport.base import READ_BYTES, BusyPoller, Connection, LoopIteration, TransportOptions
+from broker.transport.epoll import EVENTS, LONG_READ_BYTES, MAX_EVENTS, READ, EpollConnection, EpollEngine
 from broker.transport.listen import SocketListener, listen
 from broker.transport.tcp import TcpConnection
 from tests.support.peer import run_async
@@ -43,7 +43,7 @@ class Eager:
         self.work(self.connection, data)
         return b""
 
-    def left(self) -> None:
+    def on_readable(self) -> None:
         pass
 
 
@@ -122,7 +122,7 @@ async def test_a_write_that_fails_drains_though_nobody_reads() -> None:
         reset(sock)
         await draining
         assert connection.pending() == 0
-        assert len(await connection.read()) == CHUNK
+        assert len(await connection.read()) == READ_BYTES
 
 
 @run
@@ -134,7 +134,7 @@ async def test_no_connection_takes_more_of_a_turn_than_one_full_read() -> None:
         for number, (connection, _) in enumerate(pairs):
             connection.attach(Eager(connection, lambda _, data, n=number: order.append(n)))
         for _, sock in pairs:
-            sock.send(BIG[: 4 * CHUNK])
+            sock.send(BIG[: 4 * READ_BYTES])
         await turns(10)
         for _, sock in pairs:
             sock.close()
@@ -144,10 +144,10 @@ async def test_no_connection_takes_more_of_a_turn_than_one_full_read() -> None:
 @pytest.mark.parametrize(
     ("name", "most", "expected"),
     [
-        ("ENOUGH", 64, ["first", "second", "end"]),
-        ("ENOUGH", 1, ["first", "end", "second", "end"]),
-        ("ENOUGH_BYTES", len(b"first"), ["first", "end", "second", "end"]),
-        ("ENOUGH_BYTES", len(b"first") + 1, ["first", "second", "end"]),
+        ("BATCH_CONNECTIONS", 64, ["first", "second", "end"]),
+        ("BATCH_CONNECTIONS", 1, ["first", "end", "second", "end"]),
+        ("BATCH_BYTES", len(b"first"), ["first", "end", "second", "end"]),
+        ("BATCH_BYTES", len(b"first") + 1, ["first", "second", "end"]),
     ],
 )
 @run
@@ -157,7 +157,7 @@ async def test_who_is_ready_by_then_is_read_in_the_same_turn(
     monkeypatch.setattr(epoll, name, most)
     turn, happened = LoopIteration(), list[str]()
 
-    async with serving(engine="epoll", turn=turn) as server:
+    async with serving(engine="epoll", loop_iteration=turn) as server:
         (first, first_sock), (second, second_sock) = [await server.pair() for _ in range(2)]
 
         def note(connection: Connection, data: bytes) -> None:
@@ -175,14 +175,14 @@ async def test_who_is_ready_by_then_is_read_in_the_same_turn(
         second_sock.close()
 
 
-class Wakeful(Awake):
+class Wakeful(BusyPoller):
     """Looks as often as it was told to; before each look something is done."""
 
     def __init__(self, *before: Callable[[], object]) -> None:
         super().__init__(0)
         self.before = list(before)
 
-    def look(self, find: Callable[[], Sequence[T]]) -> Sequence[T]:
+    def poll(self, find: Callable[[], Sequence[T]]) -> Sequence[T]:
         if not self.before:
             return ()
         self.before.pop(0)()
@@ -192,7 +192,7 @@ class Wakeful(Awake):
 @run
 async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_another_turn() -> None:
     happened = list[str]()
-    async with serving(engine="epoll", turn=(turn := LoopIteration())) as server:
+    async with serving(engine="epoll", loop_iteration=(turn := LoopIteration())) as server:
         connection, sock = await server.pair()
 
         def note(connection: Connection, data: bytes) -> None:
@@ -201,8 +201,10 @@ async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_a
 
         connection.attach(Eager(connection, note))
         loop = asyncio.get_running_loop()
-        turn.awake = Wakeful(lambda: loop.call_soon(happened.append, "loop"), lambda: sock.send(b"never"))
-        turn.awake.before.insert(0, lambda: sock.send(b"second"))
+        turn.busy_poller = Wakeful(
+            lambda: loop.call_soon(happened.append, "loop"), lambda: sock.send(b"never")
+        )
+        turn.busy_poller.before.insert(0, lambda: sock.send(b"second"))
         sock.send(b"first")
         await turns(10)
         assert happened == ["first", "end", "second", "end", "loop"], "then the loop has its turn"
@@ -211,13 +213,13 @@ async def test_what_comes_while_it_stays_awake_is_read_by_the_same_call_but_in_a
 
 @run
 async def test_polls_for_replies_from_a_few_clients_but_not_from_a_crowd() -> None:
-    async with serving(engine="epoll", turn=(turn := LoopIteration())) as server:
+    async with serving(engine="epoll", loop_iteration=(turn := LoopIteration())) as server:
         pairs = [await server.pair() for _ in range(20)]
         for connection, _ in pairs:
             connection.attach(Eager(connection, lambda connection, data: None))
         for senders, should_poll in ((20, False), (2, True)):
             for number in range(130):
-                turn.awake = awake = Wakeful(lambda: None)
+                turn.busy_poller = awake = Wakeful(lambda: None)
                 pairs[number % senders][1].send(b"x")
                 await turns(10)
             assert (not awake.before) == should_poll
@@ -229,13 +231,13 @@ async def test_polls_for_replies_from_a_few_clients_but_not_from_a_crowd() -> No
 @run
 async def test_it_falls_asleep_at_once_where_a_task_has_something_to_do(how: str) -> None:
     """Who is served by a task, or reads by itself, waits for the loop."""
-    async with serving(engine="epoll", turn=(turn := LoopIteration())) as server:
+    async with serving(engine="epoll", loop_iteration=(turn := LoopIteration())) as server:
         connection, sock = await server.pair()
         reader = Picky()
         if how != "nobody":
             connection.attach(reader)
         asked = list[str]()
-        turn.awake = Wakeful(lambda: asked.append("first"), lambda: asked.append("second"))
+        turn.busy_poller = Wakeful(lambda: asked.append("first"), lambda: asked.append("second"))
         reader.leaves, reader.read_state = int(how == "leaves"), how == "serving"
         sock.send(b"x")
         await turns(10)
@@ -271,7 +273,7 @@ async def test_outside_of_a_turn_its_end_is_that_of_the_loop_s() -> None:
 async def test_a_turn_ends_though_a_poll_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     turn = LoopIteration()
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
-    async with serving(engine="epoll", turn=turn) as server:
+    async with serving(engine="epoll", loop_iteration=turn) as server:
         connection, sock = await server.pair()
         monkeypatch.setattr(epoll, "log", None)  # so that not even that is told
 
@@ -295,7 +297,7 @@ class Picky:
         self.sizes.append(len(data))
         return data[max(0, len(data) - self.leaves) :]
 
-    def left(self) -> None:
+    def on_readable(self) -> None:
         pass
 
 
@@ -303,7 +305,7 @@ class Flood:
     """As many bytes as anybody reads, in place of the system's `read`; and connections to read them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, long: bool = True) -> None:
-        self.poll = Poll(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), long)  # type: ignore[arg-type, return-value]
+        self.poll = EpollEngine(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), long)  # type: ignore[arg-type, return-value]
         self.most = 1 << 30
         self.connections: list[EpollConnection] = []
         self._sockets: list[socket.socket] = []
@@ -322,17 +324,25 @@ class Flood:
             connection.abort()
         for sock in self._sockets:
             sock.close()
-        assert self.poll._fast == []
+        assert self.poll._long_readers == []
 
 
 @run
 async def test_who_is_done_with_a_full_read_gets_long_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     flood = Flood(monkeypatch)
     connection, reader = flood.connection()
-    for most in (CHUNK - 1, 1 << 30, 1 << 30, CHUNK // 4, 1 << 30, CHUNK // 4 - 1, 1 << 30):
+    for most in (READ_BYTES - 1, 1 << 30, 1 << 30, READ_BYTES // 4, 1 << 30, READ_BYTES // 4 - 1, 1 << 30):
         flood.most = most
         connection.receive()
-    assert reader.sizes == [CHUNK - 1, CHUNK, LONG, CHUNK // 4, LONG, CHUNK // 4 - 1, CHUNK]
+    assert reader.sizes == [
+        READ_BYTES - 1,
+        READ_BYTES,
+        LONG_READ_BYTES,
+        READ_BYTES // 4,
+        LONG_READ_BYTES,
+        READ_BYTES // 4 - 1,
+        READ_BYTES,
+    ]
     flood.close()
 
 
@@ -348,7 +358,7 @@ async def test_who_leaves_some_or_is_not_done_with_it_gets_none(monkeypatch: pyt
     reader.read_state = True
     connection.receive()
     connection.receive()
-    assert reader.sizes == [CHUNK, CHUNK, CHUNK, LONG, CHUNK]
+    assert reader.sizes == [READ_BYTES, READ_BYTES, READ_BYTES, LONG_READ_BYTES, READ_BYTES]
     reader.read_state = False
     connection.receive()
     reader.leaves = 1
@@ -356,7 +366,7 @@ async def test_who_leaves_some_or_is_not_done_with_it_gets_none(monkeypatch: pyt
     assert len(await connection.read()) == 1
     reader.leaves = 0
     connection.receive()
-    assert reader.sizes[5:] == [CHUNK, LONG, CHUNK]
+    assert reader.sizes[5:] == [READ_BYTES, LONG_READ_BYTES, READ_BYTES]
     flood.close()
 
 
@@ -367,7 +377,7 @@ async def test_memory_is_kept_from_the_first_full_read_on(
 ) -> None:
     kept: list[bool] = []
     for module in (epoll, tcp):
-        monkeypatch.setattr(module, "keep_memory", lambda: kept.append(True))
+        monkeypatch.setattr(module, "raise_malloc_threshold", lambda: kept.append(True))
     async with serving(engine=engine) as server:
         connection, sock = await server.pair()
         await send(sock, b"x")
@@ -389,7 +399,7 @@ async def test_who_does_not_take_what_is_written_gets_none(monkeypatch: pytest.M
     assert connection.pending()
     connection.receive()
     connection.receive()
-    assert reader.sizes == [CHUNK, LONG, CHUNK]
+    assert reader.sizes == [READ_BYTES, LONG_READ_BYTES, READ_BYTES]
     flood.close()
 
 
@@ -398,36 +408,38 @@ async def test_behind_a_long_read_nothing_is_read(monkeypatch: pytest.MonkeyPatc
     flood = Flood(monkeypatch)
     connection, reader = flood.connection()
     connection.receive()
-    reader.leaves = LONG
+    reader.leaves = LONG_READ_BYTES
     connection.receive()
     connection.receive()
-    assert not connection._state & READ and reader.sizes == [CHUNK, LONG]
-    assert len(await connection.read()) == LONG and connection._state & READ
+    assert not connection._state & READ and reader.sizes == [READ_BYTES, LONG_READ_BYTES]
+    assert len(await connection.read()) == LONG_READ_BYTES and connection._state & READ
     flood.close()
 
 
 @run
 async def test_few_hold_much_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that hold nothing make room for others; those that do, do not."""
-    monkeypatch.setattr(epoll, "MOST_FAST", 2)
+    monkeypatch.setattr(epoll, "MAX_LONG_READERS", 2)
     flood = Flood(monkeypatch)
     pairs = [flood.connection() for _ in range(4)]
     for connection, reader in pairs[:2]:
         connection.receive()
-        reader.leaves = LONG
+        reader.leaves = LONG_READ_BYTES
         connection.receive()
     pairs[2][0].receive()
     pairs[2][0].receive()
-    assert [reader.sizes[-1] for _, reader in pairs[:3]] == [LONG, LONG, CHUNK]
+    assert [reader.sizes[-1] for _, reader in pairs[:3]] == [LONG_READ_BYTES, LONG_READ_BYTES, READ_BYTES]
     await pairs[0][0].read()
     pairs[1][1].read_state = True
     await pairs[1][0].read()
     for connection, _ in pairs[2:]:
         connection.receive()
         connection.receive()
-    assert [reader.sizes[-1] for _, reader in pairs[2:]] == [LONG, LONG], "the first of them made room"
+    assert [reader.sizes[-1] for _, reader in pairs[2:]] == [LONG_READ_BYTES, LONG_READ_BYTES], (
+        "the first of them made room"
+    )
     pairs[2][0].receive()
-    assert pairs[2][1].sizes[-1] == CHUNK
+    assert pairs[2][1].sizes[-1] == READ_BYTES
     flood.close()
 
 
@@ -438,7 +450,7 @@ async def test_who_comes_again_counts_once(monkeypatch: pytest.MonkeyPatch) -> N
     for most in (1 << 30, 1) * 2:
         flood.most = most
         connection.receive()
-    assert reader.sizes == [CHUNK, 1] * 2 and flood.poll._fast == [connection]
+    assert reader.sizes == [READ_BYTES, 1] * 2 and flood.poll._long_readers == [connection]
     flood.close()
 
 
@@ -448,12 +460,12 @@ async def test_nobody_who_is_gone_counts(monkeypatch: pytest.MonkeyPatch) -> Non
     connection, _ = flood.connection()
     connection.attach(Eager(connection, lambda connection, data: connection.abort()))
     connection.receive()
-    assert len(flood.poll._fast) == 0
+    assert len(flood.poll._long_readers) == 0
     other, _ = flood.connection()
     other.receive()
-    assert len(flood.poll._fast) == 1
+    assert len(flood.poll._long_readers) == 1
     other.abort()
-    assert len(flood.poll._fast) == 0
+    assert len(flood.poll._long_readers) == 0
     flood.close()
 
 
@@ -464,12 +476,12 @@ async def test_what_has_frames_around_it_gets_no_long_reads(monkeypatch: pytest.
     connection, reader = flood.connection()
     connection.receive()
     connection.receive()
-    assert reader.sizes == [CHUNK, CHUNK]
+    assert reader.sizes == [READ_BYTES, READ_BYTES]
     flood.close()
     for url, long in (("ws://127.0.0.1:0", False), ("tcp://127.0.0.1:0", True)):
         async with serving(url=url, engine="epoll") as server:
-            assert isinstance(server.listener, SocketListener) and server.listener._poll is not None
-            assert bool(server.listener._poll._most_fast) is long
+            assert isinstance(server.listener, SocketListener) and server.listener._engine is not None
+            assert bool(server.listener._engine._max_long_readers) is long
 
 
 @run
@@ -519,8 +531,8 @@ async def test_a_reader_that_raises_harms_no_other(caplog: pytest.LogCaptureFixt
 
 @run
 async def test_more_connections_than_one_turn_looks_at() -> None:
-    async with serving(engine="epoll", backlog=2 * TURN) as server:
-        pairs = [await server.pair() for _ in range(TURN + 50)]
+    async with serving(engine="epoll", backlog=2 * MAX_EVENTS) as server:
+        pairs = [await server.pair() for _ in range(MAX_EVENTS + 50)]
         for connection, _ in pairs:
             connection.attach(Eager(connection, lambda connection, data: connection.write(data)))
         for _, sock in pairs:
@@ -541,9 +553,9 @@ async def test_nothing_is_watched_without_need() -> None:
             sending = asyncio.create_task(send(sock, BIG))
             await turns()
             assert made._state & EVENTS == 0
-            assert len(await connection.read()) == CHUNK
+            assert len(await connection.read()) == READ_BYTES
             assert made._state & EVENTS == select.EPOLLIN
-            assert await read_size(connection, len(BIG) - CHUNK) == BIG[CHUNK:]
+            assert await read_size(connection, len(BIG) - READ_BYTES) == BIG[READ_BYTES:]
             await sending
             connection.write(BIG)
             assert made._state & EVENTS == select.EPOLLIN | select.EPOLLOUT
@@ -601,7 +613,7 @@ async def test_the_poll_ends_with_its_last_connection() -> None:
 def test_a_loop_that_ends_before_its_connections_leaves_no_descriptor_open() -> None:
     async def leave() -> None:
         loop = asyncio.get_running_loop()
-        poll = Poll(loop, lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
+        poll = EpollEngine(loop, lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
         for _ in range(3):
             near, far = socket.socketpair()
             far.close()
@@ -617,7 +629,7 @@ def test_a_loop_that_ends_before_its_connections_leaves_no_descriptor_open() -> 
 
 @run
 async def test_a_descriptor_that_cannot_be_watched_is_closed(caplog: pytest.LogCaptureFixture) -> None:
-    poll = Poll(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
+    poll = EpollEngine(asyncio.get_running_loop(), lambda address: None, 1.0, LoopIteration(), True)  # type: ignore[arg-type, return-value]
     gc.collect()  # garbage of earlier tests may hold descriptors
     before = descriptors()
     descriptor = os.open(os.devnull, os.O_RDONLY)  # no epoll takes that
@@ -632,7 +644,7 @@ async def test_a_socket_that_another_process_has_too_is_not_watched_after_its_en
     async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         made: Any = connection
-        poll, inherited = made._poll, os.dup(made.descriptor)  # as a child of fork() has it
+        poll, inherited = made._engine, os.dup(made.descriptor)  # as a child of fork() has it
         connection.abort()
         with sock:
             await send(sock, b"x")

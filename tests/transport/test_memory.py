@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from broker.transport.base import Connection, Peer, TransportOptions
-from broker.transport.memory import INBOX, MemoryListener, pipe
+from broker.transport.memory import INBOX_BYTES, MemoryListener, pipe
 from tests.transport.sockets import run, turns
 
 
@@ -30,14 +30,14 @@ async def test_what_one_end_writes_the_other_reads() -> None:
 @run
 async def test_what_the_reader_has_no_room_for_is_pending() -> None:
     near, far = pipe()
-    near.write(b"a" * INBOX)
+    near.write(b"a" * INBOX_BYTES)
     assert near.pending() == 0
     near.write(b"b" * 10)
     assert near.pending() == 10
     draining = asyncio.create_task(near.drain())
     await turns()
     assert not draining.done()
-    assert await far.read() == b"a" * INBOX
+    assert await far.read() == b"a" * INBOX_BYTES
     await draining
     assert near.pending() == 0
     assert await far.read() == b"b" * 10
@@ -46,15 +46,15 @@ async def test_what_the_reader_has_no_room_for_is_pending() -> None:
 @run
 async def test_a_read_is_at_most_64_kib() -> None:
     near, far = pipe()
-    near.write(b"x" * (3 * INBOX + 5))
-    assert [len(await far.read()) for _ in range(4)] == [INBOX, INBOX, INBOX, 5]
+    near.write(b"x" * (3 * INBOX_BYTES + 5))
+    assert [len(await far.read()) for _ in range(4)] == [INBOX_BYTES, INBOX_BYTES, INBOX_BYTES, 5]
 
 
 @run
 async def test_close_lets_pending_bytes_arrive_first() -> None:
     near, far = pipe()
     far.write(b"never read")
-    near.write(b"x" * (INBOX + 1))
+    near.write(b"x" * (INBOX_BYTES + 1))
     near.close()
     near.close()
     near.write(b"dropped")
@@ -62,7 +62,7 @@ async def test_close_lets_pending_bytes_arrive_first() -> None:
     gone = asyncio.create_task(near.wait_closed())
     await turns()
     assert not gone.done()
-    assert [len(await far.read()) for _ in range(3)] == [INBOX, 1, 0]
+    assert [len(await far.read()) for _ in range(3)] == [INBOX_BYTES, 1, 0]
     await gone
     far.write(b"dropped")
     assert far.pending() == 0
@@ -71,7 +71,7 @@ async def test_close_lets_pending_bytes_arrive_first() -> None:
 @run
 async def test_a_peer_that_never_reads_is_left_after_the_linger_time() -> None:
     near, far = pipe(linger=0.01)
-    near.write(b"x" * (INBOX + 1))
+    near.write(b"x" * (INBOX_BYTES + 1))
     near.close()
     await near.wait_closed()
     assert near.pending() == 0
@@ -82,8 +82,8 @@ async def test_a_peer_that_never_reads_is_left_after_the_linger_time() -> None:
 @run
 async def test_abort_is_a_reset_for_the_peer() -> None:
     near, far = pipe()
-    near.write(b"x" * 2 * INBOX)
-    far.write(b"x" * 2 * INBOX)
+    near.write(b"x" * 2 * INBOX_BYTES)
+    far.write(b"x" * 2 * INBOX_BYTES)
     draining = asyncio.create_task(far.drain())
     await turns()
     near.abort()

@@ -83,7 +83,7 @@ class Tap:
         self.given.set()
         return self.leave(data)
 
-    def left(self) -> None:
+    def on_readable(self) -> None:
         """Somebody reads all the time."""
 
     async def has(self, data: bytes) -> None:
@@ -312,7 +312,7 @@ class Seldom:
         self.seen.append(data[: len(data) - len(left)])
         return left
 
-    def left(self) -> None:
+    def on_readable(self) -> None:
         if self.task is None:
             self.task = asyncio.create_task(self.work())
 

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from broker.transport.accept import accept_from
-from broker.transport.base import CHUNK, Connection, TransportOptions
+from broker.transport.base import READ_BYTES, Connection, TransportOptions
 from broker.transport.epoll import EpollConnection
-from broker.transport.listen import UNSENT, listen
+from broker.transport.listen import KERNEL_UNSENT_BYTES, listen
 from tests.transport.sockets import (
     ABSENCE,
     FOREVER,
@@ -125,7 +125,7 @@ async def test_small_packets_leave_at_once_and_unsent_bytes_are_bounded() -> Non
             with socket.socket(fileno=os.dup(descriptor)) as its:
                 assert its.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
                 option = getattr(socket, "TCP_NOTSENT_LOWAT", 25)  # conda's Python lacks the constant
-                assert its.getsockopt(socket.IPPROTO_TCP, option) == UNSENT
+                assert its.getsockopt(socket.IPPROTO_TCP, option) == KERNEL_UNSENT_BYTES
 
 
 @run
@@ -142,7 +142,7 @@ async def test_a_server_that_does_not_read_stops_the_peer(url: str) -> None:
                 piece = await connection.read()
                 sizes.append(len(piece))
                 data += piece
-            assert max(sizes) <= CHUNK
+            assert max(sizes) <= READ_BYTES
             whole = (BIG * (sent // len(BIG) + 1))[:sent]
             assert data == whole
             await send(sock, b"and on")
@@ -205,13 +205,13 @@ async def test_close_lets_the_last_bytes_arrive_though_input_is_unread(url: str)
     async with serving(url, linger=FOREVER) as server:
         connection, sock = await server.pair()
         with sock:
-            await send(sock, b"x" * 3 * CHUNK)
+            await send(sock, b"x" * 3 * READ_BYTES)
             await turns()
             connection.write(b"goodbye")
             connection.close()
             connection.close()
             connection.write(b"dropped")
-            await send(sock, b"y" * 3 * CHUNK)
+            await send(sock, b"y" * 3 * READ_BYTES)
             assert await asyncio.wait_for(receive_all(sock), 1) == b"goodbye"
             await turns()
             assert await connection.read() == b""
@@ -542,7 +542,7 @@ async def test_a_stale_socket_file_is_replaced(tmp_path: Path) -> None:
 @run
 async def test_a_socket_file_that_answers_is_left_alone(tmp_path: Path) -> None:
     async with serving(f"unix:{tmp_path}/s") as server:
-        with pytest.raises(OSError, match="another process answers") as caught:
+        with pytest.raises(OSError, match="another process is listening") as caught:
             await listen(server.listener.url, TransportOptions(), Connection.abort).start()
         assert caught.value.errno == errno.EADDRINUSE
         with await server.dial():
@@ -554,7 +554,7 @@ async def test_a_socket_file_that_answers_is_left_alone(tmp_path: Path) -> None:
 async def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path) -> None:
     path = tmp_path / "s"
     path.write_text("precious")
-    with pytest.raises(OSError, match="no socket has this name"):
+    with pytest.raises(OSError, match="is not a socket"):
         await listen(f"unix:{path}", TransportOptions(), Connection.abort).start()
     assert path.read_text() == "precious"
 

@@ -12,7 +12,7 @@ import trustme
 
 from broker.transport.base import Connection
 from broker.transport.tls import server_context
-from broker.transport.websocket import PONG_LIMIT, WebSocketConnection
+from broker.transport.websocket import PONG_LIMIT_BYTES, WebSocketConnection
 from tests.transport.sockets import (
     FOREVER,
     Server,
@@ -93,7 +93,7 @@ async def test_pongs_for_a_peer_that_does_not_read_are_bounded() -> None:
     async with connected() as (connection, client):
         assert isinstance(connection, WebSocketConnection)
         connection.write(16 * BIG)
-        assert connection.pending() > PONG_LIMIT
+        assert connection.pending() > PONG_LIMIT_BYTES
         before = connection.pending()
         reading = asyncio.create_task(connection.read())
         for _ in range(1000):
@@ -364,6 +364,3 @@ async def test_wss_and_the_end_of_the_peer(contexts: tuple[ssl.SSLContext, ssl.S
         assert plain.endswith(b"\r\n\r\n\x88\x02\x03\xe8")
         sock.close()
         await connection.wait_closed()
-
-
-# Other doors

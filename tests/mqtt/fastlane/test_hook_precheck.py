@@ -239,7 +239,7 @@ async def test_what_was_to_begin_for_a_client_that_goes_never_does() -> None:
         assert take(broker, "p", data) == publishes("u")
         assert client.optional.prechecked
         client.abort(MqttError("gone"))
-        client.left()
+        client.on_readable()
         await turns(20)
         gc.collect()
         assert not client.optional.prechecked and not begun
