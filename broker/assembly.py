@@ -150,7 +150,7 @@ def build_core(
     hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)
     clients: dict[str, Client] = {}
     access = Access(config, hooks, stats, clock, clients, wall)
-    tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, came_before=Seen().add)
+    tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, should_cache=Seen().add)
     journal = make_journal(config, clock)
     for hook in all_hooks:
         if isinstance(hook, MessageLog) and journal.store is not None:

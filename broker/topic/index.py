@@ -11,12 +11,12 @@ from broker.topic.name import has_wildcard
 V = TypeVar("V")
 D = TypeVar("D")
 
-# A node holds names with the same leading levels. A leaf is a tuple of names. Above BUNCH names it splits
-# into a dict keyed by the next level, with None for the name that ends there. Memory therefore grows with the
-# number of names, not with their depth.
+# A node holds names with the same leading levels. A leaf is a tuple of names. When it grows too large, it
+# splits into a dict keyed by the next level, with None for the name that ends there. Memory therefore grows
+# with the number of names, not with their depth.
 _Node = tuple[str, ...] | dict[str | None, "_Node"]
 
-BUNCH: Final = 16
+MAX_LEAF_NAMES: Final = 16
 
 
 class TopicIndex(Generic[V]):
@@ -68,18 +68,20 @@ class TopicIndex(Generic[V]):
         throughout is yielded once, a removed one is skipped, and an added one may appear. The order is stable
         while nothing changes.
         """
-        values, left = self._values, size
+        values = self._values
+        left = size
         found: list[V] = []
-        for looked_at, names in self._bunches(topic_filter, size):
-            if looked_at > left < size:
+        for steps, names in self._walk(topic_filter, size):
+            if steps > left < size:
                 yield found
-                found, left = [], size
+                found = []
+                left = size
             found += [value for value in map(values.get, names) if value is not None]
-            left -= looked_at
+            left -= steps
         yield found
 
-    def _bunches(self, topic_filter: str, most: int) -> Iterator[tuple[int, Sequence[str]]]:
-        """Yield (steps taken, matching names) for up to *most* names at a time.
+    def _walk(self, topic_filter: str, limit: int) -> Iterator[tuple[int, Sequence[str]]]:
+        """Yield (steps taken, matching names) for up to *limit* names at a time.
 
         Descending a level counts as one step. Some names may have been removed meanwhile.
         """
@@ -91,35 +93,41 @@ class TopicIndex(Generic[V]):
         stack: list[tuple[Iterator[_Node], int]] = [(iter((self._root,)), 0)]
         while stack:
             nodes, depth = stack[-1]
-            wanted = _wanted(levels, depth)
-            names, branch = _collect_leaves(nodes, most)
-            for at in range(0, len(names), most):
-                part = names[at : at + most]
+            wanted = _filter_level(levels, depth)
+            names, branch = _collect_leaves(nodes, limit)
+            for at in range(0, len(names), limit):
+                part = names[at : at + limit]
                 if wanted == "#" and depth > 0:
                     yield len(part), part
                 else:
                     yield len(part), [name for name in part if match(topic_filter, name)]
             if branch is not None:
                 yield 1, ()
-                stack.append((iter(_below(branch, depth, wanted)), depth + 1))
+                stack.append((iter(_matching_children(branch, depth, wanted)), depth + 1))
             elif not names:
                 stack.pop()
 
     def _add(self, topic_name: str) -> None:
         parent: dict[str | None, _Node] | None = None
         level: str | None = None
-        node, at, begin, size = self._root, 0, 0, len(topic_name)
+        node = self._root
+        size = len(topic_name)
+        at = begin = 0  # offsets of the next level and of the current one
         prefix, branch = self._branch
         if branch is not None and topic_name.startswith(prefix):  # new names often share a prefix
-            node, at = branch, len(prefix)
+            node = branch
+            at = len(prefix)
         while isinstance(node, dict):  # `_level` is inlined for speed
-            begin, end = at, topic_name.find("/", at)
+            begin = at
+            end = topic_name.find("/", at)
             if end < 0:
                 end = size
-            parent, level = node, topic_name[at:end] if at <= size else None
-            node, at = node.get(level, ()), end + 1
+            parent = node
+            level = topic_name[at:end] if at <= size else None
+            node = node.get(level, ())
+            at = end + 1
         node = (*node, topic_name)
-        grown: _Node = node if len(node) <= BUNCH else _split_leaf(node, at)
+        grown: _Node = node if len(node) <= MAX_LEAF_NAMES else _split_leaf(node, at)
         if parent is None:
             self._root = grown
         else:
@@ -129,31 +137,32 @@ class TopicIndex(Generic[V]):
 
     def _discard(self, topic_name: str) -> None:
         path: list[tuple[dict[str | None, _Node], str | None]] = []
-        node, at = self._root, 0
+        node = self._root
+        at = 0
         while isinstance(node, dict):
             level, at = _level(topic_name, at)
             path.append((node, level))
             node = node[level]
-        left: _Node = tuple(name for name in node if name != topic_name)
+        remaining: _Node = tuple(name for name in node if name != topic_name)
         while path:
             parent, level = path.pop()
-            if left:
-                parent[level] = left
+            if remaining:
+                parent[level] = remaining
                 return
             del parent[level]
-            left = parent
+            remaining = parent
             self._branch = "", None
-        self._root = left or ()
+        self._root = remaining or ()
 
 
-def _collect_leaves(nodes: Iterator[_Node], most: int) -> tuple[list[str], dict[str | None, _Node] | None]:
-    """Collect about *most* names from leaves. Stop at the first branch, and return it too."""
+def _collect_leaves(nodes: Iterator[_Node], limit: int) -> tuple[list[str], dict[str | None, _Node] | None]:
+    """Collect about *limit* names from leaves. Stop at the first branch, and return it too."""
     names: list[str] = []
     for node in nodes:
         if not isinstance(node, tuple):
             return names, node
         names += node
-        if len(names) >= most:
+        if len(names) >= limit:
             break
     return names, None
 
@@ -170,21 +179,21 @@ def _level(topic_name: str, at: int) -> tuple[str | None, int]:
 
 def _split_leaf(names: tuple[str, ...], at: int) -> _Node:
     """Group *names*, which are equal up to offset *at*, by one more level."""
-    apart: dict[str | None, _Node] = {}
+    branch: dict[str | None, _Node] = {}
     for topic_name in names:
         level, _ = _level(topic_name, at)
-        apart[level] = (*apart.get(level, ()), topic_name)
-    return apart
+        branch[level] = (*branch.get(level, ()), topic_name)
+    return branch
 
 
-def _wanted(levels: list[str], depth: int) -> str | None:
+def _filter_level(levels: list[str], depth: int) -> str | None:
     """Return the filter level that applies at *depth*, or None if matching names end there."""
     if depth < len(levels):
         return levels[depth]
     return "#" if levels[-1] == "#" else None
 
 
-def _below(node: dict[str | None, _Node], depth: int, wanted: str | None) -> list[_Node]:
+def _matching_children(node: dict[str | None, _Node], depth: int, wanted: str | None) -> list[_Node]:
     """Return the children of *node* that can contain matching names."""
     if wanted not in ("+", "#"):
         return [node[wanted]] if wanted in node else []

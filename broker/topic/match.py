@@ -4,16 +4,17 @@ from __future__ import annotations
 
 
 def match(topic_filter: str, topic_name: str) -> bool:
-    """Whether *topic_filter*, without a share prefix, matches *topic_name* [MQTT5 4.7]. Both must be valid.
+    """Return True if a valid, unshared *topic_filter* matches a valid *topic_name* [MQTT5 4.7].
 
-    A `$` at the start of the name hides it from a filter that starts with a wildcard [MQTT-4.7.2-1].
+    A filter that starts with a wildcard does not match a name that starts with `$` [MQTT-4.7.2-1].
     """
     if topic_name.startswith("$") and topic_filter.startswith(("+", "#")):
         return False
-    names, wanted = topic_name.split("/"), topic_filter.split("/")
-    for at, level in enumerate(wanted):
+    name_levels = topic_name.split("/")
+    filter_levels = topic_filter.split("/")
+    for at, level in enumerate(filter_levels):
         if level == "#":
             return True  # a/# also matches a
-        if at == len(names) or level not in ("+", names[at]):
+        if at == len(name_levels) or level not in ("+", name_levels[at]):
             return False
-    return len(names) == len(wanted)
+    return len(name_levels) == len(filter_levels)

@@ -7,7 +7,7 @@ from typing import Final
 from broker.errors import MqttError, TopicFilterInvalid, TopicNameInvalid
 
 MAXIMUM_LENGTH: Final = 65_535  # bytes of UTF-8 [MQTT-4.7.3-3]
-SHARE = "$share/"
+SHARE_PREFIX = "$share/"
 
 
 def check_topic_name(topic_name: str) -> None:
@@ -26,8 +26,8 @@ def check_topic_filter(topic_filter: str) -> None:
     The caller checks any configured limit on levels.
     """
     _check_text(topic_filter, TopicFilterInvalid)
-    if topic_filter.startswith(SHARE) or topic_filter == "$share":
-        share_name, _, topic_filter = topic_filter[len(SHARE) :].partition("/")
+    if topic_filter.startswith(SHARE_PREFIX) or topic_filter == "$share":
+        share_name, _, topic_filter = topic_filter[len(SHARE_PREFIX) :].partition("/")
         if not share_name or "+" in share_name or "#" in share_name:
             raise TopicFilterInvalid("NAME in $share/NAME/FILTER is empty or contains a wildcard")
         if not topic_filter:
@@ -46,9 +46,9 @@ def split_share(topic_filter: str) -> tuple[str, str]:
 
     The prefix must match exactly: `$SHARE/`, `$shared/` and `$queue/` are not shared [MQTT-4.8.2-1].
     """
-    if not topic_filter.startswith(SHARE):
+    if not topic_filter.startswith(SHARE_PREFIX):
         return "", topic_filter
-    share_name, _, rest = topic_filter[len(SHARE) :].partition("/")
+    share_name, _, rest = topic_filter[len(SHARE_PREFIX) :].partition("/")
     return share_name, rest
 
 

@@ -1,4 +1,4 @@
-"""SharedGroup: whose turn it is among the members of a Shared Subscription [MQTT5 4.8.2]."""
+"""Choose the member of a Shared Subscription that receives each message [MQTT5 4.8.2]."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ Choice = Literal["round_robin", "sticky", "hash"]
 
 
 class MemberReadiness(IntEnum):
-    """How well a member can take a message now; the lowest is chosen."""
+    """A member's ability to take a message now. The lowest value is preferred."""
 
     READY = 0  # connected, the packet fits, and (QoS above 0) a slot is free
     FULL = 1  # connected, but it has to wait for a slot
     OFFLINE = 2  # not connected, and its session would queue it
     CONGESTED = 3  # its queue is full, but it would keep the message
-    REFUSES = 4  # cannot have it
+    REFUSES = 4  # it cannot take the message
 
 
 class SharedGroup(Generic[S]):
-    """The members of one (Share Name, Topic Filter), asked in turn.
+    """The members that share one Share Name and Topic Filter.
 
-    The tree alone lets members join and leave, under its lock. `choose` needs no lock: it walks a list
-    that only grows or gets holes, and a race of two threads can at worst give one member two turns.
+    Only the tree adds and removes members, under its lock. `choose` needs no lock, because its list only
+    grows or gains holes. At worst, a race between two threads chooses the same member twice.
     """
 
-    __slots__ = ("_places", "_ring", "_whole", "next_place", "share_name", "topic_filter")
+    __slots__ = ("_parent", "_places", "_ring", "next_place", "share_name", "topic_filter")
 
     def __init__(self, share_name: str, topic_filter: str) -> None:
         self.share_name = share_name
@@ -39,7 +39,7 @@ class SharedGroup(Generic[S]):
         self._ring: list[tuple[S, Subscription] | None] = []  # None: a hole where a member left
         self._places: dict[S, int] = {}
         self.next_place = 0  # in the ring; the search for the next member starts here
-        self._whole: SharedGroup[S] | None = None  # the group of which this is a subset
+        self._parent: SharedGroup[S] | None = None  # the group of which this is a subset
 
     def __len__(self) -> int:
         return len(self._places)
@@ -48,13 +48,13 @@ class SharedGroup(Generic[S]):
         return subscriber in self._places
 
     def __iter__(self) -> Iterator[tuple[S, Subscription]]:
-        """The members, longest first in the group."""
+        """Yield the members in the order in which they joined."""
         for member in self._ring:
             if member is not None:
                 yield member
 
     def join(self, subscriber: S, subscription: Subscription) -> bool:
-        """Add a member at the end, or replace its subscription in place. True if it was one before."""
+        """Append a member, or replace an existing member's subscription and return True."""
         place = self._places.get(subscriber)
         if place is not None:
             self._ring[place] = (subscriber, subscription)
@@ -64,7 +64,7 @@ class SharedGroup(Generic[S]):
         return False
 
     def leave(self, subscriber: S) -> bool:
-        """Remove a member; False if it was none. Constant cost: holes go when they are half of the ring."""
+        """Remove a member in amortized constant time. Return False if it was not a member."""
         place = self._places.pop(subscriber, None)
         if place is None:
             return False
@@ -76,28 +76,31 @@ class SharedGroup(Generic[S]):
     def choose(
         self, message: Any, excluding: S | None = None, choice: Choice = "round_robin", key: str = ""
     ) -> tuple[S, Subscription] | None:
-        """The member that gets *message*, or None: nobody can have it.
+        """Return the member that receives *message*, or None if all refuse it.
 
-        Round robin over the READY ones, else over the FULL, else over the OFFLINE. Between two turns of a
-        member that is always READY nobody has two. Cost: one `turn` per member that is asked, and the
-        first READY one ends it. `sticky` begins with the member that had the last message, `hash` with one
-        that *key* decides. *excluding* passes over one member, for messages that it gives up.
+        Members of the best readiness take turns: no member is chosen twice while another stays READY. The
+        search ends at the first READY member. `sticky` starts it at the previous choice, and `hash` at a
+        place derived from *key*. *excluding* skips a member that is handing the message back.
         """
-        ring, start = self._ring, self._start(choice, key)
-        chosen, best, place = None, int(MemberReadiness.REFUSES), start
+        ring = self._ring
+        start = place = self._start(choice, key)
+        chosen = None
+        best = int(MemberReadiness.REFUSES)
         for at in chain(range(start, len(ring)), range(min(start, len(ring)))):  # a racing leave shrinks it
             member = ring[at]
             if member is None or member[0] is excluding:
                 continue
-            turn = member[0].turn(message, member[1])
-            if turn < best:
-                chosen, best, place = member, turn, at
-                if turn == MemberReadiness.READY:
+            readiness = member[0].turn(message, member[1])
+            if readiness < best:
+                chosen = member
+                best = readiness
+                place = at
+                if readiness == MemberReadiness.READY:
                     break
         if chosen is not None:
             self.next_place = place + 1
-            if self._whole is not None:  # a subset may be used only once, and the next must continue here
-                self._whole.next_place = place + 1
+            if self._parent is not None:  # a subset may be used only once, and the next must continue here
+                self._parent.next_place = place + 1
         return chosen
 
     def rotation(self) -> list[tuple[Subscription, int]]:
@@ -106,7 +109,7 @@ class SharedGroup(Generic[S]):
         This assumes that the member is ready. A subset has no rotation, because it also moves its group.
         """
         members = [(entry[1], place + 1) for place, entry in enumerate(self._ring) if entry is not None]
-        if self._whole is not None or not members:
+        if self._parent is not None or not members:
             return []
         turns: list[tuple[Subscription, int]] = []
         for member in members:
@@ -129,7 +132,7 @@ class SharedGroup(Generic[S]):
         subset._ring = [entry if entry is not None and entry[0] in places else None for entry in self._ring]
         subset._places = places
         subset.next_place = self.next_place
-        subset._whole = self
+        subset._parent = self
         return subset
 
     def _close_holes(self) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, TypeVar
 from broker.topic.name import has_wildcard
 
 _ORDER: Final = attrgetter("order")
-SHARED: Final = 4096  # maximum number of cached Options
+MAX_CACHED_OPTIONS: Final = 4096
 
 
 @dataclass(slots=True)
@@ -47,7 +47,7 @@ class Subscription:
         options = _options.get(key)
         if options is None:
             options = Options(*key)
-            if len(_options) < SHARED:
+            if len(_options) < MAX_CACHED_OPTIONS:
                 _options[key] = options
         self.options = options
         self.order = 0  # set by the tree if there are identifiers
@@ -92,7 +92,7 @@ class Subscription:
         return None if self.options.no_local else self
 
 
-class Merged(Subscription):
+class MergedSubscription(Subscription):
     """Merged subscriptions of which some have No Local. `own` merges the others."""
 
     __slots__ = ("remaining",)
@@ -110,7 +110,7 @@ def footprint(topic_filter: str, overhead: int) -> int:
     Each level of a wildcard filter may need its own branch of the trie.
     """
     branches = topic_filter.count("/") + 1 if has_wildcard(topic_filter) else 0
-    width = 1 if topic_filter.isascii() else 4  # bytes a character, at most
+    width = 1 if topic_filter.isascii() else 4  # the most bytes per character
     return width * len(topic_filter) + (3 + branches) * overhead
 
 
@@ -142,7 +142,7 @@ def merge(subscriptions: Iterable[Subscription]) -> Subscription:
     parts = sorted(subscriptions, key=_ORDER)
     if not any(part.no_local for part in parts):
         return _merge(parts, Subscription)
-    merged = _merge(parts, Merged)
+    merged = _merge(parts, MergedSubscription)
     others = [part for part in parts if not part.no_local]
     merged.remaining = _merge(others, Subscription) if others else None
     return merged

@@ -1,4 +1,4 @@
-"""SubscriptionTree: who receives a Topic Name. The one lock, and the match cache [MQTT5 4.7, 4.8]."""
+"""Find the subscriptions that match a Topic Name, and cache the result [MQTT5 4.7, 4.8]."""
 
 from __future__ import annotations
 
@@ -11,27 +11,20 @@ from broker.topic.name import has_wildcard, split_share
 from broker.topic.shared import SharedGroup
 from broker.topic.subscription import Subscriber, Subscription, merge
 
-__all__ = ["Route", "Subscriber", "Subscription", "SubscriptionTree", "WildcardFilters"]
-
 S = TypeVar("S", bound=Subscriber)
 
-CACHED_NAMES: Final = 16_384  # Topic Names whose Route is remembered
-CACHED_NAME_LENGTH: Final = 1024  # characters; longer names are matched each time
-CACHED_SUBSCRIPTIONS = 1 << 18  # in all remembered Routes together
+MAX_CACHED_ROUTES: Final = 16_384
+MAX_CACHED_NAME_LENGTH: Final = 1024  # characters; longer names are matched each time
+MAX_CACHED_SUBSCRIPTIONS = 1 << 18  # in all cached Routes together
 MAX_COMMON_ROUTES: Final = 1024
 MAX_COMMON_ROUTE_SIZE: Final = 256  # subscriptions; matching is a small part of the cost of a larger Route
-SCANNED_NAMES: Final = 512  # up to so many are looked through when a wildcard filter changes
-
-
-def always(topic_name: str) -> bool:
-    """Every Topic Name is worth to be remembered."""
-    return True
+MAX_SCANNED_ROUTES: Final = 512  # a larger cache is cleared, not searched, when a wildcard filter changes
 
 
 class Route(Generic[S]):
-    """Who receives one Topic Name, as it was when it was matched. Nobody changes one.
+    """A read-only snapshot of the recipients of one Topic Name.
 
-    `valid` turns False once a subscription changed that could matter: whoever keeps a Route checks it.
+    `valid` becomes False when a relevant subscription changes. A caller that keeps a Route must check it.
     """
 
     __slots__ = ("direct", "groups", "is_common", "permitted", "size", "valid")
@@ -40,8 +33,8 @@ class Route(Generic[S]):
         self, direct: tuple[Subscription, ...], groups: tuple[SharedGroup[S], ...], size: int
     ) -> None:
         self.direct = direct
-        self.groups = groups  # each gives one copy to the member it chooses
-        self.size = size  # subscriptions and groups that it is made of
+        self.groups = groups  # one member of each receives a copy
+        self.size = size  # the number of subscriptions and groups, before merging
         self.valid = True
         self.is_common = False  # it serves every name that matches the same wildcard filters
         self.permitted: Route[S] | None = None  # cached by `ReadPermissions.restrict`
@@ -50,33 +43,31 @@ class Route(Generic[S]):
 class SubscriptionTree(Generic[S]):
     """All subscriptions, found by Topic Name.
 
-    One lock guards everything that changes; it is held for a walk or a change, never across an `await`.
-    `routes` may be read without it: a dictionary of the Routes that are valid now, by Topic Name. It stays
-    the same object. `generation` grows with every change of any subscription: what is derived from several
-    Routes holds while it stays the same, if it was read before they were.
+    One lock guards every walk and change, and is never held across an `await`. `routes` may be read without
+    it: it is always the same dictionary, and holds only valid Routes. `generation` grows whenever a
+    subscription changes. To cache something derived from Routes, read `generation` first, then the Routes.
     """
 
     def __init__(
         self,
         overlap: Literal["merge", "per_subscription"] = "merge",
-        cached_names: int = CACHED_NAMES,
-        came_before: Callable[[str], bool] = always,
+        max_cached_routes: int = MAX_CACHED_ROUTES,
+        should_cache: Callable[[str], bool] = lambda topic_name: True,
     ) -> None:
-        """*overlap*: one copy per subscriber, or one for each of its matching subscriptions [MQTT5 3.3.4].
+        """*overlap* selects one copy per subscriber, or one per matching subscription [MQTT5 3.3.4].
 
-        The Route of a Topic Name is remembered if *came_before* says so of it when it is matched: one takes
-        as much as two subscriptions, and a name that comes once needs none.
+        *should_cache* decides whether to keep a name's Route, which wastes memory if the name is used once.
         """
         self.routes: dict[str, Route[S]] = {}
         self.generation = 0
         self.count = 0  # subscriptions
         self._lock = Lock()
         self._merges = overlap == "merge"
-        self._cached_names = cached_names
-        self._came_before = came_before
+        self._max_cached_routes = max_cached_routes
+        self._should_cache = should_cache
         self._cached_subscriptions = 0
-        # By filter without share prefix. Most filters have one subscription: it stands here itself.
-        self._held: dict[str, Subscription | _Crowd[S]] = {}
+        # By filter without share prefix. Most filters have one subscription, which is stored directly.
+        self._by_filter: dict[str, Subscription | _SubscriptionSet[S]] = {}
         self._wildcards = WildcardFilters()
         self._common_routes: dict[tuple[str, ...], Route[S]] = {}  # by the matching wildcard filters
 
@@ -84,9 +75,9 @@ class SubscriptionTree(Generic[S]):
         return self.count
 
     def subscribe(self, subscriber: S, subscription: Subscription) -> bool:
-        """Add *subscription*, or replace the one of *subscriber* with the same filter: then True.
+        """Add *subscription*. Return True if it replaces the subscriber's earlier one for that filter.
 
-        The filter must be valid. Cost: constant, plus its levels if it has wildcards and is new.
+        The filter must be valid. This takes constant time, plus a step per level for a new wildcard filter.
         """
         share_name, topic_filter = split_share(subscription.topic_filter)
         if subscription.subscriber is not None and subscription.subscriber is not subscriber:
@@ -96,21 +87,21 @@ class SubscriptionTree(Generic[S]):
             if subscription.identifiers:
                 subscription.order = self.generation
             if share_name:
-                existed = self._crowd(topic_filter).join(share_name, topic_filter, subscriber, subscription)
+                existed = self._expand(topic_filter).join(share_name, topic_filter, subscriber, subscription)
             else:
-                existed = self._put(topic_filter, subscription)
+                existed = self._add(topic_filter, subscription)
             self.count += not existed
-            self._changed(topic_filter)
+            self._invalidate(topic_filter)
         return existed
 
     def unsubscribe(self, subscriber: S, topic_filter: str) -> bool:
-        """Remove the subscription with exactly this filter, `$share/...` included; False if there is none."""
+        """Remove the subscription to *topic_filter*, including any share prefix. Return False if absent."""
         share_name, topic_filter = split_share(topic_filter)
         with self._lock:
-            if not self._take(topic_filter, share_name, subscriber):
+            if not self._remove(topic_filter, share_name, subscriber):
                 return False
             self.count -= 1
-            self._changed(topic_filter)
+            self._invalidate(topic_filter)
         return True
 
     def advance_generation(self) -> None:
@@ -125,24 +116,23 @@ class SubscriptionTree(Generic[S]):
             self.generation += 1
 
     def group(self, topic_filter: str) -> SharedGroup[S] | None:
-        """The group of a filter `$share/...`, or None if it has no member."""
+        """Return the group of a `$share/` filter, or None if it has no members."""
         share_name, topic_filter = split_share(topic_filter)
-        held = self._held.get(topic_filter)
-        return held.groups.get(share_name) if isinstance(held, _Crowd) else None
+        entry = self._by_filter.get(topic_filter)
+        return entry.groups.get(share_name) if isinstance(entry, _SubscriptionSet) else None
 
     def match(self, topic_name: str) -> Route[S]:
-        """The Route of *topic_name*, which must be valid: every subscriber once, overlapping filters merged.
+        """Return the Route of a valid *topic_name*, with overlapping subscriptions merged if configured.
 
-        A leading `$` hides the name from `+` and `#` [4.7.2]; a SharedGroup gives one member [4.8.2].
-        Cost: one lookup if remembered; else grows with levels and the branches of wildcard filters that
-        match a beginning of the name, each visited once, and with the subscribers found.
+        A cached Route costs one lookup. Otherwise the cost grows with the name's levels, the branches of
+        wildcard filters that match a prefix of it, and the subscribers found.
         """
         route = self.routes.get(topic_name)
         if route is None:
             with self._lock:
                 route = self.routes.get(topic_name)  # another thread may have been faster
                 if route is None:
-                    route = self._remember(topic_name, self._route(topic_name))
+                    route = self._cache(topic_name, self._route(topic_name))
         return route
 
     def match_uncached(self, topic_name: str) -> Route[S]:
@@ -153,57 +143,54 @@ class SubscriptionTree(Generic[S]):
         finally:
             self._lock.release()
 
-    def _put(self, topic_filter: str, subscription: Subscription) -> bool:
-        held, subscriber = self._held.get(topic_filter), subscription.subscriber
-        if isinstance(held, _Crowd):
-            existed = subscriber in held.direct
-            held.direct[subscriber] = subscription
-        elif held is None or held.subscriber is subscriber:
-            existed = held is not None
-            self._held[topic_filter] = subscription
+    def _add(self, topic_filter: str, subscription: Subscription) -> bool:
+        entry = self._by_filter.get(topic_filter)
+        subscriber = subscription.subscriber
+        if isinstance(entry, _SubscriptionSet):
+            existed = subscriber in entry.direct
+            entry.direct[subscriber] = subscription
+        elif entry is None or entry.subscriber is subscriber:
+            existed = entry is not None
+            self._by_filter[topic_filter] = subscription
             if not existed and has_wildcard(topic_filter):
                 self._wildcards.add(topic_filter)
         else:
-            self._crowd(topic_filter).direct[subscriber] = subscription
+            self._expand(topic_filter).direct[subscriber] = subscription
             existed = False
         return existed
 
-    def _crowd(self, topic_filter: str) -> _Crowd[S]:
-        """The crowd at *topic_filter*, made if there is none."""
-        held = self._held.get(topic_filter)
-        if isinstance(held, _Crowd):
-            return held
-        crowd = self._held[topic_filter] = _Crowd()
-        if held is not None:
-            crowd.direct[held.subscriber] = held
+    def _expand(self, topic_filter: str) -> _SubscriptionSet[S]:
+        """Return the set for *topic_filter*, creating it around any single subscription."""
+        entry = self._by_filter.get(topic_filter)
+        if isinstance(entry, _SubscriptionSet):
+            return entry
+        subscriptions = self._by_filter[topic_filter] = _SubscriptionSet()
+        if entry is not None:
+            subscriptions.direct[entry.subscriber] = entry
         elif has_wildcard(topic_filter):
             self._wildcards.add(topic_filter)
-        return crowd
+        return subscriptions
 
-    def _take(self, topic_filter: str, share_name: str, subscriber: S) -> bool:
-        held = self._held.get(topic_filter)
-        if isinstance(held, _Crowd):
-            if not held.leave(share_name, subscriber):
+    def _remove(self, topic_filter: str, share_name: str, subscriber: S) -> bool:
+        entry = self._by_filter.get(topic_filter)
+        if isinstance(entry, _SubscriptionSet):
+            if not entry.leave(share_name, subscriber):
                 return False
-            if len(held.direct) == 1 and not held.groups:
-                self._held[topic_filter] = next(iter(held.direct.values()))
-            if held.direct or held.groups:
+            if len(entry.direct) == 1 and not entry.groups:
+                self._by_filter[topic_filter] = next(iter(entry.direct.values()))
+            if entry.direct or entry.groups:
                 return True
-        elif held is None or share_name or held.subscriber is not subscriber:
+        elif entry is None or share_name or entry.subscriber is not subscriber:
             return False
-        del self._held[topic_filter]
+        del self._by_filter[topic_filter]
         if has_wildcard(topic_filter):
             self._wildcards.discard(topic_filter)
         return True
 
-    def _changed(self, topic_filter: str) -> None:
-        """Forget every Route that a change at *topic_filter* may touch.
-
-        An exact filter touches one name. For a wildcard filter, names are compared with what stands before
-        the wildcard; if very many are remembered, it is cheaper to match again than to look through them.
-        """
+    def _invalidate(self, topic_filter: str) -> None:
+        """Invalidate every Route whose name may match *topic_filter*."""
         self._forget_matching(topic_filter)
-        self.generation += 1  # last: who reads it first and matches then has nothing older
+        self.generation += 1  # last, so that a caller that sees the new value gets no stale Route
 
     def _forget_matching(self, topic_filter: str) -> None:
         if not has_wildcard(topic_filter):
@@ -211,7 +198,7 @@ class SubscriptionTree(Generic[S]):
             return
         self._common_routes.clear()
         prefix = topic_filter.partition("#")[0].partition("+")[0].removesuffix("/")  # a/# matches a
-        if len(self.routes) > SCANNED_NAMES:
+        if len(self.routes) > MAX_SCANNED_ROUTES:
             self._forget_all()
             return
         for topic_name in [name for name in self.routes if name.startswith(prefix)]:
@@ -229,15 +216,16 @@ class SubscriptionTree(Generic[S]):
         self.routes.clear()
         self._cached_subscriptions = 0
 
-    def _remember(self, topic_name: str, route: Route[S]) -> Route[S]:
-        """Cache *route* if the name is worth it, and return the Route to use."""
-        if len(topic_name) > CACHED_NAME_LENGTH or not self._came_before(topic_name):
-            route.valid = False  # nobody will tell it of a change
+    def _cache(self, topic_name: str, route: Route[S]) -> Route[S]:
+        """Cache *route* if its name qualifies, and return the Route to use."""
+        if len(topic_name) > MAX_CACHED_NAME_LENGTH or not self._should_cache(topic_name):
+            route.valid = False  # an uncached Route would miss later changes
             return route
         if route.is_common:
             route = Route(route.direct, route.groups, route.size)
         self._cached_subscriptions += route.size
-        if self._cached_subscriptions > CACHED_SUBSCRIPTIONS or len(self.routes) >= self._cached_names:
+        is_full = len(self.routes) >= self._max_cached_routes
+        if is_full or self._cached_subscriptions > MAX_CACHED_SUBSCRIPTIONS:
             self._forget_all()
             self._cached_subscriptions = route.size
         self.routes[topic_name] = route
@@ -246,7 +234,7 @@ class SubscriptionTree(Generic[S]):
     def _route(self, topic_name: str) -> Route[S]:
         """Match a name. A fleet has many names but few wildcard filters, so its names share a Route."""
         filters = tuple(self._wildcards.find(topic_name))
-        if topic_name in self._held:
+        if topic_name in self._by_filter:
             return self._build_route((topic_name, *filters))
         route = self._common_routes.get(filters)
         if route is None:
@@ -262,20 +250,20 @@ class SubscriptionTree(Generic[S]):
         found: list[Collection[Subscription]] = []
         groups: list[SharedGroup[S]] = []
         for topic_filter in filters:
-            held = self._held.get(topic_filter)
-            if isinstance(held, _Crowd):
-                found.append(held.direct.values())
-                groups.extend(held.groups.values())
-            elif held is not None:
-                found.append((held,))
+            entry = self._by_filter.get(topic_filter)
+            if isinstance(entry, _SubscriptionSet):
+                found.append(entry.direct.values())
+                groups.extend(entry.groups.values())
+            elif entry is not None:
+                found.append((entry,))
         size = sum(map(len, found)) + len(groups)
         if self._merges and len(found) > 1:
             found = [_merge_overlaps(found)]
         return Route(tuple(chain.from_iterable(found)), tuple(groups), size)
 
 
-class _Crowd(Generic[S]):
-    """What stands at a filter with more than one plain subscription."""
+class _SubscriptionSet(Generic[S]):
+    """The subscriptions of a filter that has several subscribers or a shared group."""
 
     __slots__ = ("direct", "groups")
 
@@ -301,7 +289,7 @@ class _Crowd(Generic[S]):
 
 
 def _merge_overlaps(found: Iterable[Iterable[Subscription]]) -> Collection[Subscription]:
-    """One for each subscriber that was *found*."""
+    """Return one subscription for each subscriber in *found*."""
     merged: dict[Subscriber, Subscription] = {}
     overlaps: dict[Subscriber, list[Subscription]] = {}
     for subscription in chain.from_iterable(found):
@@ -314,19 +302,19 @@ def _merge_overlaps(found: Iterable[Iterable[Subscription]]) -> Collection[Subsc
 
 
 class _Node:
-    """One level of wildcard filters. The filters that end here are `here`, and with `/#`, `rest`."""
+    """One level of wildcard filters. `exact` is the filter that ends here; `multi_level` adds `/#`."""
 
-    __slots__ = ("children", "here", "plus", "rest")
+    __slots__ = ("children", "exact", "multi_level", "plus")
 
     def __init__(self) -> None:
         self.children: dict[str, _Node] | None = None
         self.plus: _Node | None = None
-        self.here: str | None = None
-        self.rest: str | None = None
+        self.exact: str | None = None
+        self.multi_level: str | None = None
 
 
 class WildcardFilters:
-    """The filters that have wildcards, by Topic Name. No recursion: a filter has up to 65,536 levels."""
+    """A trie of wildcard filters. It avoids recursion, because a filter can have 65,536 levels."""
 
     __slots__ = ("_root",)
 
@@ -337,50 +325,51 @@ class WildcardFilters:
         node = self._root
         for level in topic_filter.split("/"):
             if level == "#":
-                node.rest = topic_filter
+                node.multi_level = topic_filter
                 return
             node = _child(node, level)
-        node.here = topic_filter
+        node.exact = topic_filter
 
     def discard(self, topic_filter: str) -> None:
-        """Remove a filter that is there, and the branch that only it needed."""
-        node, path = self._root, []
+        """Remove a filter, which must be present, and prune its branch."""
+        node = self._root
+        path = []
         levels = topic_filter.split("/")
         for level in levels:
             if level != "#":
                 path.append((node, level))
                 node = _child(node, level)
         if levels[-1] == "#":
-            node.rest = None
+            node.multi_level = None
         else:
-            node.here = None
+            node.exact = None
         for parent, level in reversed(path):
-            if node.here or node.rest or node.plus or node.children:
+            if node.exact or node.multi_level or node.plus or node.children:
                 return
-            _drop(parent, level)
+            _remove_child(parent, level)
             node = parent
 
     def find(self, topic_name: str) -> list[str]:
         """Return the filters that match, in an order that depends only on the filters."""
         root = self._root
         found: list[str] = []
-        if root.children is None and root.plus is None and root.rest is None:
+        if root.children is None and root.plus is None and root.multi_level is None:
             return found
         levels = topic_name.split("/")
         level_count = len(levels)
         node: _Node | None = root
         depth = 0
-        if topic_name and topic_name[0] == "$":  # not for + and # at the root
+        if topic_name and topic_name[0] == "$":  # + and # at the root do not match [MQTT-4.7.2-1]
             node = (root.children or {}).get(levels[0])
             depth = 1
         branches: list[tuple[_Node, int]] = []  # still to be visited, with their parents' depths
         while node is not None:
-            if node.rest is not None:  # a/# also matches a
-                found.append(node.rest)
+            if node.multi_level is not None:  # a/# also matches a
+                found.append(node.multi_level)
             children = node.children
             if depth == level_count:
-                if node.here is not None:
-                    found.append(node.here)
+                if node.exact is not None:
+                    found.append(node.exact)
                 node = None
             elif children is None:
                 node = node.plus
@@ -398,7 +387,7 @@ class WildcardFilters:
 
 
 def _child(node: _Node, level: str) -> _Node:
-    """The node for *level* below *node*, made if there is none."""
+    """Return the child of *node* for *level*, creating it if necessary."""
     if level == "+":
         if node.plus is None:
             node.plus = _Node()
@@ -411,8 +400,8 @@ def _child(node: _Node, level: str) -> _Node:
     return child
 
 
-def _drop(node: _Node, level: str) -> None:
-    """Undo `_child`."""
+def _remove_child(node: _Node, level: str) -> None:
+    """Remove the child of *node* for *level*."""
     if level == "+":
         node.plus = None
     elif node.children is not None:

@@ -13,7 +13,7 @@ MEMORY = Peer(address="memory", transport="memory", local=True, listener="memory
 
 
 class _Flow:
-    """The unread bytes of one direction. The writer finishes it with `end`; either side can `discard` them."""
+    """The unread bytes of one direction. The writer calls `end`, and either side may call `discard`."""
 
     __slots__ = (
         "_discarded", "_drained", "_offering", "_unread", "_waiter", "chunks", "ended", "error", "reader",

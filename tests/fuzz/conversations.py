@@ -296,7 +296,7 @@ class Scene:
         addresses = dict(broker._mqtt_server._addresses)
         tables = (core.tree.count, [*core.sessions], core.clients, dict(core.users), addresses)
         assert tables == (0, [], {}, {}, {}), f"tables are not empty: {tables}"
-        assert core.turns._waiting == {} and core.tree._held == {}
+        assert core.turns._waiting == {} and core.tree._by_filter == {}
         for message in [
             *chain.from_iterable(core.retained.find_in_chunks("#", self.clock.now)),
             *chain.from_iterable(core.retained.find_in_chunks("$SYS/#", self.clock.now)),

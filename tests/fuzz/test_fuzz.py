@@ -72,7 +72,7 @@ BROKEN: dict[str, tuple[str, Any]] = {
     "packets": ("broker.packet.message._FIRST_BYTES", (b"\x30",) * 16),
     "frames": ("broker.transport.frames.unmask", lambda data, mask: data),
     "heads": ("broker.transport.http11._HEADER", re.compile(rb"([^:]+):[ \t]*(.*?)[ \t]*")),
-    "topics": ("broker.topic.name.SHARE", "$shared/"),
+    "topics": ("broker.topic.name.SHARE_PREFIX", "$shared/"),
     "conversations": (
         "broker.core.access.Access.count_user",
         lambda self, client, name: self.users.update("u"),

@@ -89,7 +89,7 @@ class Play:
 
     def __init__(self) -> None:
         self.peers = [Peer(str(number)) for number in range(4)]
-        self.trees = (SubscriptionTree[Peer](cached_names=4), SubscriptionTree[Peer]("per_subscription"))
+        self.trees = (SubscriptionTree[Peer](max_cached_routes=4), SubscriptionTree[Peer]("per_subscription"))
         self.subscribed: dict[tuple[Peer, str], Subscription] = {}
         self.index: TopicIndex[int] = TopicIndex()
         self.stored: dict[str, int] = {}
@@ -154,7 +154,7 @@ class Play:
             assert shared == {(f"$share/{g.share_name}/{g.topic_filter}", *member) for g, *member in members}
 
     def store(self, draw: Draw) -> None:
-        """One name, or many that begin with it: more than a bunch of the index."""
+        """One name, or many that begin with it: more than a leaf of the index."""
         count, topic_name = draw.byte() % 40, text(draw)
         for number in range(count + 1):
             name = f"{topic_name}/{number}" if count else topic_name
@@ -214,7 +214,8 @@ class Play:
         assert self.index._root == (), "something stays in the index"
         for tree in self.trees:
             root = tree._wildcards._root
-            assert tree._held == {} and [root.children, root.plus, root.here, root.rest] == [None] * 4
+            assert tree._by_filter == {}
+            assert [root.children, root.plus, root.exact, root.multi_level] == [None] * 4
 
 
 def text(draw: Draw) -> str:

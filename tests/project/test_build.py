@@ -57,10 +57,10 @@ def test_another_process_has_the_same_build(tmp_path: Path) -> None:
 REPLACED = {
     "BATCH_BYTES",
     "BATCH_CONNECTIONS",
-    "CACHED_SUBSCRIPTIONS",
+    "MAX_CACHED_SUBSCRIPTIONS",
     "MAX_CACHED_TOPICS",
     "MAX_LONG_READERS",
-    "SHARE",
+    "SHARE_PREFIX",
     "TIME_SLICE_SECONDS",
     "_FIRST_BYTES",
     "_HEADS",

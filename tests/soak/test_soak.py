@@ -27,8 +27,8 @@ from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
 from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
-from broker.topic.subscription import SHARED
-from broker.topic.tree import CACHED_NAMES, MAX_COMMON_ROUTES
+from broker.topic.subscription import MAX_CACHED_OPTIONS
+from broker.topic.tree import MAX_CACHED_ROUTES, MAX_COMMON_ROUTES
 from broker.transport.base import MAX_CACHED_PEERS, Peer
 from broker.transport.epoll import SAMPLED_WAKEUPS
 from tests.soak.census import census
@@ -43,7 +43,7 @@ MEMORY = "resident"  # bytes, among the sizes
 # What may be larger than at the start, and by how much at most.
 BOUNDED: dict[str, int] = {
     "TopicNames": TopicNames.MAXIMUM,
-    **dict.fromkeys(("SubscriptionTree.routes", "Route", "all Route"), CACHED_NAMES),
+    **dict.fromkeys(("SubscriptionTree.routes", "Route", "all Route"), MAX_CACHED_ROUTES),
     **dict.fromkeys(
         ("TakeoverLimiter._histories", "TakeoverHistory", "all TakeoverHistory"), MAX_TRACKED_CLIENT_IDS
     ),
@@ -57,7 +57,7 @@ BOUNDED: dict[str, int] = {
     **dict.fromkeys(("Readers._spare", "PacketReader", "all PacketReader"), SPARE),
     "all SharedEmptyInflight": MAX_SHARED_EMPTY_TABLES,
     "all ConnectOptions": MAX_INTERNED_OPTIONS,
-    "all Options": SHARED,
+    "all Options": MAX_CACHED_OPTIONS,
     **dict.fromkeys(("PeerCache._recent", "all Peer"), 3 * MAX_CACHED_PEERS),  # listeners
     "Peer": 3 * MAX_CACHED_PEERS * len(Peer._fields),  # as tuples they are tables
     "EpollEngine._connections": 20_000,  # the highest descriptor that there was
@@ -186,8 +186,8 @@ def test_no_table_is_forgotten() -> None:
     ("name", "now", "grown"),
     [
         ("Core.clients", 1, True),
-        ("SubscriptionTree.routes", CACHED_NAMES, False),
-        ("SubscriptionTree.routes", CACHED_NAMES + 1, True),
+        ("SubscriptionTree.routes", MAX_CACHED_ROUTES, False),
+        ("SubscriptionTree.routes", MAX_CACHED_ROUTES + 1, True),
         (MEMORY, GROWTH, False),
         (MEMORY, GROWTH + 1, True),
         ("tasks", 1, True),

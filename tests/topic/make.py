@@ -75,5 +75,5 @@ topic_filters = st.one_of(
 
 def find(index: TopicIndex[int], topic_filter: str) -> Iterator[tuple[str, int | None]]:
     """Yield the names and values that `slices` visits, one at a time."""
-    for _, names in index._bunches(topic_filter, 16):
+    for _, names in index._walk(topic_filter, 16):
         yield from ((name, index.get(name)) for name in names if name in index)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from broker.topic.index import BUNCH, TopicIndex
+from broker.topic.index import MAX_LEAF_NAMES, TopicIndex
 from broker.topic.match import match
 from tests.topic.make import find, topic_filters, topic_names
 
@@ -34,7 +34,7 @@ class Contents(RuleBasedStateMachine):
         self.index.set(topic_name, value)
         self.values[topic_name] = value
 
-    @rule(names=st.lists(topic_names, min_size=BUNCH, max_size=3 * BUNCH))
+    @rule(names=st.lists(topic_names, min_size=MAX_LEAF_NAMES, max_size=3 * MAX_LEAF_NAMES))
     def set_many(self, names: list[str]) -> None:
         for topic_name in names:
             self.set(topic_name, 0)
@@ -119,7 +119,7 @@ def test_slices_come_also_where_nothing_matches() -> None:
 
 def test_a_find_does_not_look_at_everything() -> None:
     index = index_of(*(f"{number % 100}/{number}" for number in range(10_000)))
-    looked_at = sum(count for count, _ in index._bunches("42/#", 16))
+    looked_at = sum(count for count, _ in index._walk("42/#", 16))
     assert looked_at <= 100 + 2
 
 
@@ -129,7 +129,7 @@ def test_a_find_does_not_look_at_everything() -> None:
     ids=["all", "one and all", "many + and all", "many levels and all", "many +"],
 )
 def test_names_of_very_many_levels(topic_filter: str) -> None:
-    names = ["/" * 65_000 + str(number) for number in range(3 * BUNCH)] + ["/" * 32_000 + "x"]
+    names = ["/" * 65_000 + str(number) for number in range(3 * MAX_LEAF_NAMES)] + ["/" * 32_000 + "x"]
     began = process_time()
     index = index_of(*names)
     found = [name for name, _ in find(index, topic_filter)]

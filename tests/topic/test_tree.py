@@ -17,7 +17,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from broker.topic import tree as module
 from broker.topic.match import match
 from broker.topic.name import split_share
-from broker.topic.tree import Route, Subscription, SubscriptionTree
+from broker.topic.subscription import Subscription
+from broker.topic.tree import Route, SubscriptionTree
 from tests.topic.make import Peer, topic_filters, topic_names
 
 any_filters = st.one_of(
@@ -71,7 +72,7 @@ class Subscribing(RuleBasedStateMachine):
         super().__init__()
         self.peers = [Peer(str(number)) for number in range(3)]
         # A small cache overflows often, as a large one does not in a test.
-        self.merging: SubscriptionTree[Peer] = SubscriptionTree(cached_names=4)
+        self.merging: SubscriptionTree[Peer] = SubscriptionTree(max_cached_routes=4)
         self.separate: SubscriptionTree[Peer] = SubscriptionTree("per_subscription")
         self.model: dict[tuple[Peer, str], Subscription] = {}
         self.matched: dict[str, Route[Peer]] = {}
@@ -151,9 +152,9 @@ class Subscribing(RuleBasedStateMachine):
         for tree in (self.merging, self.separate):
             assert tree._cached_subscriptions == sum(route.size for route in tree.routes.values())
             if not self.model:
-                assert tree._held == {}, "nothing is left of removed filters"
+                assert tree._by_filter == {}, "nothing is left of removed filters"
                 root = tree._wildcards._root
-                assert [root.children, root.plus, root.here, root.rest] == [None] * 4
+                assert [root.children, root.plus, root.exact, root.multi_level] == [None] * 4
 
 
 TestSubscribing = Subscribing.TestCase
@@ -244,19 +245,19 @@ def test_what_a_change_forgets(topic_filter: str, forgotten: set[str]) -> None:
 
 def test_with_many_names_remembered_a_wildcard_change_forgets_all() -> None:
     tree = tree_of()
-    for number in range(module.SCANNED_NAMES + 1):
+    for number in range(module.MAX_SCANNED_ROUTES + 1):
         tree.match(f"a/{number}")
     tree.subscribe(Peer("a"), Subscription("b/+"))
     assert tree.routes == {}
 
 
 def test_the_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "CACHED_SUBSCRIPTIONS", 25)
+    monkeypatch.setattr(module, "MAX_CACHED_SUBSCRIPTIONS", 25)
     tree = tree_of(*((Peer(str(number)), Subscription("#")) for number in range(10)))
     routes = [tree.match(topic_name) for topic_name in ("a", "b", "c")]
     assert [route.valid for route in routes] == [False, False, True]
     assert list(tree.routes) == ["c"]
-    long = tree.match("x" * (module.CACHED_NAME_LENGTH + 1))
+    long = tree.match("x" * (module.MAX_CACHED_NAME_LENGTH + 1))
     assert (len(long.direct), long.valid, len(tree.routes)) == (10, False, 1)
 
 
@@ -327,11 +328,11 @@ def many_switches() -> Iterator[None]:
 def test_a_route_is_remembered_once_its_name_came_before() -> None:
     came: list[str] = []
 
-    def came_before(name: str) -> bool:
+    def should_cache(name: str) -> bool:
         came.append(name)
         return came.count(name) > 1
 
-    tree: SubscriptionTree[Peer] = SubscriptionTree(came_before=came_before)
+    tree: SubscriptionTree[Peer] = SubscriptionTree(should_cache=should_cache)
     tree.subscribe(Peer("a"), subscription("t"))
     first = tree.match("t")
     assert not first.valid and not tree.routes, "whoever keeps it asks anew"
@@ -345,7 +346,7 @@ def test_a_route_is_remembered_once_its_name_came_before() -> None:
 @pytest.mark.usefixtures("many_switches")
 def test_threads() -> None:
     """Each thread has its own subscriber and name; all share a filter, a crowd and a group."""
-    tree: SubscriptionTree[Peer] = SubscriptionTree(cached_names=16)
+    tree: SubscriptionTree[Peer] = SubscriptionTree(max_cached_routes=16)
     wrong: list[str] = []
 
     def hammer(number: int) -> None:
@@ -378,7 +379,7 @@ def test_threads() -> None:
         thread.join()
     assert wrong == []
     assert len(tree) == 0
-    assert tree._held == {}
+    assert tree._by_filter == {}
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""BusyPoller: it looks for more as long as that pays, and what it costs where it does not is bounded."""
+"""BusyPoller polls as long as that pays, and its cost is bounded when it does not."""
 
 from __future__ import annotations
 
