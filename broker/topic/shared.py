@@ -135,6 +135,10 @@ class SharedGroup(Generic[S]):
         subset._parent = self
         return subset
 
+    def others(self, subscriber: S) -> Iterator[tuple[S, Subscription]]:
+        """Yield the members except *subscriber*."""
+        return (member for member in self if member[0] is not subscriber)
+
     def _close_holes(self) -> None:
         before = sum(member is not None for member in self._ring[: self.next_place])
         self._ring = [member for member in self._ring if member is not None]

@@ -70,8 +70,10 @@ def test_a_message_given_up_goes_to_another_member() -> None:
     subscription = Subscription("$share/g/t", share_name="g")
     assert group.choose("message", excluding=a) == (b, subscription)
     assert group.choose("message", excluding=b) == (a, subscription)
+    assert [peer for peer, _ in group.others(a)] == [b]
     group.leave(b)
     assert group.choose("message", excluding=a) is None
+    assert list(group.others(a)) == []
 
 
 def test_a_replaced_subscription_keeps_its_turn() -> None:
