@@ -27,8 +27,8 @@ class DiskQueue:
     """
 
     __slots__ = (
-        "cost", "count", "expires_at", "filters_to_move", "last_id", "moved_to_id", "qos_0_cost",
-        "qos_0_count", "qos_0_searched_to_id", "read_to_id", "recent", "recheck", "removed_ids",
+        "compaction_batch", "cost", "count", "expires_at", "filters_to_move", "last_id", "moved_to_id",
+        "qos_0_cost", "qos_0_count", "qos_0_searched_to_id", "read_to_id", "recent", "recheck", "removed_ids",
         "session_row_id", "trim_to_bytes",
     )  # fmt: skip
 
@@ -37,6 +37,7 @@ class DiskQueue:
         self.read_to_id = read_to_id
         self.last_id = read_to_id
         self.recent: deque[Any] = NO_DELIVERIES  # of RecentEntry, oldest first
+        self.compaction_batch = 0  # the rows must not be read before this journal batch is committed
         self.removed_ids: set[int] | None = None  # rows whose deletion may not be committed yet
 
         # The totals of both parts.

@@ -7,6 +7,7 @@ A row refers to a `message` or a `run` row, which all sessions share. When an en
 from __future__ import annotations
 
 import logging
+from itertools import islice
 from typing import Final
 
 from broker.errors import MqttError
@@ -16,7 +17,7 @@ from broker.packet.raw import convert_publishes
 from broker.session.context import SessionContext
 from broker.session.delivery import Delivery
 from broker.session.record import SessionRecord, StoredRun
-from broker.session.runs import MAX_RUN_BYTES, MAX_RUN_MESSAGES, PUBLISHER_SEPARATOR, QueuedRun
+from broker.session.runs import MAX_RUN_BYTES, MAX_RUN_MESSAGES, PUBLISHER_SEPARATOR, QueuedRun, publishers_of
 from broker.session.session import Session
 from broker.store.backlog_queries import BacklogRow, Page
 from broker.store.base import Table
@@ -194,12 +195,12 @@ class RunMerger:
         self._overhead = overhead
         self._packets: list[bytes] = []
         self._publishers: list[str] = []  # one for each message
-        self._cost = 0
+        self.cost = 0
         self.count = 0
 
     @property
     def is_full(self) -> bool:
-        return self.count >= MAX_RUN_MESSAGES or self._cost >= MAX_RUN_BYTES
+        return self.count >= MAX_RUN_MESSAGES or self.cost >= MAX_RUN_BYTES
 
     def add(self, entry: Delivery | QueuedRun) -> bool:
         """Append the entry's messages. Return False if a run cannot represent them."""
@@ -207,8 +208,8 @@ class RunMerger:
             packets = entry.packets
             if entry.is_v5 != self._is_v5:
                 packets = convert_publishes(packets, entry.is_v5, 1, self._is_v5, 1)
-            self._publishers += [entry.client_id] * entry.count
-            self._cost += entry.cost
+            self._publishers += islice(publishers_of(entry.client_id), entry.count)
+            self.cost += entry.cost
         else:
             message = entry.message
             is_plain = message.qos == 1 and not (message.retain or message.properties)
@@ -216,7 +217,7 @@ class RunMerger:
                 return False
             packets = numbered_packets([message], Version.MQTT_5 if self._is_v5 else Version.MQTT_3_1_1, 1)
             self._publishers.append(message.client_id)
-            self._cost += message.size + self._overhead
+            self.cost += message.size + self._overhead
         self._packets.append(packets)
         self.count = len(self._publishers)
         return True
@@ -227,10 +228,10 @@ class RunMerger:
         has_one_publisher = publishers.count(publishers[0]) == self.count
         client_id = publishers[0] if has_one_publisher else PUBLISHER_SEPARATOR.join(publishers)
         run = QueuedRun(
-            b"".join(self._packets), self.count, self._is_v5, client_id, self._cost, self._overhead
+            b"".join(self._packets), self.count, self._is_v5, client_id, self.cost, self._overhead
         )
         self._packets = []
         self._publishers = []
-        self._cost = 0
+        self.cost = 0
         self.count = 0
         return run

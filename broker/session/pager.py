@@ -159,7 +159,8 @@ class Pager:
         )
         if session.connected and not has_work and disk_queue.cost <= min(PAGE_BYTES, session.window_bytes):
             return
-        self._recent.release_committed(session, disk_queue)
+        may_compact = not session.connected and session not in self._tasks
+        self._recent.release_committed(session, disk_queue, may_compact)
         if disk_queue.recent:
             self._uncommitted.add(session)
         if has_work:
@@ -232,6 +233,7 @@ class Pager:
         session.optional.queued_qos_0 -= disk_queue.qos_0_count  # 0 unless the store is damaged
         session.optional.disk_queue = None
         self._ended.discard(session)
+        self._recent.compactor.forget(session)
         self._context.flow.drained(session, 0)
         if session.connected:
             session.send_pending()
@@ -241,9 +243,11 @@ class Pager:
             return await self._journal.query(read)
 
     async def _read(
-        self, disk_queue: DiskQueue, read: Callable[..., Page], after_id: int, size: int
+        self, session: Session, disk_queue: DiskQueue, read: Callable[..., Page], after_id: int, size: int
     ) -> tuple[Page, list[BacklogRow]]:
         """Return a page, and those of its rows that have not been removed."""
+        self._recent.compactor.forget(session)
+        await self._journal.wait_committed(disk_queue.compaction_batch)
         span = Span(disk_queue.session_row_id, max(after_id, disk_queue.read_to_id), disk_queue.last_id)
         count = PAGE_ROWS
         if read is backlog_queries.read_oldest:  # rows beyond *size* would be read in vain
@@ -271,7 +275,7 @@ class Pager:
                 self._recent.move_to_window(session, disk_queue)
             return
         client = session.client
-        page, rows = await self._read(disk_queue, backlog_queries.read_oldest, 0, size)
+        page, rows = await self._read(session, disk_queue, backlog_queries.read_oldest, 0, size)
         if session.client is not client or session in self._ended:
             return
         for row in rows:
@@ -344,7 +348,7 @@ class Pager:
             return True
         size = min(PAGE_BYTES, session.excess_bytes(disk_queue.trim_to_bytes))
         page, rows = await self._read(
-            disk_queue, backlog_queries.read_qos_0, disk_queue.qos_0_searched_to_id, size
+            session, disk_queue, backlog_queries.read_qos_0, disk_queue.qos_0_searched_to_id, size
         )
         for row in rows:
             if not session.exceeds(disk_queue.trim_to_bytes):
@@ -358,7 +362,7 @@ class Pager:
         now = self._context.clock()
         read = partial(backlog_queries.read_expired, now=now + clock_offset)
         last_id = disk_queue.last_id
-        page, rows = await self._read(disk_queue, read, 0, PAGE_BYTES)
+        page, rows = await self._read(session, disk_queue, read, 0, PAGE_BYTES)
         for row in rows:
             self._drop(session, disk_queue, row, page, "expired")
         if rows:
@@ -384,7 +388,7 @@ class Pager:
             disk_queue.filters_to_move = frozenset()
             return True
         read = partial(backlog_queries.read_shared, filters=filters)
-        page, rows = await self._read(disk_queue, read, disk_queue.moved_to_id, PAGE_BYTES)
+        page, rows = await self._read(session, disk_queue, read, disk_queue.moved_to_id, PAGE_BYTES)
         if disk_queue.filters_to_move is not filters:  # the search must start again
             return True
         for row in rows:
@@ -411,7 +415,7 @@ class Pager:
         if not disk_queue.has_older_messages:
             return not disk_queue.recent  # their commit wakes the task
         read = partial(backlog_queries.read_abandoned, shared_size=PAGE_BYTES)
-        page, rows = await self._read(disk_queue, read, 0, DELETION_STEP_BYTES)
+        page, rows = await self._read(session, disk_queue, read, 0, DELETION_STEP_BYTES)
         for row in rows:
             if row.share and self._offer(session, row, page) is Handover.LATER:
                 self._postponed.add(session)

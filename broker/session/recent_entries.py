@@ -10,16 +10,17 @@ from collections import deque
 from collections.abc import Callable
 
 from broker.packet.message import Message
+from broker.session.compaction import Compactor
 from broker.session.context import SessionContext
 from broker.session.delivery import Delivery
 from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES
-from broker.session.paged_entries import BACKLOG, EntryLoader, delivery_values, run_values
+from broker.session.paged_entries import BACKLOG, MAX_MERGED_COST, EntryLoader, delivery_values, run_values
 from broker.session.record import SessionRecord, StoredRun, StoredRunPart
 from broker.session.runs import QueuedRun
 from broker.session.session import Session
 from broker.store.base import Row
-from broker.store.journal import Journal
+from broker.store.journal import Journal, MessageRecord
 from broker.store.rows import new_row
 
 
@@ -27,8 +28,8 @@ class RecentEntry:
     """A delivery or a run that has a `backlog` row and is still in memory."""
 
     __slots__ = (
-        "batch", "content", "cost", "count", "entry", "message", "owner", "qos", "row_id", "session",
-        "successor",
+        "batch", "content", "cost", "count", "entry", "is_first_holder", "message", "owner", "qos", "row_id",
+        "session", "successor",
     )  # fmt: skip
 
     def __init__(
@@ -44,6 +45,7 @@ class RecentEntry:
         self.entry: Delivery | QueuedRun | None = entry
         self.content: Message | StoredRun | None = content
         self.successor: Delivery | StoredRunPart | None = None  # if it joined the window before the commit
+        self.is_first_holder = _record_of(content).references == 1
         self.row_id = 0
         self.batch = 0
         self.message: Message | None = None  # see `Journal.revoke`
@@ -92,6 +94,7 @@ class RecentEntries:
         self._context = context
         self._loader = loader
         self._wake = wake
+        self.compactor = Compactor(journal)
 
     def append_delivery(self, session: Session, delivery: Delivery) -> None:
         journal = self._journal
@@ -120,7 +123,7 @@ class RecentEntries:
     def _append(self, recent: RecentEntry) -> None:
         journal = self._journal
         session = recent.session
-        recent.row_id = journal.new_id()
+        recent.row_id = journal.new_id(2)  # the second is for the compactor
         recent.batch = journal.open_batch
         disk_queue = session.optional.disk_queue
         if disk_queue is None:
@@ -136,21 +139,30 @@ class RecentEntries:
         budget.used += self._context.overhead + len(data) - budget.share(data, len(data))
         journal.put(BACKLOG, recent.row_id, RecentEntry.to_row, recent, new=True)
 
-    def release_committed(self, session: Session, disk_queue: DiskQueue) -> None:
+    def release_committed(self, session: Session, disk_queue: DiskQueue, may_compact: bool) -> None:
         """Free the entries whose rows are committed. From now on they must be read from the store."""
         entries = disk_queue.recent
         committed_batch = self._journal.committed_batch
         while entries and entries[0].batch <= committed_batch:
-            recent = entries.popleft()
+            recent: RecentEntry = entries.popleft()
+            entry = recent.entry
+            assert entry is not None and recent.content is not None
             disk_queue.last_id = recent.row_id
             if recent.message is not None and recent.message.expires_at is not None:
                 session.expect_expiry_on_disk(recent.message.expires_at)
+            record = _record_of(recent.content)
             self._release(recent, keep_row=True)
+            is_only_holder = recent.is_first_holder and not record.references
+            if may_compact and is_only_holder and recent.cost <= MAX_MERGED_COST:
+                self.compactor.collect(session, disk_queue, entry, record.id)
+            else:
+                self.compactor.forget(session)
         if not entries:
             disk_queue.recent = NO_DELIVERIES
 
     def move_to_window(self, session: Session, disk_queue: DiskQueue) -> None:
         """Append the oldest entry to the queue in memory. No older message may be on disk."""
+        self.compactor.forget(session)
         recent: RecentEntry = disk_queue.recent.popleft()
         entry = recent.entry
         recorder = session.state_recorder
@@ -205,3 +217,9 @@ class RecentEntries:
             self._journal.remove_reference(recent.content, keep_row)
         recent.entry = None
         recent.content = None
+
+
+def _record_of(content: Message | StoredRun) -> MessageRecord | StoredRun:
+    """Return the object with the row ID and the reference count."""
+    record: MessageRecord | StoredRun = content if isinstance(content, StoredRun) else content.record
+    return record

@@ -53,8 +53,8 @@ def final_deletions(db: sqlite3.Connection, batch: Batch) -> Iterator[tuple[Tabl
         count = "count" if table is Table.PART else "1"  # a part reserves one ID for each message
         query = f"SELECT id, id + {count}, {column} FROM {table.sql_name} WHERE {_AMONG}"
         if table is Table.BACKLOG:  # its messages may have been copied into a new run of the same session
-            windows = (Table.DELIVERY, Table.PART)
-            sessions = {int(row.values[0]) for each in windows for _, row in _written(batch, each)}
+            queues = (Table.DELIVERY, Table.PART, Table.BACKLOG)
+            sessions = {int(row.values[0]) for each in queues for _, row in _written(batch, each)}
             query += f" AND session NOT IN ({', '.join(map(str, sessions))})"
         # A row that takes over keeps the payload, or uses the IDs that the deleted row reserved.
         final: Rows = {

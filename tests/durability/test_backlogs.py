@@ -119,6 +119,10 @@ async def test_random_traffic_arrives_complete_and_in_order(tmp_path, seed):
     async with Machine(tmp_path, config(**SMALL)) as machine:
         readers = [await away(machine, name, version=version) for name, version in (("a", V5), ("b", V3))]
         readers.append(await away(machine, "c", qos=1))
+        if seed % 2:  # messages for a single session are joined on the disk
+            for unused in readers[1:]:
+                await machine.broker.delete_session(unused.client_id)
+            del readers[1:]
         sent = []
         once = set()
         for _ in range(60):
@@ -190,6 +194,35 @@ async def test_backlog_is_larger_than_the_memory_budget(tmp_path, restart):
         assert (session.queued_count, session.backlog_bytes) == (300, 300 * (3 + 10_000 + 300))
         assert message_bytes(machine.broker) < 70_000
         assert await (await reader.connect()).read(300) == payloads
+        await assert_nothing_is_left(machine)
+
+
+@RESTARTS
+@pytest.mark.parametrize("version", [V3, V5])
+@run_async
+async def test_singly_published_messages_are_joined_into_few_rows(tmp_path, restart, version):
+    publishers = []
+
+    class Watcher(HookBase):
+        def on_dropped(self, client_id, message, reason):
+            publishers.append(message.client_id)
+
+    async with Machine(tmp_path, config(**SMALL, queue_full="drop_oldest"), hooks=Watcher()) as machine:
+        reader = await away(machine, version=version)
+        peers = [machine.peer(V3), machine.peer(V5)]
+        for number, peer in enumerate(peers):
+            await peer.connect(f"p{number}")
+        payloads = numbered(450, 500)
+        for number, payload in enumerate(payloads):
+            assert await peers[number % 2].publish("t/a", payload, 1) == 0
+        await committed(machine.broker)
+        assert count_rows(machine)["backlog"] < 100
+        await restart_as(machine, restart)
+        machine.broker._core.sessions.context.maximum_queued_messages = 251
+        await publish(machine, [b"last"])
+        await until(lambda: len(publishers) == 200)
+        assert publishers == ["p0", "p1"] * 100
+        assert await (await reader.connect()).read(251) == [*payloads[200:], b"last"]
         await assert_nothing_is_left(machine)
 
 
@@ -412,7 +445,7 @@ async def test_damaged_message_on_disk_is_skipped_and_counted(tmp_path, caplog):
     async with Machine(tmp_path, config(**SMALL)) as machine:
         reader = await away(machine)
         payloads = numbered(200)
-        await publish(machine, payloads)
+        await publish(machine, payloads, properties={"content_type": "text"})  # so that each keeps its row
         with contextlib.closing(sqlite3.connect(machine.path, isolation_level=None)) as db:
             db.execute("UPDATE message SET topic_name = 'a/#' WHERE payload = ?", (payloads[150],))
             db.execute("DELETE FROM message WHERE payload = ?", (payloads[160],))
