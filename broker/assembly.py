@@ -188,6 +188,7 @@ def build_core(
         maximum_queued_bytes=int(limits.maximum_queued_bytes),
         maximum_stored_bytes=maximum_stored_bytes(limits),
         maximum_qos2_3x=maximum_qos2_3x(limits),
+        maximum_outbound_bytes=limits.maximum_outbound_bytes,
         queue_full=limits.queue_full,
         queue_qos_0=limits.queue_qos_0,
     )

@@ -6,12 +6,11 @@ from broker.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, reco
 from broker.admin.routing import API, Json, route
 from broker.core.state import Core
 from broker.mqtt.server import MqttServer
-from broker.store.budget import BACKLOG_ROOM_FACTOR
 
 # A refusal makes the broker unready for this long. Afterwards a load balancer sends clients again,
 # including those that may resume a session and drain it.
 UNREADY_SECONDS = 10
-NEARLY_FULL = BACKLOG_ROOM_FACTOR / (BACKLOG_ROOM_FACTOR + 1)  # where a single backlog stops growing
+NEARLY_FULL = 0.7  # before history is evicted at 3/4, and a single backlog stops growing at 4/5
 
 CAPACITY = record(
     warnings=array(STRING),

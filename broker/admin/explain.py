@@ -38,7 +38,7 @@ ADVICE = {
     "queue_full": "Let the client catch up, or raise that limit.",
     "outbound_full": "Make the client read faster, or publish and subscribe at QoS 1.",
     "memory": "Delete unused sessions and retained messages, or raise capacity.maximum_bytes.",
-    "disk_full": "Free disk space, or delete unused sessions and queues; `pybroker ctl capacity` lists them.",
+    "disk_full": "Free disk space, or delete what `pybroker ctl capacity` and `ctl queues --largest` list.",
     "offline": "Reconnect the client. To queue meanwhile, use QoS 1 on both sides or set limits.queue_qos_0.",
     "expired": "Publish with a longer Message Expiry Interval, or let the client read sooner.",
     "packet_too_large": "Raise the client's Maximum Packet Size, or publish smaller messages.",
@@ -181,8 +181,11 @@ class Explainer:
             policy = context.queue_full
             slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
             evicts = policy == "drop_oldest" and cost <= session.limit_bytes
-            text = f"Its queue is full ({session.describe_full_limit(cost)}, limits.queue_full = {policy})."
-            yield Finding("delay" if slows or evicts else "problem", "queue_full", text, ADVICE["queue_full"])
+            is_at_maximum = too_many or session.backlog_bytes + cost > session.maximum_bytes
+            code = "queue_full" if is_at_maximum else "disk_full" if session.uses_disk else "memory"
+            state = "is full" if is_at_maximum else "cannot grow"
+            text = f"Its queue {state} ({session.describe_full_limit(cost)}, limits.queue_full = {policy})."
+            yield Finding("delay" if slows or evicts else "problem", code, text, ADVICE[code])
         elif session.connected and not session.can_send:
             yield _slow_client(session)
 

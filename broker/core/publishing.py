@@ -228,23 +228,27 @@ class PublishPipeline:
         Set *is_stored* if the message needs the store whoever its recipients are.
         """
         journal = self._journal
-        # After PUBREC it is too late to refuse, and a payload that does not fit would block all commits.
-        has_no_room = message.qos == 2 and bool(message.payload) and not journal.has_room(message.size)
-        if (journal.failure is not None or has_no_room) and (is_stored or self._would_be_stored(message)):
+        # A payload that does not fit would fail the commit for every other message in it too.
+        has_no_room = bool(message.payload) and not journal.has_room(message.size)
+        is_short = has_no_room or journal.failure is not None or not journal.disk.free_bytes
+        if is_short and self._must_refuse(message, is_stored, has_no_room or journal.failure is not None):
             journal.check_writable()
             raise journal.full_error()
         if needs_check(self._context, message):
             check_room(self._context, self._router.recipients(message.topic_name), message, source)
 
-    def _would_be_stored(self, message: Message) -> bool:
-        if message.retain and not self._hook_retains:
+    def _must_refuse(self, message: Message, is_stored: bool, cannot_store: bool) -> bool:
+        """Return True if a message must not be acknowledged, given that the disk is full or failing."""
+        if cannot_store and (is_stored or (message.retain and not self._hook_retains)):
             return True
         route = self._router.recipients(message.topic_name)
         subscribers = [subscription.subscriber for subscription in route.direct]
         subscribers += [member for group in route.groups for member, _ in group]
-        sessions = (each for each in subscribers if isinstance(each, Session) and each.state_recorder)
-        # An offline session without room drops the message, and must not keep it from the others.
-        return any(session.connected or session.has_room(message) for session in sessions)
+        stored = [each for each in subscribers if isinstance(each, Session) and each.state_recorder]
+        if any(session.connected or session.has_room(message) for session in stored):
+            return cannot_store
+        # Offline sessions without room drop the message, unless that would lose it altogether.
+        return 0 < len(stored) == len(subscribers)
 
     def _check_quotas(self, source: Source, message: Message, sinks: Sinks) -> None:
         if message.retain:

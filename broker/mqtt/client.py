@@ -54,7 +54,7 @@ from broker.packet.reader import PacketReader, Readers
 from broker.session.alias import encode_aliased
 from broker.session.session import Session
 from broker.stats import Stats
-from broker.store.budget import SMALL_MESSAGE_BYTES
+from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES
 from broker.transport.base import Connection, FramingError, Peer
 
 log = logging.getLogger("broker.client")
@@ -522,7 +522,9 @@ class Client:
                 output.backpressure.gates_qos_0 = True
         else:
             output.put(data)
-            if len(data) > SMALL_MESSAGE_BYTES and context.budget.is_widely_shared(message.payload):
+            if len(data) > SMALL_MESSAGE_BYTES and (
+                len(data) > CLIENT_RESERVE_BYTES or context.budget.is_widely_shared(message.payload)
+            ):
                 output.flush()  # the budget counts this copy only once it waits for the socket
         return True
 

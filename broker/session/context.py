@@ -146,6 +146,7 @@ class SessionContext:
     maximum_stored_bytes: int = 1 << 26  # the same, for a session whose queue continues on disk
     pager: SessionPager | None = None  # None without a store
     maximum_qos2_3x: int = 65535  # unfinished QoS 2 messages to an MQTT 3 client, which cannot set a limit
+    maximum_outbound_bytes: int = 1 << 22  # the backlog behind which a connected client loses QoS 0
     queue_full: str = "drop_newest"
     queue_qos_0: bool = False
     connection_generation: int = 0  # incremented when a subscriber attaches or detaches, to expire caches

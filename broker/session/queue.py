@@ -26,7 +26,7 @@ from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES, Inflight, empty_inflight
 from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
 from broker.session.will import PendingWill
-from broker.store.budget import MAX_WINDOW_BYTES, MIN_SHARED_BYTES
+from broker.store.budget import CLIENT_RESERVE_BYTES, MAX_WINDOW_BYTES, MIN_SHARED_BYTES
 
 # Looking for expired messages scans the whole queue, so a long queue is scanned less often.
 EXPIRY_SCAN_PAUSE_SECONDS: Final = 0.01  # for each 1,000 queued messages
@@ -433,7 +433,11 @@ class SessionQueue:
         self._trim(limit_bytes, 1, cost, reason)
         if not self.exceeds(limit_bytes, 1, cost) or self._trim_disk_later(limit_bytes, cost):
             return True
-        was_admitted = context.queue_full == "refuse" and reason != "queue_full"  # before the room shrank
+        # The room may have shrunk since the message was checked, or since it got its PUBREC.
+        is_released = message.qos == 2 and message.record is not None
+        was_admitted = reason != "queue_full" and (
+            context.queue_full == "refuse" or (is_released and self.backlog_bytes <= CLIENT_RESERVE_BYTES)
+        )
         if delivery.qos and (was_admitted or self._may_overflow(message)):
             return True
         self.disconnect_slow = context.queue_full == "disconnect"

@@ -113,16 +113,23 @@ class Session(SessionQueue):
         retain = message.retain and options.retain_as_published
         client = self.client
         if qos == 0:
-            if client is not None and not self.optional.queued_qos_0:
+            context = self.context
+            must_wait = len(message.payload) > CLIENT_RESERVE_BYTES and context.budget.has_many_copies
+            if client is not None and not (must_wait or self.optional.queued_qos_0):
                 client.publish(
                     message, 0, retain and client.supports_retain_as_published, options.identifiers
                 )
                 return
-            if not self.context.queue_qos_0:
-                self.context.dropped(self.client_id, message, "offline")
+            is_behind = client is None or self.backlog_bytes > context.maximum_outbound_bytes
+            if is_behind and not context.queue_qos_0:
+                context.dropped(self.client_id, message, "offline" if client is None else "outbound_full")
                 return
         shared_filter = subscription.topic_filter if options.share_name else ""
-        self.send_or_queue(Delivery(message, qos, retain, options.identifiers, shared_filter))
+        delivery = Delivery(message, qos, retain, options.identifiers, shared_filter)
+        if qos == 0 and must_wait:  # it counts once in all queues, but each socket takes a copy
+            self._queue(delivery, message.size + context.overhead)
+        else:
+            self.send_or_queue(delivery)
 
     def deliver_retained(self, message: Message, qos: int, identifiers: tuple[int, ...]) -> None:
         """Deliver a retained message for a new subscription, with RETAIN set [MQTT5 3.3.1.3]."""

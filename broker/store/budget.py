@@ -6,7 +6,7 @@ and all of the disk except a reserve. Within that share, `Shortage` applies one 
 1. Stream history is deleted once three quarters of the share are used.
 2. A backlog stops growing at four times the room that is left, so the largest ones stop first.
 3. When no room is left, appends to queues are refused.
-4. Retained messages and the backlogs of connected clients may use the first part of the reserve too.
+4. Small backlogs, then retained messages and connected clients, may use the first part of the reserve too.
 
 The rest is for connections, live traffic and sessions that keep up. If they fill the memory too, the
 thresholds of `ByteBudget` apply. docs/overload.md describes what clients see at each stage.
@@ -139,8 +139,12 @@ class ByteBudget:
 
     def has_room_for_copy(self, data: object) -> bool:
         """Return False if *data* should be sent only when sockets have taken some of the earlier copies."""
-        is_short = self.output_bytes > self.maximum // 8 and self.used > self.maximum // 2
-        return not (is_short and self.is_widely_shared(data))
+        return not (self.has_many_copies and self.is_widely_shared(data))
+
+    @property
+    def has_many_copies(self) -> bool:
+        """True if memory is getting short because of the data that waits for sockets."""
+        return self.output_bytes > self.maximum // 8 and self.used > self.maximum // 2
 
     def limit_error(self) -> QuotaExceeded:
         """Return the error to raise when something does not fit."""
@@ -209,19 +213,27 @@ class Shortage:
 
     def live_room(self, on_disk: bool) -> int:
         """Like `room`, for connected clients. They may also use the first part of the reserve."""
+        return self._room_in_reserve(on_disk, 2)
+
+    def _room_in_reserve(self, on_disk: bool, steps: int) -> int:
+        """Like `room`, with *steps* more sixteenths of the memory or quarters of the disk's reserve."""
+        used, ceiling = self.usage(on_disk)
         disk = self.disk
         if disk is None or not on_disk:
-            reserve_left = self._budget.pressure_from - self._budget.used
+            step_bytes = self._budget.maximum // 16
         else:
-            reserve = min((disk.used_bytes + disk.free_bytes) // 8, MAX_LIVE_DISK_BYTES)
-            reserve_left = disk.free_bytes - disk.unwritten_bytes - reserve // 2
-        return max(self.room(on_disk), reserve_left)
+            step_bytes = (disk.used_bytes + disk.free_bytes - ceiling) // 4
+        return max(self.room(on_disk), ceiling + steps * step_bytes - used)
 
     def backlog_limit(self, on_disk: bool, is_connected: bool, size: int = 0) -> int:
         """Return the largest backlog to which *size* bytes may be added now. It is negative if none is."""
         if is_connected:
             return max(CLIENT_RESERVE_BYTES, BACKLOG_ROOM_FACTOR * (self.live_room(on_disk) - size))
-        return BACKLOG_ROOM_FACTOR * (self.room(on_disk) - size)
+        limit = BACKLOG_ROOM_FACTOR * (self.room(on_disk) - size)
+        if limit >= CLIENT_RESERVE_BYTES:
+            return limit
+        # A small backlog has not caused the shortage.
+        return min(CLIENT_RESERVE_BYTES, BACKLOG_ROOM_FACTOR * (self._room_in_reserve(on_disk, 1) - size))
 
     def window_bytes(self, is_connected: bool) -> int:
         """Return how much of a stored backlog its session may keep in memory."""

@@ -24,7 +24,7 @@ from broker.store.base import (
     StoreClock,
     Table,
 )
-from broker.store.budget import DiskSpace
+from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
 from broker.store.database import full_error
 from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.rows import encode_changes, message_row
@@ -32,6 +32,7 @@ from broker.store.writer import WriterThread
 
 log = logging.getLogger("broker.store")
 
+SMALL_ROW_BYTES = 256  # an estimate for a session or a subscription
 RETRY_SECONDS = 1.0  # between attempts while the store cannot be written
 CLOCK_RECORD_SECONDS = 1.0  # the clock is stored at most this often
 STOP_TIMEOUT_SECONDS = 10.0  # how long `stop` waits for the disk
@@ -609,6 +610,15 @@ class Journal:
     def has_room(self, size: int) -> bool:
         """Return True if a payload of *size* bytes can be stored, besides those that wait for a commit."""
         return size + self.disk.unwritten_bytes <= self.disk.room_bytes
+
+    def try_grow(self) -> bool:
+        """Count a new session or subscription. Return False if it would take the room of live messages."""
+        if self.store is None:
+            return True
+        if not self.has_room(CLIENT_RESERVE_BYTES):
+            return False
+        self.disk.unwritten_bytes += SMALL_ROW_BYTES
+        return True
 
     def full_error(self) -> StoreUnavailable:
         """Return the error to raise for a payload that has no room."""

@@ -42,6 +42,7 @@ log = logging.getLogger("broker.store")
 MIN_SQLITE_VERSION = (3, 32)  # the first that allows enough parameters in one statement
 TABLE_CHECK_VERSION = (3, 33)  # the first that can check a single table
 MAX_FULL_CHECK_BYTES = 64 << 20  # files up to this size are checked completely at every start
+LARGE_TABLES = (Table.CHUNK, Table.BACKLOG, Table.MESSAGE, Table.RUN)
 CHECKPOINT_PAGES = 1000  # estimated WAL growth between checkpoints
 MEASURE_SECONDS = 0.5  # other programs fill and free the volume too
 IDLE_SECONDS = 0.005  # a writer that has had no job for this long may shrink the file without a pause
@@ -159,8 +160,8 @@ class SqliteStore:
     def _check(self, db: sqlite3.Connection, clean: bool) -> None:
         """Raise StoreError if the file is damaged.
 
-        A large file is checked only after an unclean stop, and without its log records, so that start-up
-        time does not grow with them. Their checksums are verified when they are read.
+        A large file is checked only after an unclean stop, and without its messages and backlogs, so that
+        start-up time does not grow with them. They are checked when they are read.
         """
         is_large = os.path.getsize(self.path) > MAX_FULL_CHECK_BYTES
         if clean and is_large:
@@ -169,7 +170,11 @@ class SqliteStore:
         checks = ["quick_check(10)"]
         if is_large and sqlite3.sqlite_version_info >= TABLE_CHECK_VERSION:
             tables = tables_in(db)
-            checked = ["sqlite_master", "meta", *(table.name for table in tables if table is not Table.CHUNK)]
+            checked = [
+                "sqlite_master",
+                "meta",
+                *(table.name for table in tables if table not in LARGE_TABLES),
+            ]
             checks = [f"quick_check('{name}')" for name in checked]
         for check in checks:
             if found := run_check(db, check):

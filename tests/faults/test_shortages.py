@@ -7,10 +7,12 @@ import contextlib
 import itertools
 import json
 import os
+import select
 import threading
 import time
 import urllib.request
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import pytest
@@ -39,8 +41,9 @@ class Site:
         self.daemon = Restartable(store, (f"http.listen={self.http}", *settings), prefix=prefix)
         self.stack = contextlib.ExitStack()
 
-    def client(self, client_id, topic_filter="", **fields):
-        line = self.stack.enter_context(contextlib.closing(Line(self.daemon.port)))
+    def client(self, client_id, topic_filter="", receive_buffer=0, **fields):
+        line = Line(self.daemon.port, receive_buffer=receive_buffer)
+        self.stack.callback(line.close)
         line.connect(client_id, **fields)
         if topic_filter:
             assert line.subscribe((topic_filter, 1)).reason_codes == [1]
@@ -114,14 +117,49 @@ def fill_abandoned_sessions(site):
     leave(site.client("modest", "rare", **PERSISTENT))
     site.publish_until_counted(f"dropped/{reason}", "traffic")
     assert f"[{reason}]" in site.daemon.log()
-    assert publish(site.client("publisher"), "rare", b"kept") == 0
-    assert site.client("modest", **PERSISTENT).expect("PUBLISH").payload == b"kept"
+    check_modest_backlog(site)
 
 
-def create_sessions(site):
+def check_modest_backlog(site):
+    publisher = site.client("publisher")
+    assert [publish(publisher, "rare", bytes(200)) for _ in range(10)] == [0] * 10
+    reader = site.client("modest", **PERSISTENT)
+    assert [reader.expect("PUBLISH").payload for _ in range(10)] == [bytes(200)] * 10
+
+
+def fill_volume_then_create_sessions(site):
+    resident = site.client("resident", "resident", **PERSISTENT)
+    site.volume.fill()
+    until(lambda: site.gauge("store/disk/free_bytes") == 0)
+    create_sessions(site, user_name="u")
+    publisher = site.client("publisher")
+    assert publish(publisher, "resident", bytes(4_000_000)) == QUOTA_EXCEEDED
+    for _ in range(20):
+        assert publish(publisher, "resident", b"small") == 0
+        packet = resident.expect("PUBLISH")
+        assert packet.payload == b"small"
+        resident.send(wire.puback(packet.packet_id))
+
+
+def send_to_slow_readers(site):
+    """The copies in their sockets would take several times the memory budget."""
+    readers = [site.client(f"reader-{number}", "video", receive_buffer=4096) for number in range(40)]
+    site.client("publisher").send(wire.publish("video", bytes(1_500_000)))
+    until(lambda: any(map(has_data, readers)))
+    assert site.gauge("store/messages/bytes") < 12_000_000
+    with ThreadPoolExecutor(len(readers)) as pool:
+        sizes = pool.map(lambda reader: len(reader.expect("PUBLISH").payload), readers)
+        assert list(sizes) == [1_500_000] * len(readers)
+
+
+def has_data(line):
+    return bool(select.select([line.sock], [], [], 0)[0])
+
+
+def create_sessions(site, user_name="u" * 30_000):
     for number in range(MAX_MESSAGES):
         line = Line(site.daemon.port)
-        line.send(wire.connect(f"device-{number}", user_name="u" * 30_000, **PERSISTENT))
+        line.send(wire.connect(f"device-{number}", user_name=user_name, **PERSISTENT))
         if line.expect("CONNACK").reason_code == QUOTA_EXCEEDED:
             line.close()
             return
@@ -134,7 +172,10 @@ def fill_retained(site):
 
 
 def fill_queue(site):
+    leave(site.client("modest", "rare", **PERSISTENT))
     site.publish_until(is_refused, "$queue/jobs")
+    site.publish_until(is_refused, "$queue/jobs", bytes(200))
+    check_modest_backlog(site)
 
 
 def fill_history(site):
@@ -168,7 +209,9 @@ def ignore_errors(function, *arguments):
 
 
 def delete_sessions(site):
-    while sessions := [each["client_id"] for each in site.api("GET", "sessions?search=device-")["items"]]:
+    while sessions := [
+        each["client_id"] for each in site.api("GET", "sessions?search=device-&limit=5")["items"]
+    ]:
         for client_id in sessions:
             site.api("DELETE", f"sessions/{client_id}")
 
@@ -218,8 +261,9 @@ SHORTAGES = {
     "number of streams": Shortage(create_streams, settings=(RECORD, "streams.maximum_streams=100")),
     "message log": Shortage(fill_message_log, settings=("message_log.path={folder}/log",), place="volume"),
     "another program": Shortage(
-        lambda site: site.volume.fill(), lambda site: site.volume.free(), place="volume"
+        fill_volume_then_create_sessions, lambda site: site.volume.free(), place="volume"
     ),
+    "slow readers": Shortage(send_to_slow_readers, settings=(SMALL_MEMORY,), place="none"),
     "stalled viewer": Shortage(stall_viewer, settings=("limits.stall_timeout=300",)),
 }
 

@@ -162,6 +162,8 @@ async def _decide(
             size = 0
             existing = session.subscriptions
             if topic_filter not in existing and topic_filter not in new_filters:
+                if session.state_recorder is not None and not core.journal.try_grow():
+                    raise core.journal.full_error()
                 size = subscriptions.check_quota(topic_filter, len(existing) + len(new_filters), new_bytes)
             subscription = _build_subscription(core, client, packet, granted)
             prepared = await subscriptions.prepare(client, subscription, packet.properties)
