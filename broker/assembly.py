@@ -195,7 +195,9 @@ def build_core(
     pager = Pager(journal, context) if journal.has_store else None
     context.pager = pager
     sessions = SessionManager(context)
-    read_permissions = ReadPermissions(hooks, access, tree, clock) if hooks.has_user_may_receive else None
+    read_permissions = None
+    if hooks.user_may_receive.is_handled:
+        read_permissions = ReadPermissions(hooks, access, tree, clock)
     router = Router(
         tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, read_permissions
     )

@@ -121,7 +121,7 @@ class Receiver:
                 context.drop(remote, "bridge_loop")
                 return None
             # Subscribing fetches the retained messages that this bridge sent. Take those that are missing.
-            if context.core.hooks.has_store_retained or context.core.retained.has_topic(topic_name):
+            if context.core.hooks.store_retained.is_handled or context.core.retained.has_topic(topic_name):
                 return None
             properties = remote.properties
         message = Message(

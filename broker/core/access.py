@@ -129,7 +129,8 @@ class Access:
         self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
         self.users: Counter[str] = Counter()  # connections by User Name
         self.addresses: Counter[str] = Counter()  # open sockets by host, counted by each front end
-        self.permissions = PermissionCache(hooks.may_publish, hooks.contexts) if hooks.may_publish else None
+        may_publish = hooks.may_publish.handlers
+        self.permissions = PermissionCache(may_publish, hooks.caller) if may_publish else None
 
     def find(self, client_id: str) -> ConnectedClient | None:
         """Return the connected client with this ClientID, whichever front end it uses."""
@@ -248,7 +249,7 @@ class Access:
         self, client: ConnectedClient, connect: Connect, policy: ListenerPolicy
     ) -> None:
         if policy.authenticator:
-            if self._hooks.outside_task:
+            if self._hooks.caller.outside_task:
                 await asyncio.sleep(0)  # makes the caller create a task, which timeouts need
             await policy.authenticator.on_connect(client.info, connect)
         await self._hooks.on_connect(client.info, connect)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from typing import Final
 
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.base import ClientInfo
-from broker.hook.context import HookContexts
+from broker.hook.dispatch import HookCaller
 from broker.hook.validation import HookMethod, hook_failure_error, invalid_result_error, raise_if_refusal
 from broker.log_limiter import quote
 from broker.packet.message import ENCODED_TOPICS
@@ -26,12 +25,12 @@ class PermissionCache:
     Sets are cleared in place because the fast lane may hold a reference.
     """
 
-    __slots__ = ("_allowed", "_contexts", "_count", "_invalidations", "_methods", "restored_wills")
+    __slots__ = ("_allowed", "_caller", "_count", "_invalidations", "_methods", "restored_wills")
 
-    def __init__(self, methods: tuple[HookMethod, ...], contexts: HookContexts) -> None:
+    def __init__(self, methods: tuple[HookMethod, ...], caller: HookCaller) -> None:
         """*methods* are the `may_publish` handlers."""
         self._methods = methods
-        self._contexts = contexts
+        self._caller = caller
         self._allowed: dict[ClientInfo, set[bytes]] = {}  # holds no empty sets
         self._count = 0  # topics in all sets
         self._invalidations = 0
@@ -65,10 +64,7 @@ class PermissionCache:
             if earlier_answer and not _checks_restored_wills(method):
                 continue
             try:
-                result = self._contexts.select(client).run(method.call, client, topic_name)
-                if inspect.iscoroutine(result):
-                    result.close()
-                    raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
+                result = self._caller.call_now(method, (client, topic_name))
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself

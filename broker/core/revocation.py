@@ -25,7 +25,7 @@ def refresh_permissions(core: Core, client_id: str | None = None) -> None:
         access.invalidate(client.info)
     if core.router.read_permissions is not None:
         core.router.read_permissions.invalidate()
-    checks_reads = core.router.read_permissions is not None or core.hooks.has_can_read
+    checks_reads = core.router.read_permissions is not None or core.hooks.can_read.is_handled
     stores_wills = core.journal.has_store or core.sessions.directory is not None
     checks_wills = access.permissions is not None and stores_wills
     if not (checks_reads or checks_wills) or core.hooks.is_rechecking:

@@ -128,10 +128,10 @@ class Router:
         if not self._has_delivery_hooks:
             return message
         hooks = self._hooks
-        if hooks.has_can_read and not hooks.can_read(client_id, message.topic_name):
+        if hooks.can_read.is_handled and not hooks.can_read(client_id, message.topic_name):
             self._dropped(client_id, message, "not_authorized")
             return None
-        if not hooks.has_on_publish_deliver:
+        if not hooks.on_publish_deliver.is_handled:
             return message
         changed = hooks.on_publish_deliver(client_id, message)
         if changed is None:
@@ -197,7 +197,7 @@ class Router:
 
     def check_retained_quota(self, message: Message) -> None:
         """Raise QuotaExceeded if the built-in store has no room. A deletion is never refused."""
-        if not self._hooks.has_store_retained and not self._deletes_retained(message):
+        if not self._hooks.store_retained.is_handled and not self._deletes_retained(message):
             self.retained.check_quota(message)
 
     def retain_builtin(self, message: Message) -> None:

@@ -321,37 +321,6 @@ class HookBase:
         """Called when the store is writable again."""
 
 
-EVENTS = (
-    "on_connect",
-    "on_auth",
-    "on_connected",
-    "on_disconnect",
-    "on_subscribe",
-    "on_unsubscribe",
-    "may_publish",
-    "on_publish",
-    "on_publish_received",
-    "on_accepted",
-    "on_taken_back",
-    "on_publish_deliver",
-    "user_may_receive",
-    "can_read",
-    "on_session_created",
-    "on_session_resumed",
-    "on_session_ended",
-    "store_retained",
-    "get_retained",
-    "on_dropped",
-    "on_store_failed",
-    "on_store_recovered",
-    "on_taken",
-    "still_held",
-    "on_taken_run",
-    "on_delivered",
-    "on_acknowledged",
-    "on_connack",
-    "on_session",
-    "on_subscribed",
-    "on_unsubscribed",
-    "sys_values",
+EVENTS = tuple(
+    name for name, member in vars(HookBase).items() if callable(member) and name not in ("init", "stop")
 )

@@ -9,8 +9,9 @@ from math import isfinite
 from typing import Any, TypeVar
 
 from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
-from broker.hook.base import AuthStep, Hold
+from broker.hook.base import AuthStep, Hold, HookBase
 from broker.packet.message import Message
+from broker.packet.packets import SubscribeRequest
 from broker.packet.properties import Place, property_block
 from broker.topic.name import check_topic_name
 
@@ -23,13 +24,14 @@ Future = asyncio.Future[None]
 class HookMethod:
     """One hook's handler for one event."""
 
-    __slots__ = ("call", "event", "hook", "transforms", "warned")
+    __slots__ = ("call", "event", "hook", "position", "transforms", "warned")
 
-    def __init__(self, hook: str, event: str, call: Callable[..., Any], transforms: bool = False) -> None:
-        self.hook = hook
+    def __init__(self, hook: HookBase, event: str, position: int = 0) -> None:
+        self.hook: str = hook.id or type(hook).__name__
+        self.position = position  # of the hook, among all hooks
         self.event = event
-        self.call = call
-        self.transforms = transforms  # its result replaces the message
+        self.call: Callable[..., Any] = getattr(hook, event)
+        self.transforms = event == "on_publish_received"  # its result replaces the message
         self.warned = False  # an unexpected result has been logged
 
 
@@ -173,7 +175,16 @@ def drop_stale_encoding(message: Message) -> Message:
     return message
 
 
-def validate_auth_step(method: HookMethod, step: AuthStep) -> AuthStep:
+def validate_request(method: HookMethod, value: Any) -> SubscribeRequest:
+    request = validate_type(SubscribeRequest, method, value)
+    has_valid_options = request.qos in (0, 1, 2) and request.retain_handling in (0, 1, 2)
+    if not has_valid_options or not isinstance(request.topic_filter, str):
+        raise invalid_result_error(method, request, "SubscribeRequest")
+    return request
+
+
+def validate_auth_step(method: HookMethod, value: Any) -> AuthStep:
+    step = validate_type(AuthStep, method, value)
     said: dict[str, Any] = {"authentication_data": step.data, "reason_string": step.reason_string}
     said["user_property"] = list(step.user_properties) or None
     try:
@@ -183,22 +194,17 @@ def validate_auth_step(method: HookMethod, step: AuthStep) -> AuthStep:
     return step
 
 
-def validate_hold(method: HookMethod, hold: Any) -> Hold:
-    if asyncio.iscoroutine(hold):
-        hold.close()
-    parts = hold_futures(validate_type(Hold, method, hold))
+def validate_hold(method: HookMethod, value: Any) -> Hold:
+    if asyncio.iscoroutine(value):
+        value.close()
+    hold = validate_type(Hold, method, value)
+    parts: list[Any] = [hold.acknowledgement, hold.reading]
     if not all(part is None or asyncio.isfuture(part) for part in parts):
         raise invalid_result_error(method, hold, "Hold")
-    return hold  # type: ignore[no-any-return]
+    return hold
 
 
-def hold_futures(hold: Hold) -> tuple[asyncio.Future[None] | None, asyncio.Future[None] | None]:
-    return hold.acknowledgement, hold.reading
-
-
-def combine_futures(
-    one: asyncio.Future[None] | None, other: asyncio.Future[None] | None
-) -> asyncio.Future[None] | None:
+def combine_futures(one: Future | None, other: Future | None) -> Future | None:
     """Return a future that waits for both optional futures."""
     if one is None or other is None:
         return one or other

@@ -102,7 +102,7 @@ class RetainedFeed:
     def _can_batch(self) -> bool:
         client = self._client
         hooks = self._core.hooks
-        if hooks.inspects_delivery or hooks.has_on_delivered:
+        if hooks.inspects_delivery or hooks.on_delivered.is_handled:
             return False
         if client.needs_own_encoding or self._subscription.identifiers:
             return False

@@ -211,8 +211,8 @@ class MqttServer(Service):
         if not data or hooks.has_async_hooks:
             self._spawn(client, work)
             return
-        was_outside_task = hooks.outside_task
-        hooks.outside_task = True
+        was_outside_task = hooks.caller.outside_task
+        hooks.caller.outside_task = True
         try:
             waits_for = work.send(None)
         except StopIteration as done:
@@ -224,7 +224,7 @@ class MqttServer(Service):
             task = self._spawn(client, ResumedCoroutine(work, waits_for))
             client.task = None if client.read_finished else task
         finally:
-            hooks.outside_task = was_outside_task
+            hooks.caller.outside_task = was_outside_task
 
     def _handle_disconnect(self, client: Client) -> None:
         """Handle a two-byte DISCONNECT from an idle client."""
@@ -317,6 +317,6 @@ def build_client_context(
         fast_lane=lane.consume if lane.enabled and use_fast_lane else no_fast_lane,
         retry_fast_lane_in_task=lane.precheck.enabled and core.hooks.has_async_hooks,
         fast_connect=connect_path.consume if connect_path.enabled and use_fast_lane else None,
-        on_delivered=core.hooks.on_delivered if core.hooks.has_on_delivered else None,
+        on_delivered=core.hooks.on_delivered if core.hooks.on_delivered.is_handled else None,
         reject_unstored=partial(reject_unstored_publish, core),
     )

@@ -50,7 +50,7 @@ def clean_up_connection(core: MqttState, client: Client) -> Awaitable[None] | No
     """Detach a closed connection from its session, log its end and call `on_disconnect`."""
     session = client.session
     if session is not None:
-        may_wait = _detach_may_wait(core, client, session) or core.hooks.has_on_disconnect
+        may_wait = _detach_may_wait(core, client, session) or core.hooks.on_disconnect.is_handled
         if may_wait or not core.turns.is_free(session.client_id):
             return _clean_up_with_lock(core, client, session)
         _detach(core, client, session)
@@ -67,7 +67,7 @@ async def _clean_up_with_lock(core: MqttState, client: Client, session: Session)
     if client.optional.connect_hooks_task is not None:
         await client.optional.connect_hooks_task
     cause = _report_end(core, client)
-    if core.hooks.has_on_disconnect:
+    if core.hooks.on_disconnect.is_handled:
         await core.hooks.on_disconnect(client.info, cause.reason, str(cause))
 
 
@@ -100,7 +100,7 @@ def _ended_by(cause: MqttError) -> str:
 
 def _detach_may_wait(core: MqttState, client: Client, session: Session) -> bool:
     optional = client.optional
-    if optional.connect_hooks_task or optional.detach_task or core.hooks.has_on_session_ended:
+    if optional.connect_hooks_task or optional.detach_task or core.hooks.on_session_ended.is_handled:
         return True
     return session.will is not None and not client.disconnected_normally
 
@@ -215,7 +215,7 @@ def end_session(core: MqttState, session: Session, state: SessionState = "ended"
     session.clear()
     session.save()  # only the will stays in the store
     core.journal.require_commit(ALL_CHANGES)  # sets the fsync level now, as a later CONNACK may rely on it
-    if session.will is None and not core.hooks.has_on_session_ended:
+    if session.will is None and not core.hooks.on_session_ended.is_handled:
         session.will_due = NEVER
         return None
     return _finish_ended_session(core, session)

@@ -138,7 +138,7 @@ class LogSink(TopicSink):
         # In the other cases nothing happens before `write`, which makes the same checks.
         core = self._core
         has_earlier_step = (
-            message.qos == 2 or message.retain or core.hooks.has_on_taken or core.config.bridges
+            message.qos == 2 or message.retain or core.hooks.on_taken.is_handled or core.config.bridges
         )
         if has_earlier_step and not _is_best_effort(message):
             self._logs.check_append(names, _stored_form(message, names), _expected_index(source, message))

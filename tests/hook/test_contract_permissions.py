@@ -19,7 +19,7 @@ from broker import (
     Version,
 )
 from broker.core.permissions import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES, PermissionCache
-from broker.hook.context import HookContexts
+from broker.hook.hooks import Hooks
 from broker.packet.packets import Disconnect, Puback, Publish, Pubrec, Pubrel, Will
 from tests.hook.made import boom, hook, recorder, refusing
 from tests.support.peer import Peer, memory_broker, run_async, settle
@@ -266,7 +266,8 @@ async def test_a_long_name_is_asked_about_each_time(fast_lane: bool) -> None:
 
 def test_memory_is_bounded() -> None:
     asked = Asked()
-    permissions = PermissionCache(recording(asked), HookContexts())
+    hooks = Hooks([hook(may_publish=asked)])
+    permissions = PermissionCache(hooks.may_publish.handlers, hooks.caller)
     clients = [ClientInfo("1"), ClientInfo("1")]
     for number in range(MAX_CACHED_PERMISSIONS):
         permissions.check(clients[number % 2], f"t/{number}")
@@ -287,11 +288,6 @@ def test_memory_is_bounded() -> None:
         permissions.invalidate(client)
     assert of_one == set(), "here as well"
     assert len(permissions) == 0 and permissions._allowed == {}
-
-
-def recording(asked: Any) -> Any:
-    hooks = memory_broker(hooks=[hook(may_publish=asked)])._core.hooks
-    return hooks.may_publish
 
 
 @run_async

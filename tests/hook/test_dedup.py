@@ -391,8 +391,8 @@ async def test_retained_by_a_hook_that_refuses() -> None:
 
 def test_the_setting_makes_the_hook(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
-    assert memory_broker()._core.hooks.has_on_accepted is False
+    assert memory_broker()._core.hooks.on_accepted.is_handled is False
     broker = memory_broker(Config(dedup=Settings(enabled=True, maximum_producers=7)))
-    (hook,) = broker._core.hooks._hooks
+    (hook,) = broker._core.hooks.all
     assert isinstance(hook, Dedup)
     assert hook.maximum_producers == 7

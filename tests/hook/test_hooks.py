@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from broker import HookBase, Message, NotAuthorized, ReasonCode
 from broker.errors import ImplementationSpecificError, MqttError
 from broker.hook.base import ClientInfo
-from broker.hook.hooks import Hooks, StartedCoroutine
+from broker.hook.eager import StartedCoroutine
+from broker.hook.hooks import Hooks
 from broker.packet.enums import Version
 from broker.packet.properties import PropertyBlocks, copied
 from tests.hook.made import hook
@@ -204,7 +205,7 @@ async def test_an_answer_that_nobody_waits_for_is_closed(in_place: bool) -> None
             seen.append("ended")
 
     hooks = Hooks([hook(on_publish=look)])
-    hooks.outside_task = in_place
+    hooks.caller.outside_task = in_place
     found: Any = hooks.inspect_publish(WHO, Message("t", b"x"))
     found.close()
     del found

@@ -26,7 +26,8 @@ class AppendPath:
         self._route_cache = route_cache
         self._permissions = core.access.permissions
         hooks = core.hooks
-        self.enabled = not (hooks.inspects_publish or hooks.has_on_taken or hooks.has_on_taken_run)
+        exports = hooks.on_taken.is_handled or hooks.on_taken_run.is_handled
+        self.enabled = not (hooks.inspects_publish or exports)
 
     def consume(self, client: Client, data: bytes, offset: int) -> int:
         """Handle the whole run that starts at *offset*, or none of it."""

@@ -44,7 +44,7 @@ class RunNotifier:
         self._stats = core.stats
         self._start = 0
         self._publish_count_at_start = 0
-        self.enabled = core.hooks.has_on_taken_run
+        self.enabled = core.hooks.on_taken_run.is_handled
 
     def start_at(self, offset: int) -> None:
         """Exclude the packets before *offset* from the next report."""
@@ -90,7 +90,7 @@ class HookPrecheck:
         self._handle_publish = handle_publish
         self.clock: Callable[[], float] = monotonic
         # Only the handlers call `on_accepted` and let hooks delay an acknowledgement.
-        self.enabled = hooks.inspects_publish and not (hooks.has_on_accepted or hooks.may_hold_acks)
+        self.enabled = hooks.inspects_publish and not (hooks.on_accepted.is_handled or hooks.may_hold_acks)
 
         self.active_client: Client | None = None  # set while hooks are running for its messages
         self._data = b""
@@ -125,27 +125,27 @@ class HookPrecheck:
     def _consume_publishes(self, client: Client, data: bytes, offset: int) -> int:
         """Run the hooks and forward the approved packets. Return the offset after those forwarded."""
         hooks = self._hooks
-        was_outside_task = hooks.outside_task
+        was_outside_task = hooks.caller.outside_task
         outside_task = was_outside_task or client.task is None or client.task is not asyncio.current_task()
         if outside_task and hooks.has_async_hooks:
             return offset  # a coroutine may need the client's own task, for example for asyncio.timeout()
         if client.optional.prechecked:
             return offset  # the hooks have already seen the next packet
-        hooks.outside_task = outside_task
+        hooks.caller.outside_task = outside_task
         self.active_client = client
         self._data = data
         self._approved_start = offset
         self._approved_end = offset
         self._read.load_permissions(client)
         try:
-            context = hooks.contexts.for_connection(client.info)
+            context = hooks.caller.contexts.for_connection(client.info)
             unapproved = context.run(self._run_hooks, context, client, data, offset)
             self._forward_approved(client)
             if unapproved is not None:
                 message, result = unapproved
                 _leave_to_handler(client, message, result)
         finally:
-            hooks.outside_task = was_outside_task
+            hooks.caller.outside_task = was_outside_task
             self.active_client = None
             self._data = b""
             self._approved.clear()

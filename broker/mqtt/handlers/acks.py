@@ -29,7 +29,7 @@ def handle_puback(core: MqttState, client: Client, packet: Puback) -> None:
         client.output.resume_retained_feeds()
         return
     delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBACK, packet.reason_code)
-    if delivery is not None and core.hooks.has_on_acknowledged:
+    if delivery is not None and core.hooks.on_acknowledged.is_handled:
         core.hooks.on_acknowledged(client.client_id, delivery.message, 1, packet.reason_code)
     client.output.resume_retained_feeds()
 
@@ -46,7 +46,7 @@ def handle_pubrec(core: MqttState, client: Client, packet: Pubrec) -> None:
         # PUBREL lets the client forget the identifier, so the new state must be stored first.
         batch = core.journal.require_commit(changes, delivery.message.topic_name)
         client.send_success_ack(PUBREL, packet.packet_id, batch)
-    elif core.hooks.has_on_acknowledged:
+    elif core.hooks.on_acknowledged.is_handled:
         core.hooks.on_acknowledged(client.client_id, delivery.message, 2, packet.reason_code)
     client.output.resume_retained_feeds()
 
@@ -112,7 +112,7 @@ def handle_pubcomp(core: MqttState, client: Client, packet: Pubcomp) -> None:
     """Complete a QoS 2 delivery. Ignore an unknown identifier."""
     assert client.session is not None
     delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBCOMP, packet.reason_code)
-    if delivery is not None and core.hooks.has_on_acknowledged:
+    if delivery is not None and core.hooks.on_acknowledged.is_handled:
         core.hooks.on_acknowledged(client.client_id, delivery.message, 2, packet.reason_code)
     client.output.resume_retained_feeds()
 

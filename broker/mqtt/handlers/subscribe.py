@@ -79,7 +79,7 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
         else:
             first_refusal = first_refusal or outcome
             codes.append(_refusal_code(core, client, packet.requests[index], outcome))
-    if core.hooks.has_on_subscribed:
+    if core.hooks.on_subscribed.is_handled:
         _notify_subscribed(core, client, packet, outcomes, codes)
     properties = client.error_properties(first_refusal) if first_refusal else NO_PROPERTIES
     refresh = None

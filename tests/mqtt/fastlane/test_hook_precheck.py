@@ -145,7 +145,7 @@ async def test_plain_hooks_are_asked_in_place() -> None:
         assert await left == b"" and looks.shown == ["t", "u"], "and v when u is done"
         await turns(20)
         assert topics(wire) == ["t", "later", "v"] and looks.shown == ["t", "u", "v"]
-        assert not broker._core.hooks.outside_task
+        assert not broker._core.hooks.caller.outside_task
 
 
 @run_async
