@@ -1,13 +1,11 @@
 """The [acl] section."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from broker.config.schema import FilePath, Section
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Acl(Section):
     """Restricts the topics that each user may read and write. See [acl.md](acl.md)."""
 

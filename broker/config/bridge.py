@@ -1,7 +1,5 @@
 """The [[bridges]] tables."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Literal, NamedTuple
@@ -53,7 +51,7 @@ def parse_remote_address(text: str) -> RemoteAddress:
     return RemoteAddress(url.hostname, port, url.scheme in ("tls", "mqtts", "wss"), path)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class BridgeTopic(Section):
     """Topics that the bridge above forwards. In each direction, the first matching entry applies."""
 
@@ -81,7 +79,7 @@ class BridgeTopic(Section):
                 raise BadSetting("bridges.topics.filter", self.filter, "a Topic Filter without $share/")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Bridge(Section):
     """A connection to another broker. Needs the extra `bridge`. See [bridge.md](bridge.md)."""
 

@@ -1,7 +1,5 @@
 """The [cable] section."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
@@ -21,7 +19,7 @@ RedisUrl = Annotated[str, Like(r"((rediss?|unix)://\S+)?", "a redis://, rediss:/
 Name = Annotated[str, Like(".+", "a non-empty string")]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Cable(Section):
     """Action Cable and AnyCable clients on the WebSocket listeners. See [cable.md](cable.md)."""
 

@@ -1,14 +1,12 @@
 """The [channels] section."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from broker.config.schema import BYTES, MIB, Between, Like, Positive, Section
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Channels(Section):
     """Private JSON channels between WebSocket clients. See [channels.md](channels.md)."""
 

@@ -1,14 +1,12 @@
 """The [dedup] section."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 
 from broker.config.schema import Between, Section
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Dedup(Section):
     """Acknowledges a message that a producer sends again without routing it twice. See
     [hooks.md](hooks.md#dedup)."""

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import codecs
 import re
-import tomllib
 from typing import Any
 
 from broker.errors import ConfigError
 
 MAX_FILE_BYTES = 16 << 20
 
-_MOSQUITTO_OPTION = re.compile(
-    r"^[ \t]*(listener|port|bind_address|allow_anonymous|password_file|acl_file|persistence\w*|pid_file"
+_MOSQUITTO_OPTION = (
+    r"(?m)^[ \t]*(listener|port|bind_address|allow_anonymous|password_file|acl_file|persistence\w*|pid_file"
     r"|log_dest|log_type|include_dir|connection|per_listener_settings|plugin|cafile|certfile|max_\w+)"
-    r"[ \t]+[^=\s]",
-    re.MULTILINE,
+    r"[ \t]+[^=\s]"
 )
 
 
@@ -33,6 +31,8 @@ def read_text(path: str) -> str:
 
 def read_toml(path: str) -> dict[str, Any]:
     """Return the document in *path*. Raises ConfigError."""
+    import tomllib
+
     text = read_text(path)
     try:
         return tomllib.loads(text, parse_float=_parse_float)
@@ -67,7 +67,7 @@ def _decode(data: bytes, path: str) -> str:
 def _explain(error: Exception, text: str, path: str) -> str:
     if not path.lower().endswith(".toml") or "=" not in text:
         expected = "pybroker reads TOML (see `pybroker settings`)"
-        if _MOSQUITTO_OPTION.search(text):
+        if re.search(_MOSQUITTO_OPTION, text):
             return (
                 "this looks like a mosquitto configuration file; convert it with `pybroker import-mosquitto`"
             )

@@ -1,7 +1,5 @@
 """The [http] section."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
@@ -33,7 +31,7 @@ def _resolve_address(text: str, folder: str) -> str:
     return text and str(parse_http_address(text))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Http(Section):
     """The dashboard, metrics and admin API. See [operations.md](operations.md)."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import logging
 import os
 import re
@@ -22,7 +21,7 @@ PREFIX = "PYBROKER_"
 CONFIG_VARIABLE = "PYBROKER_CONFIG"
 
 # Variables that are not settings: our own, and those that Kubernetes sets for a Service named pybroker*.
-_OTHER_VARIABLE = re.compile(
+_OTHER_VARIABLE = (
     r"PYBROKER_(CONFIG=|COMPILE=|(\w+_)?(SERVICE_(HOST=|PORT)|PORT_\d+_(TCP|UDP|SCTP)|PORT=\w+://))"
 )
 # Names that people try because other servers use them.
@@ -124,7 +123,7 @@ def _from_environ(environ: Mapping[str, str], from_file: Mapping[str, Given]) ->
     for name, text in environ.items():
         setting = variables.get(name)
         if setting is None:
-            if name.startswith(PREFIX) and text and not _OTHER_VARIABLE.match(f"{name}={text}"):
+            if name.startswith(PREFIX) and text and not re.match(_OTHER_VARIABLE, f"{name}={text}"):
                 _report_unknown_variable(name)
         elif text.strip():
             given[setting.key] = Given(setting.parse(text), name)
@@ -148,6 +147,8 @@ def _cleared_by_empty_variable(setting: Setting) -> bool:
 
 def _report_unknown_variable(name: str) -> None:
     """Raise ConfigError for a misspelled setting. Only warn about a variable with some other purpose."""
+    import difflib
+
     word = name.removeprefix(PREFIX).lower()
     nearest = _nearest(word, every_setting())
     if (
@@ -236,6 +237,8 @@ def _unknown_key(key: str, keys: Collection[str], source: str) -> ConfigError:
 
 def _nearest(name: str, keys: Collection[str]) -> str:
     """Suggest a key: a synonym, the same name in another section, or the closest spelling."""
+    import difflib
+
     leaf = name.rpartition(".")[2]
     if name == "auth.allow_anonymous":
         return "auth.anonymous"

@@ -1,7 +1,5 @@
 """The [queues] and [streams] sections."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Annotated, Literal, NamedTuple
@@ -97,7 +95,7 @@ OptionalSize = Annotated[int, Between(0), BYTES]
 Age = Annotated[float, Between(0, 36500 * DAY), SECONDS]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Queues(Section):
     """Durable queues under `$queue/`. See [queues.md](queues.md). A maximum of 0 means no limit."""
 
@@ -139,7 +137,7 @@ class Queues(Section):
     """Stored size of all queues together. Publishes beyond it are refused."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Streams(Section):
     """Logs of ordinary topics, which `$stream/` replays. See [queues.md](queues.md#streams). A maximum of 0
     means no limit."""

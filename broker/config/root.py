@@ -4,8 +4,6 @@ To add a section, define it in a module of its own (see schema.py), import it he
 for it. Its variables, `--set` keys, reference and export from `broker.config` follow from that.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket
@@ -64,7 +62,7 @@ HookReferences = Annotated[
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Config(Section):
     """All settings of one broker."""
 

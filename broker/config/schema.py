@@ -15,13 +15,12 @@ from __future__ import annotations
 import json
 import os
 import re
-import tomllib
 from collections.abc import Callable
 from dataclasses import MISSING, Field, fields
 from functools import cache
 from math import inf
 from types import UnionType
-from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, get_args, get_origin, get_type_hints
 
 from broker.config.paths import prefer_existing, resolve_path
 from broker.config.units import BYTES as BYTES
@@ -98,17 +97,37 @@ class BadSetting(ConfigError):
 
 
 class Section:
-    """Base class of all sections. Construction validates every value and raises ConfigError."""
+    """Base class of all sections. Construction validates the given values and raises ConfigError.
+
+    Sections share the comparison and `repr` below, because generating them for each class slows the import.
+    """
 
     __slots__ = ()
+    __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
 
     def __post_init__(self) -> None:
-        for name, setting in settings_of(type(self)).items():
-            object.__setattr__(self, name, setting.accept(getattr(self, name)))
+        for field in fields(self):
+            name = field.name
+            value = getattr(self, name)
+            if value is not field.default:  # reading the definitions of unused sections would slow the start
+                object.__setattr__(self, name, settings_of(type(self))[name].accept(value))
         self.validate()
 
     def validate(self) -> None:
         """Override to raise BadSetting for values that conflict with each other."""
+
+    def _values(self) -> tuple[Any, ...]:
+        return tuple(getattr(self, field.name) for field in fields(self))
+
+    def __eq__(self, other: Any) -> bool:
+        return self._values() == other._values() if type(other) is type(self) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._values())
+
+    def __repr__(self) -> str:
+        pairs = ", ".join(f"{each.name}={getattr(self, each.name)!r}" for each in fields(self) if each.repr)
+        return f"{type(self).__qualname__}({pairs})"
 
 
 class Setting(NamedTuple):
@@ -248,6 +267,8 @@ def _toml_literal(text: str) -> Any:
     text = text.strip()
     if len(text) < 2 or text[0] + text[-1] not in ('""', "''", "[]"):
         return None
+    import tomllib
+
     try:
         return tomllib.loads(f"value = {text}")["value"]
     except (ValueError, RecursionError):

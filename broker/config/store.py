@@ -1,7 +1,5 @@
 """The [store] section."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
@@ -13,7 +11,7 @@ FilterLevels = Annotated[
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Store(Section):
     """Keeps sessions, their messages, retained messages and wills across restarts. See
     [durability.md](durability.md)."""

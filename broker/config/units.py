@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from fractions import Fraction
 
 _TERM = re.compile(r"\s*(\d{1,30}(?:\.\d{1,30})?)\s*([A-Za-z]+)")
 
@@ -15,18 +14,20 @@ class Unit:
 
     name: str
     examples: str
-    factors: dict[str, int | Fraction]  # by lowercase suffix
+    factors: dict[str, int | str]  # by lowercase suffix; a string is an exact fraction
     display_suffixes: tuple[str, ...]  # largest first
 
     def parse(self, text: str) -> float | None:
         """Return *text* in the base unit, or None if it is not a quantity of this kind."""
+        from fractions import Fraction
+
         total = Fraction(0)
         position = 0
         while term := _TERM.match(text, position):
             number, suffix = term.groups()
             if suffix == "M" or suffix.lower() not in self.factors:  # "M" could be minutes or months
                 return None
-            total += Fraction(number) * self.factors[suffix.lower()]
+            total += Fraction(number) * Fraction(self.factors[suffix.lower()])
             position = term.end()
         if not text or position < len(text):
             return None
@@ -34,14 +35,16 @@ class Unit:
 
     def format(self, value: float) -> str | None:
         """Return *value* with the largest suffix that divides it, or None if a bare number is best."""
+        from fractions import Fraction
+
         for suffix in self.display_suffixes:
-            count = Fraction(str(value)) / self.factors[suffix.lower()]
+            count = Fraction(str(value)) / Fraction(self.factors[suffix.lower()])
             if count and count.denominator == 1:
                 return f"{count}{suffix}"
         return None
 
 
-def _aliases(factors: dict[str, int | Fraction]) -> dict[str, int | Fraction]:
+def _aliases(factors: dict[str, int | str]) -> dict[str, int | str]:
     return {name: factor for names, factor in factors.items() for name in names.split()}
 
 
@@ -69,8 +72,8 @@ SECONDS = Unit(
     '"30s", "5m" or "7d"',
     _aliases(
         {
-            "us": Fraction(1, 10**6),
-            "ms": Fraction(1, 10**3),
+            "us": "1e-6",
+            "ms": "1e-3",
             "s sec secs second seconds": 1,
             "m min mins minute minutes": 60,
             "h hr hrs hour hours": 3600,
