@@ -3,8 +3,9 @@
 PYTEST_DONT_REWRITE: without this word, pytest warns if the package was imported before its plugin.
 """
 
-from broker.acl.hook import AclFile
-from broker.broadcast import BroadcastQueue
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from broker.broker import Broker
 from broker.config import VERSION as __version__
 from broker.config import (
@@ -53,11 +54,34 @@ from broker.errors import (
 )
 from broker.gateway.local import LocalSubscription
 from broker.hook.base import AuthStep, ClientInfo, HookBase
-from broker.hook.dedup import Dedup
-from broker.message_log.hook import MessageLog
 from broker.packet.enums import QoS, Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, SubscribeRequest
+
+if TYPE_CHECKING:
+    from broker.acl.hook import AclFile
+    from broker.broadcast import BroadcastQueue
+    from broker.hook.dedup import Dedup
+    from broker.message_log.hook import MessageLog
+else:  # type checkers would accept any name from a module that has __getattr__
+    _LAZY_CLASSES = {
+        "AclFile": "broker.acl.hook",
+        "BroadcastQueue": "broker.broadcast",
+        "Dedup": "broker.hook.dedup",
+        "MessageLog": "broker.message_log.hook",
+    }
+
+    def __getattr__(name: str) -> object:
+        """Import an optional feature on first use."""
+        if name in _LAZY_CLASSES:
+            return getattr(import_module(_LAZY_CLASSES[name]), name)
+        if name in ("broadcast", "cable", "channels"):
+            return import_module(f"broker.{name}")
+        raise AttributeError(f"module 'broker' has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "AcknowledgeOnly",

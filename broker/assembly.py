@@ -1,4 +1,7 @@
-"""Build a broker's Core, built-in hooks and services from its Config."""
+"""Build a broker's Core, built-in hooks and services from its Config.
+
+An optional feature is imported where it is enabled, so that other brokers do not pay for it.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from broker.acl.hook import AclFile
-from broker.broadcast.service import BroadcastService
-from broker.cable.service import CableService
-from broker.channels.service import ChannelService
+from broker.broadcast_service import BroadcastService
 from broker.config import VERSION, Config
 from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
 from broker.core.access import Access
@@ -31,18 +31,15 @@ from broker.core.subscriptions import Subscriptions
 from broker.drop_log import DropLog
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
-from broker.hook.dedup import Dedup
 from broker.hook.hooks import Hooks
 from broker.hook.inspection import check_hooks
 from broker.hook.payload_limit import PayloadLimit
 from broker.listeners import Listeners
-from broker.message_log.hook import MessageLog
 from broker.mqtt.client import Client
 from broker.mqtt.server import MqttServer
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.packet.wire import Seen
-from broker.queues.api import Queues
 from broker.queues.service import QueueService
 from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
@@ -57,7 +54,6 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
-from broker.store.sqlite import SqliteStore
 from broker.sys_topics import SysTopics
 from broker.threads import acquire_in_thread
 from broker.topic.tree import SubscriptionTree
@@ -75,64 +71,47 @@ def build_services(core: MqttState) -> list[Service]:
 
     Put a service that stores messages before the MQTT server, which publishes wills when it starts and stops.
     """
-    node = _cluster_node(core)
-    queues = _queue_service(core, node)
+    config = core.config
+    services: list[Service] = []
+    node = None
+    if config.cluster.enabled:
+        from broker.cluster.logs.service import SharedQueueService
+        from broker.cluster.node import Node
+
+        node = Node(core)
+        core.publishing.distributor = node.distributor
+        services.append(node)
+        queues: QueueService = SharedQueueService(node)
+    else:
+        queues = QueueService(core)
     mqtt_server = MqttServer(core)
-    return [
-        *([] if node is None else [node]),
-        queues,
-        BroadcastService(core, Queues(queues)),
-        *_bridge_services(core, queues),
-        *_session_services(core, node),
-        mqtt_server,
-        *([_cable_service(core, node, queues)] if core.config.cable.enabled else []),
-        *([ChannelService(core)] if core.config.channels.enabled else []),
-        SysTopics(core),
-        Housekeeping(core),
-        Listeners(core, mqtt_server),
-    ]
+    services += [queues, BroadcastService(core, queues)]
+    if config.bridges:
+        from broker.bridge.service import BridgeService
+
+        services.append(BridgeService(core, queues.logs))
+    if node is not None:
+        from broker.cluster.sessions import ClusterSessions
+
+        services.append(ClusterSessions(core, node))
+    services.append(mqtt_server)
+    if config.cable.enabled:
+        services.append(_cable_service(core, node, queues))
+    if config.channels.enabled:
+        from broker.channels.service import ChannelService
+
+        services.append(ChannelService(core))
+    return [*services, SysTopics(core), Housekeeping(core), Listeners(core, mqtt_server)]
 
 
-def _cluster_node(core: MqttState) -> Node | None:
-    if not core.config.cluster.enabled:
-        return None
-    from broker.cluster.node import Node  # needs an optional package
-
-    node = Node(core)
-    core.publishing.distributor = node.distributor
-    return node
-
-
-def _session_services(core: MqttState, node: Node | None) -> list[Service]:
+def _cable_service(core: Core, node: Node | None, queues: QueueService) -> Service:
     if node is None:
-        return []
-    from broker.cluster.sessions import ClusterSessions
+        from broker.cable.service import CableService
 
-    return [ClusterSessions(core, node)]
-
-
-def _queue_service(core: Core, node: Node | None) -> QueueService:
-    if node is None:
-        return QueueService(core)
-    from broker.cluster.logs.service import SharedQueueService
-
-    return SharedQueueService(node)
-
-
-def _cable_service(core: Core, node: Node | None, queues: QueueService) -> CableService:
-    if node is None:
         return CableService(core, queues.logs)
     from broker.cluster.cable.service import ClusterCableService
 
     return ClusterCableService(node, queues.logs)
-
-
-def _bridge_services(core: Core, queues: QueueService) -> list[Service]:
-    if not core.config.bridges:
-        return []
-    from broker.bridge.service import BridgeService  # needs an optional package
-
-    return [BridgeService(core, queues.logs)]
 
 
 def build_core(
@@ -153,7 +132,7 @@ def build_core(
     tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, should_cache=Seen().add)
     journal = make_journal(config, clock)
     for hook in all_hooks:
-        if isinstance(hook, MessageLog) and journal.store is not None:
+        if journal.store is not None and hasattr(hook, "give_way_to"):  # a MessageLog
             hook.give_way_to(journal.store.path)
     shortage = Shortage(budget, journal.disk if journal.has_store else None)
     retained = MemoryRetainedStore(
@@ -249,12 +228,18 @@ def configured_hooks(config: Config) -> list[HookBase]:
     """Return the enabled built-in hooks. They run last, so they never record a refused message."""
     hooks: list[HookBase] = []
     if config.acl.file:
+        from broker.acl.hook import AclFile
+
         hooks.append(AclFile(config.acl.file))
     if config.limits.maximum_payload_size:
         hooks.append(PayloadLimit(config.limits.maximum_payload_size))
     if config.dedup.enabled:
+        from broker.hook.dedup import Dedup
+
         hooks.append(Dedup(config.dedup.maximum_producers))
     if config.message_log.path:
+        from broker.message_log.hook import MessageLog
+
         settings = config.message_log
         if config.cluster.enabled and settings.node == Config().message_log.node:
             settings = replace(settings, node=config.node_name)
@@ -267,6 +252,8 @@ def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
     store: DurableStore | None = None
     fsync_policy = parse_fsync_policy(config.store.fsync, config.store.fsync_for)
     if config.store.path not in ("", ":memory:"):
+        from broker.store.sqlite import SqliteStore
+
         store = SqliteStore(config.store.path, fsync_policy.lowest, f"pybroker {VERSION}")
     return Journal(store, fsync_policy, clock)
 

@@ -10,25 +10,20 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from broker import system
 from broker.assembly import build_core, build_services, open_store
-from broker.broadcast.service import BroadcastService
-from broker.cable.service import CableApi, CableService
+from broker.broadcast_service import BroadcastService
 from broker.config import Config
 from broker.core.housekeeping import begin_sweep
 from broker.core.reload import prepare_all
 from broker.core.revocation import refresh_permissions
 from broker.core.service import Service
 from broker.core.source import PROGRAM
-from broker.errors import (
-    BrokerError,
-    MqttError,
-    ReasonCode,
-)
+from broker.errors import BrokerError, MqttError, ReasonCode
 from broker.gateway.arguments import check_callable, make_config, make_hooks, wrong_type
 from broker.gateway.local import LocalSubscription
 from broker.gateway.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
@@ -37,12 +32,8 @@ from broker.hook.cancellation import cancel_task
 from broker.listeners import Listeners
 from broker.mqtt.client import Client
 from broker.mqtt.server import MqttServer
-from broker.mqtt.session_lifecycle import (
-    end_session,
-    maybe_await,
-)
+from broker.mqtt.session_lifecycle import end_session, maybe_await
 from broker.packet.packets import Properties
-from broker.queues.api import Queues, Streams
 from broker.queues.service import QueueService
 from broker.stats import Stats
 from broker.store.notes import ScopedNotes
@@ -55,6 +46,11 @@ from broker.threads import (
     wait_despite_cancellation,
 )
 from broker.transport.base import Listener
+
+if TYPE_CHECKING:
+    from broker.broadcast import BroadcastQueue
+    from broker.cable.service import CableApi
+    from broker.queues.api import Queues, Streams
 
 log = logging.getLogger("broker")
 
@@ -82,10 +78,6 @@ class Broker:
 
     Attributes:
         config (Config): The effective settings.
-        queues (Queues): Durable queues.
-        streams (Streams): Replayable streams.
-        broadcast (broker.broadcast.BroadcastQueue): The broadcast queue.
-        cable (CableApi): Action Cable.
     """
 
     def __init__(
@@ -105,15 +97,11 @@ class Broker:
         self._core = build_core(config, make_hooks(hooks, config), clock, wall)
         self._admin = None
         if config.http.listen or config.cluster.enabled:
-            from broker.admin.service import AdminService  # only brokers that use it pay for the import
+            from broker.admin.service import AdminService
 
             self._admin = AdminService(self._core, self)
             self._core.services.append(self._admin)
         self._core.services.extend(build_services(self._core))
-        self.queues = Queues(self._service(QueueService))
-        self.streams = Streams(self._service(QueueService))
-        self.cable = CableApi(self._service(CableService) if config.cable.enabled else None)
-        self.broadcast = self._service(BroadcastService).queue
         self._mqtt_server = self._service(MqttServer)
         self._listeners = self._service(Listeners).bound
         self._locals = LocalSubscriptions(self._core, lambda: self._loop)
@@ -127,6 +115,34 @@ class Broker:
 
     def _service(self, kind: type[S]) -> S:
         return next(service for service in self._core.services if isinstance(service, kind))
+
+    # ---- features that are imported on first use
+
+    @cached_property
+    def queues(self) -> Queues:
+        """Durable queues."""
+        from broker.queues.api import Queues
+
+        return Queues(self._service(QueueService))
+
+    @cached_property
+    def streams(self) -> Streams:
+        """Replayable streams."""
+        from broker.queues.api import Streams
+
+        return Streams(self._service(QueueService))
+
+    @cached_property
+    def broadcast(self) -> BroadcastQueue:
+        """The broadcast queue."""
+        return self._service(BroadcastService).queue
+
+    @cached_property
+    def cable(self) -> CableApi:
+        """Action Cable."""
+        from broker.cable.service import CableApi, CableService
+
+        return CableApi(self._service(CableService) if self.config.cable.enabled else None)
 
     # ---- starting and stopping
 

@@ -17,9 +17,6 @@ from broker.mqtt.server import MqttServer
 from broker.transport.base import Listener, TransportOptions
 from broker.transport.crl import RevocationList, load_crl
 from broker.transport.listen import listen
-from broker.transport.proxy import TrustedProxies
-from broker.transport.tls import server_context
-from broker.transport.websocket import Handler
 
 log = logging.getLogger("broker")
 
@@ -40,7 +37,7 @@ class Listeners(Service):
     def _make_policy(self, tls: Tls, auth: Auth) -> ListenerPolicy:
         core = self._core
         if auth.enabled and auth not in self.authenticators:
-            from broker.auth import Authenticator  # only brokers that use it pay for the import
+            from broker.auth import Authenticator
 
             timeout = core.config.limits.authentication_timeout
             self.authenticators[auth] = Authenticator(auth, timeout=timeout, clock=core.clock)
@@ -50,12 +47,14 @@ class Listeners(Service):
         core = self._core
         warn_about_unused_tls(core.config)
         self._use_tls(load_tls(core.config))
-        routes: dict[str, Handler] = {}
-        for service in core.services:
-            routes.update(service.http_routes())
+        routes = {path: route for service in core.services for path, route in service.http_routes().items()}
         for settings in core.config.listener_settings:
             proxy = settings.proxy
-            proxies = TrustedProxies(proxy.networks, proxy.protocol, proxy.header) if proxy.enabled else None
+            proxies = None
+            if proxy.enabled:
+                from broker.transport.proxy import TrustedProxies
+
+                proxies = TrustedProxies(proxy.networks, proxy.protocol, proxy.header)
             options = self._transport_options(settings)
             listener = listen(settings.address, options, self._mqtt_server.accept, routes, proxies)
             await listener.start()
@@ -107,6 +106,8 @@ def load_tls(config: Config) -> dict[Tls, tuple[ssl.SSLContext, RevocationList]]
     for tls in (each.tls for each in config.listener_settings):
         if not tls.certificate or tls in loaded:
             continue
+        from broker.transport.tls import server_context
+
         # A listener that turns client certificates off still inherits the files for them.
         opts_out = (
             tls.client_certificates == "none" and tls != config.tls and tls.client_ca == config.tls.client_ca

@@ -13,7 +13,6 @@ import errno
 import importlib
 import os
 import select
-import shutil
 import signal
 import socket
 import time
@@ -113,6 +112,8 @@ def is_out_of_space(error: OSError) -> bool:
 
 def volume_space(folder: FilePath) -> tuple[int, int]:
     """Return the size of the volume of *folder* and its free bytes. One without a size counts as huge."""
+    import shutil  # slow to import, and needed only with a store or a message log
+
     usage = shutil.disk_usage(folder)
     return (usage.total, usage.free) if usage.total else (UNKNOWN_VOLUME_BYTES, UNKNOWN_VOLUME_BYTES)
 

@@ -15,12 +15,12 @@ from broker.broadcast.backend import (
     ReceiverActive,
     Start,
 )
+from broker.config.broadcast import QUEUE_NAME
 from broker.errors import LeaseLost, SessionActive, StoreUnavailable
 from broker.queues.api import Queues
 from broker.queues.descriptions import ClientDescription
 from broker.queues.local import LeaseRevoked, QueueDelivery, QueueSession
 
-QUEUE_NAME = "bq"
 PUBLISHER_ID = "$local/broadcast"
 
 

@@ -9,9 +9,6 @@ from typing import Self, get_args
 
 from broker.broadcast import envelope
 from broker.broadcast.backend import Backend, PublishTimeout, Start
-from broker.broadcast.consul.backend import ConsulBackend
-from broker.broadcast.consul.client import ConsulClient
-from broker.broadcast.consul.keys import Keys
 from broker.broadcast.receiver import OnError, Receiver
 from broker.config.broadcast import Broadcast
 from broker.errors import ConfigError
@@ -60,6 +57,10 @@ class BroadcastQueue:
         *url*, *token* and *ca_file* default to CONSUL_HTTP_ADDR, CONSUL_HTTP_TOKEN and CONSUL_CACERT.
         *timeout* is how many seconds any operation but `follow` may go without progress.
         """
+        from broker.broadcast.consul.backend import ConsulBackend
+        from broker.broadcast.consul.client import ConsulClient
+        from broker.broadcast.consul.keys import Keys
+
         if not timeout > 0:
             raise ConfigError(f"timeout must be greater than 0, got {timeout!r}")
         return cls(

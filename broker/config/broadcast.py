@@ -1,14 +1,14 @@
 """The [broadcast] section."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 
 from broker.config.schema import Between, Section
 
+QUEUE_NAME = "bq"
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Broadcast(Section):
     """The broker's own broadcast queue, `$queue/bq`. See [broadcast-queue.md](broadcast-queue.md)."""
 

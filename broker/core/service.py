@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from broker.transport.websocket import Handler
+if TYPE_CHECKING:
+    from broker.transport.websocket import Handler
 
 
 class Service:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Iterable, Iterator
-from difflib import get_close_matches
 from types import CodeType
 from typing import Any
 
@@ -142,5 +141,7 @@ def _nearest_event(name: str) -> str | None:
             return event
     if f"on_{name}" in EVENTS:  # ordinary verbs, such as `unsubscribe`
         return None
+    from difflib import get_close_matches
+
     cutoff = 0.0 if name.startswith(EVENT_PREFIXES) else MIN_TYPO_SIMILARITY
     return next(iter(get_close_matches(name, EVENTS, 1, cutoff)), None)

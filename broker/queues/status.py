@@ -11,7 +11,6 @@ from broker.core.state import Core
 from broker.core.subscriptions import FilterProvider
 from broker.logs import Log, Logs, QueueClient
 from broker.packet.message import Message
-from broker.queues.descriptions import describe_client, describe_log
 from broker.queues.names import QUEUE
 from broker.session.session import Session
 from broker.topic.match import match
@@ -85,6 +84,8 @@ class StatusTopics(FilterProvider):
 
     def _document(self, topic_name: str) -> bytes:
         """Return the JSON for a topic, or nothing if its subject does not exist."""
+        from broker.queues.descriptions import describe_client, describe_log  # slow to import
+
         name = topic_name.split("/", 2)[2]
         subject: QueueClient | Log | None = None
         if topic_name.startswith(CLIENTS):

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, NamedTuple, Protocol
 
+from broker.errors import StoreError
 from broker.packet.message import Message, Retained
 from broker.store.budget import DiskSpace
 from broker.topic.match import match
@@ -213,3 +214,7 @@ class Participant(Protocol):
 
     def roll_back(self, failure: Exception) -> None:
         """Undo all uncommitted changes, in memory and in the journal."""
+
+
+def full_error(path: str) -> StoreError:
+    return StoreError(f"{path}: database or disk is full", full=True)

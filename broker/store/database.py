@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from broker import system
 from broker.errors import StoreError
-from broker.store.base import Row, Table
+from broker.store.base import Row, Table, full_error
 from broker.store.schema import APPLICATION_ID, COLUMNS, FORMAT, column_names, tables_of
 
 BUSY_TIMEOUT_SECONDS = 5.0  # how long another program may hold SQLite's write lock
@@ -107,10 +107,6 @@ def newer_format_error(path: str, version: int) -> StoreError:
         f"{path}: written by a newer pybroker (store format {version}, this one knows {FORMAT}); "
         "use that version, or another file with store.path"
     )
-
-
-def full_error(path: str) -> StoreError:
-    return StoreError(f"{path}: database or disk is full", full=True)
 
 
 def damaged_error(path: str, what: str) -> StoreError:

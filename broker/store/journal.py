@@ -23,9 +23,9 @@ from broker.store.base import (
     RowEncoder,
     StoreClock,
     Table,
+    full_error,
 )
 from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
-from broker.store.database import full_error
 from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread

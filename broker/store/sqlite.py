@@ -15,14 +15,13 @@ from typing import Any
 from broker import system
 from broker.errors import StoreError
 from broker.store import chunk_queries, splitting, vacuum
-from broker.store.base import REFUSING_ATTEMPTS, Batch, Fsync, LogPoint, Row, StoreClock, Table
+from broker.store.base import REFUSING_ATTEMPTS, Batch, Fsync, LogPoint, Row, StoreClock, Table, full_error
 from broker.store.budget import DiskSpace
 from broker.store.database import (
     check_format,
     connect,
     damaged_error,
     format_of,
-    full_error,
     is_empty,
     is_out_of_space,
     read_meta,

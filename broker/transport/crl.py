@@ -10,7 +10,6 @@ import base64
 import re
 import ssl
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from broker.errors import ConfigError
@@ -47,7 +46,8 @@ def load_crl(context: ssl.SSLContext, path: str) -> RevocationList:
     revoked = RevocationList()
     authorities = context.cert_store_stats()["x509"]
     try:
-        blocks = re.findall(rb"-----BEGIN X509 CRL-----([^-]+)-----END", Path(path).read_bytes())
+        with open(path, "rb") as file:
+            blocks = re.findall(rb"-----BEGIN X509 CRL-----([^-]+)-----END", file.read())
         if not blocks:
             raise ValueError("it has no CRL in PEM format; convert DER with `openssl crl -inform DER`")
         context.load_verify_locations(path)

@@ -14,13 +14,12 @@ import sys
 from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import SplitResult, urlsplit
 
 from broker import system
 from broker.errors import ConfigError
 from broker.log_limiter import LogLimiter
-from broker.transport import tls
 from broker.transport.accept import Acceptor
 from broker.transport.base import (
     READ_BYTES,
@@ -37,9 +36,11 @@ from broker.transport.base import (
 from broker.transport.epoll import EpollEngine
 from broker.transport.failures import HandshakeError, SilentPeerError
 from broker.transport.memory import MemoryListener
-from broker.transport.proxy import TrustedProxies
 from broker.transport.tcp import AcceptedSocket, ProactorConnection, TcpConnection
-from broker.transport.websocket import Handler, HttpRouter
+
+if TYPE_CHECKING:
+    from broker.transport.proxy import TrustedProxies
+    from broker.transport.websocket import Handler
 
 KERNEL_UNSENT_BYTES = 512 * 1024  # unsent output that the kernel may hold; its default is megabytes
 BIND_ATTEMPTS = 16  # for port 0 on several families, which must agree on one free port
@@ -195,7 +196,13 @@ def _prepare(
         )
     if not (address.encrypted or address.websocket or (proxies and proxies.protocol)):
         return None
-    router = HttpRouter(options, address.path, routes, proxies) if address.websocket else None
+    from broker.transport import tls
+
+    router = None
+    if address.websocket:
+        from broker.transport.websocket import HttpRouter
+
+        router = HttpRouter(options, address.path, routes, proxies)
 
     async def prepare(raw: RawConnection) -> Connection | None:
         connection = raw

@@ -9,7 +9,6 @@ from itertools import chain
 from typing import Any
 from unittest import mock
 
-from broker import assembly
 from broker.assembly import build_core, open_store
 from broker.config import Capacity, Config, Limits, Store
 from broker.core.state import Core
@@ -58,7 +57,7 @@ class World:
         config = Config(
             store=Store(path="fake.db"), limits=Limits(**limits), capacity=Capacity(maximum_bytes=1 << 28)
         )
-        with mock.patch.object(assembly, "SqliteStore", lambda *_: store):
+        with mock.patch("broker.store.sqlite.SqliteStore", lambda *_: store):
             self.core: Core = build_core(config, [hook(on_dropped=self._dropped)], clock, self.wall)
         self.run(self._open())
 
