@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from broker.broadcast_service import BroadcastService
 from broker.config import VERSION, Config
@@ -59,9 +59,6 @@ from broker.threads import acquire_in_thread
 from broker.topic.tree import SubscriptionTree
 from broker.transport.base import BusyPoller, LoopIteration
 
-if TYPE_CHECKING:
-    from broker.cluster.node import Node
-
 UNLIMITED_MESSAGES = 1_000_000_000
 OBJECT_OVERHEAD_BYTES = 300  # estimated size of the Python objects of a message or a subscription
 
@@ -95,23 +92,19 @@ def build_services(core: MqttState) -> list[Service]:
 
         services.append(ClusterSessions(core, node))
     services.append(mqtt_server)
-    if config.cable.enabled:
-        services.append(_cable_service(core, node, queues))
+    if config.cable.enabled and node is not None:
+        from broker.cluster.cable.service import ClusterCableService
+
+        services.append(ClusterCableService(node, queues.logs))
+    elif config.cable.enabled:
+        from broker.cable.service import CableService
+
+        services.append(CableService(core, queues.logs))
     if config.channels.enabled:
         from broker.channels.service import ChannelService
 
         services.append(ChannelService(core))
     return [*services, SysTopics(core), Housekeeping(core), Listeners(core, mqtt_server)]
-
-
-def _cable_service(core: Core, node: Node | None, queues: QueueService) -> Service:
-    if node is None:
-        from broker.cable.service import CableService
-
-        return CableService(core, queues.logs)
-    from broker.cluster.cable.service import ClusterCableService
-
-    return ClusterCableService(node, queues.logs)
 
 
 def build_core(

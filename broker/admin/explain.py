@@ -150,7 +150,7 @@ class Explainer:
                 advice = f"In {acl_file}, add {rule} {place}, remove any matching deny rule, and reload."
             text = f"The access rules do not let this client ({user}) read {quote(topic_name)}."
             yield Finding("problem", "not_authorized", text, advice)
-        elif not core.hooks.can_read(session.client_id, topic_name):
+        elif not core.hooks.can_read.allows(session.client_id, topic_name):
             text = "A can_read hook denies the client this topic."
             yield Finding("problem", "not_authorized", text, "Change that hook.")
 

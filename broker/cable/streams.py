@@ -111,11 +111,12 @@ class Streams(TopicSink):
 
     def send_event(self, topic_name: str, body: bytes) -> None:
         """Send a presence event to the subscribers that may read the topic."""
+        can_read = self.core.hooks.can_read
         stream = self.by_topic.get(topic_name)
         for audience in tuple(stream.audiences.values()) if stream else ():
             frame = audience.frame(body, 0)
             for socket in audience.everyone():
-                if self.core.hooks.can_read(socket.info.client_id, topic_name) and not socket.offer(frame):
+                if can_read.allows(socket.info.client_id, topic_name) and not socket.offer(frame):
                     socket.drop_as_slow()
 
     def _disconnect_revoked(self) -> None:

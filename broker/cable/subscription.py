@@ -303,7 +303,7 @@ class Subscription:
     def describe_presence(self, command: Command) -> None:
         topic_name = self._require_presence()
         answer = '{"type":"error","total":0}'
-        if self._hub.core.hooks.can_read(self._socket.info.client_id, topic_name):
+        if self._hub.core.hooks.can_read.allows(self._socket.info.client_id, topic_name):
             with_records = parse_object(command.get("data")).get("return_records") is not False
             answer = self._hub.presence.describe(topic_name, with_records)
         self._socket.send(text_frame(message_head(self.identifier) + presence_body(answer) + b"}"))

@@ -1,6 +1,7 @@
 """The [queues] and [streams] sections."""
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Literal, NamedTuple
 
@@ -64,7 +65,7 @@ def _quantity(text: str, unit: Unit) -> float:
     return value
 
 
-def _check_filter(topic_filter: str, expected: str) -> None:
+def _check_filter(topic_filter: str, expected: str = FILTERS) -> None:
     try:
         check_topic_filter(topic_filter)
     except TopicFilterInvalid:
@@ -73,24 +74,17 @@ def _check_filter(topic_filter: str, expected: str) -> None:
         raise ValueError(f"{expected}, without the prefix $queue/, $stream/ or $share/")
 
 
-def _validated_filter(text: str, folder: str) -> str:
-    _check_filter(text, FILTERS)
-    return text
+def _checked_by(check: Callable[[str], object]) -> Resolver:
+    def resolve(text: str, folder: str) -> str:
+        check(text)
+        return text
+
+    return Resolver(resolve)
 
 
-def _validated_rule(text: str, folder: str) -> str:
-    parse_rule(text)
-    return text
-
-
-def _validated_retention_rule(text: str, folder: str) -> str:
-    parse_retention_rule(text)
-    return text
-
-
-Filters = Annotated[tuple[str, ...], Like(".+", FILTERS), Resolver(_validated_filter)]
-Rules = Annotated[tuple[str, ...], Like(".+", RULES), Resolver(_validated_rule)]
-RetentionRules = Annotated[tuple[str, ...], Like(".+", RETENTION_RULES), Resolver(_validated_retention_rule)]
+Filters = Annotated[tuple[str, ...], Like(".+", FILTERS), _checked_by(_check_filter)]
+Rules = Annotated[tuple[str, ...], Like(".+", RULES), _checked_by(parse_rule)]
+RetentionRules = Annotated[tuple[str, ...], Like(".+", RETENTION_RULES), _checked_by(parse_retention_rule)]
 OptionalSize = Annotated[int, Between(0), BYTES]
 Age = Annotated[float, Between(0, 36500 * DAY), SECONDS]
 

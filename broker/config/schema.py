@@ -107,10 +107,9 @@ class Section:
 
     def __post_init__(self) -> None:
         for field in fields(self):
-            name = field.name
-            value = getattr(self, name)
+            value = getattr(self, field.name)
             if value is not field.default:  # reading the definitions of unused sections would slow the start
-                object.__setattr__(self, name, settings_of(type(self))[name].accept(value))
+                object.__setattr__(self, field.name, settings_of(type(self))[field.name].accept(value))
         self.validate()
 
     def validate(self) -> None:

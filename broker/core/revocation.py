@@ -76,7 +76,7 @@ def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> None:
         topic_name
         for topic_name in session.unsent_topics()
         if not core.router.may_receive(session, topic_name)
-        or (recheck is Recheck.ALL_HOOKS and not core.hooks.can_read(session.client_id, topic_name))
+        or (recheck is Recheck.ALL_HOOKS and not core.hooks.can_read.allows(session.client_id, topic_name))
     }
     if not refused:
         return

@@ -128,12 +128,12 @@ class Router:
         if not self._has_delivery_hooks:
             return message
         hooks = self._hooks
-        if hooks.can_read.is_handled and not hooks.can_read(client_id, message.topic_name):
+        if hooks.can_read.is_handled and not hooks.can_read.allows(client_id, message.topic_name):
             self._dropped(client_id, message, "not_authorized")
             return None
         if not hooks.on_publish_deliver.is_handled:
             return message
-        changed = hooks.on_publish_deliver(client_id, message)
+        changed = hooks.on_publish_deliver.apply(client_id, message)
         if changed is None:
             self._dropped(client_id, message, "hook_failed")
         elif changed is not message:

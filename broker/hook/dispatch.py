@@ -1,8 +1,8 @@
 """How a handler is called, and the patterns that combine the handlers of one event.
 
-An event is a callable object that takes the arguments of its method in `HookBase`. A handler fails if it
-raises anything but a MqttError or exceeds the timeout. Failures are logged. Where a handler decides on a
-request, they also refuse it with 0x83.
+Call an event with the arguments of its method in `HookBase`. The two that run for every delivery have named
+methods instead, which are faster. A handler fails if it raises anything but a MqttError or exceeds the
+timeout. Failures are logged. Where a handler decides on a request, they also refuse it with 0x83.
 """
 
 from __future__ import annotations
@@ -11,26 +11,33 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from types import CoroutineType
-from typing import Any, Generic, TypeVar, TypeVarTuple
+from typing import Any, Final, Generic, TypeVar, TypeVarTuple
 
-from broker.errors import MqttError
-from broker.hook.base import ClientInfo, HookBase
+from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError
+from broker.hook.base import AuthStep, ClientInfo, Hold, HookBase, Origin
 from broker.hook.cancellation import wait_for_hook
 from broker.hook.context import HookContext, HookContexts
-from broker.hook.eager import StartedCoroutine, as_coroutine, start_eagerly
+from broker.hook.eager import StartedCoroutine, as_coroutine
 from broker.hook.validation import (
     HookMethod,
+    check_denial,
     check_notification_result,
     check_verdict,
+    combine_futures,
+    drop_stale_encoding,
     hook_failure_error,
-    is_refusal,
     log_hook_failure,
-    warn_once,
+    validate_auth_step,
+    validate_hold,
+    validate_message,
 )
+from broker.log_limiter import quote
 from broker.packet.message import Message
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
+
+EXPIRY_INTERVAL: Final = "message_expiry_interval"
 
 
 class HookCaller:
@@ -79,9 +86,11 @@ class HookCaller:
             if not inspect.isawaitable(result):
                 return result
             result = as_coroutine(result)
-        if self.outside_task:
-            return StartedCoroutine(result, None, context)
-        return start_eagerly(result, context)
+        try:
+            waits_for = None if self.outside_task else result.send(None)
+        except StopIteration as done:
+            return done.value
+        return StartedCoroutine(result, waits_for, context)
 
     async def wait(self, started: StartedCoroutine) -> Any:
         """Await *started* with the timeout. Outside a task, yield first so that the broker creates one."""
@@ -120,6 +129,7 @@ class Event(Generic[*Args]):
     def __init__(self, caller: HookCaller, declared: Callable[[HookBase, *Args], Any]) -> None:
         name = declared.__name__
         self._caller = caller
+        self._contexts = caller.contexts
         self.handlers = tuple(
             HookMethod(hook, name, position)
             for position, hook in enumerate(caller.hooks)
@@ -134,6 +144,50 @@ class FirstRefusal(Event[*Args]):
     async def __call__(self, *args: *Args) -> None:
         for method in self.handlers:
             check_verdict(method, await self._caller.decide(method, *args))
+
+
+class FirstRefusalWithUndo(Event[ClientInfo, Message]):
+    def __init__(self, caller: HookCaller, undo: NotifyAllNow[ClientInfo, Message]) -> None:
+        super().__init__(caller, HookBase.on_accepted)
+        self._undo = undo
+
+    def __call__(self, client: ClientInfo, message: Message) -> None:
+        """If a hook refuses, call `on_taken_back` on the hooks before it and raise MqttError."""
+        for method in self.handlers:
+            try:
+                check_verdict(method, self._caller.call_now(method, (client, message)))
+            except AcknowledgeOnly:
+                raise
+            except (Exception, asyncio.CancelledError) as error:
+                for undo in self._undo.handlers:
+                    if undo.position < method.position:
+                        self._caller.notify_now(undo, (client, message))
+                if isinstance(error, MqttError):
+                    raise
+                raise hook_failure_error(method) from error
+
+
+class ExpiryRule:
+    """Applies a Message Expiry Interval that a hook has changed."""
+
+    def __init__(self, clock: Callable[[], float], maximum_seconds: int) -> None:
+        self._clock = clock
+        self._maximum_seconds = maximum_seconds  # limits.message_expiry_interval; 0 means no limit
+
+    def update(self, message: Message, interval: int | None, deadline: float | None) -> Message:
+        """Return *message* with the deadline that its Message Expiry Interval asks for.
+
+        *interval* and *deadline* are the values from before the hooks ran. An `expires_at` set by a hook is
+        kept, and so is the publisher's deadline if a hook only left the property out.
+        """
+        wanted = message.properties.get(EXPIRY_INTERVAL)
+        if not isinstance(wanted, int):
+            return message
+        if message.expires_at is not None and (message.expires_at != deadline or wanted == interval):
+            return message
+        seconds = min(wanted, self._maximum_seconds or wanted)
+        properties = {**message.properties, EXPIRY_INTERVAL: seconds}
+        return message.with_(properties=properties, expires_at=self._clock() + seconds)
 
 
 class TransformChain(Event[ClientInfo, T]):
@@ -154,6 +208,38 @@ class TransformChain(Event[ClientInfo, T]):
         return value
 
 
+class PublishChain(TransformChain[Message]):
+    def __init__(self, caller: HookCaller, expiry: ExpiryRule) -> None:
+        super().__init__(caller, HookBase.on_publish_received, validate_message)
+        self._expiry = expiry
+
+    async def __call__(self, client: ClientInfo, message: Message) -> Message:
+        deadline = message.expires_at
+        interval = None if deadline is None else message.properties.get(EXPIRY_INTERVAL)
+        message = await super().__call__(client, message)
+        return self._expiry.update(drop_stale_encoding(message), interval, deadline)
+
+
+class DeliveryChain(Event[str, Message]):
+    def __init__(self, caller: HookCaller, expiry: ExpiryRule) -> None:
+        super().__init__(caller, HookBase.on_publish_deliver)
+        self._expiry = expiry
+
+    def apply(self, client_id: str, message: Message) -> Message | None:
+        """Return the message for this client, or None if a hook failed and the delivery must be dropped."""
+        for method in self.handlers:
+            try:
+                changed = self._contexts.initial.copy().run(method.call, client_id, message)
+                if changed is not message:
+                    changed = validate_message(method, changed)
+                    interval = message.properties.get(EXPIRY_INTERVAL)
+                    message = self._expiry.update(changed, interval, message.expires_at)
+            except (Exception, asyncio.CancelledError):  # raised by the hook itself
+                log_hook_failure(method)
+                return None
+        return message
+
+
 class NotifyAll(Event[*Args]):
     """Every handler is called and awaited. None can refuse."""
 
@@ -170,6 +256,70 @@ class NotifyAllNow(Event[*Args]):
             self._caller.notify_now(method, args)
 
 
+class CollectHolds(Event[ClientInfo | None, Message, bool, Origin]):
+    last_held: asyncio.Future[None] | None = None  # the latest Hold.acknowledgement
+
+    def __call__(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
+        """Return the combined Hold of all hooks. Raise MqttError if one refuses or fails."""
+        context = None if client is None else self._contexts.for_connection(client)
+        held: Hold | None = None
+        for method in self.handlers:
+            try:
+                if context is None or context.entered:
+                    found = self._contexts.select(client).run(method.call, client, message, dup, origin)
+                else:
+                    context.entered = True  # ConnectionContext.run, inlined on this hot path
+                    try:
+                        found = context.variables.run(method.call, client, message, dup, origin)
+                    finally:
+                        context.entered = False
+            except MqttError:
+                raise
+            except (Exception, asyncio.CancelledError) as error:
+                raise hook_failure_error(method) from error
+            if found is not None:
+                hold = validate_hold(method, found)
+                if held is not None:
+                    acknowledgement = combine_futures(held.acknowledgement, hold.acknowledgement)
+                    hold = Hold(acknowledgement, combine_futures(held.reading, hold.reading))
+                held = hold
+        if held is not None and held.acknowledgement is not None:
+            self.last_held = held.acknowledgement
+        return held
+
+
+class CollectFutures(Event[()]):
+    def __init__(self, caller: HookCaller, on_taken: CollectHolds) -> None:
+        super().__init__(caller, HookBase.still_held)
+        self._on_taken = on_taken
+
+    def __call__(self) -> asyncio.Future[None] | None:
+        """Return the future to wait for before confirming earlier messages, or None."""
+        held = self._on_taken.last_held
+        if held is not None and held.done():
+            held = self._on_taken.last_held = None
+        for method in self.handlers:
+            try:
+                found = validate_hold(method, Hold(self._caller.call_now(method))).acknowledgement
+            except Exception:
+                log_hook_failure(method)
+            else:
+                held = combine_futures(held, found)
+        return held
+
+
+class CollectValues(Event[()]):
+    def __call__(self) -> dict[str, int | str]:
+        """Merge the values of all hooks, skipping any hook that fails."""
+        values: dict[str, int | str] = {}
+        for method in self.handlers:
+            try:
+                values |= {str(name): value for name, value in self._caller.call_now(method).items()}
+            except (Exception, asyncio.CancelledError):
+                log_hook_failure(method)
+        return values
+
+
 class FirstProvider(Event[*Args]):
     """Only the first handler is called, and there must be one. It refuses by raising MqttError."""
 
@@ -177,30 +327,58 @@ class FirstProvider(Event[*Args]):
         await self._caller.decide(self.handlers[0], *args)
 
 
+class FirstAuthProvider(Event[ClientInfo, str, bytes | None]):
+    async def __call__(self, client: ClientInfo, method: str, data: bytes | None) -> AuthStep:
+        """Return the first step that a hook provides. Raise BadAuthenticationMethod if there is none."""
+        for provider in self.handlers:
+            step = await self._caller.decide(provider, client, method, data)
+            if step is not None:
+                return validate_auth_step(provider, step)
+        raise BadAuthenticationMethod(f"no hook handles authentication method {quote(method)}")
+
+
+class FirstMessageProvider(Event[str]):
+    async def __call__(self, topic_filter: str) -> list[Message]:
+        """Return the messages of the first provider, or no messages if it fails."""
+        if not self.is_handled:
+            return []
+        provider = self.handlers[0]
+        try:
+            found = await self._caller.call(provider, topic_filter)
+            messages: list[Any] = self._contexts.initial.copy().run(list, found)  # may be a generator
+            return [validate_message(provider, message) for message in messages]
+        except Exception:
+            log_hook_failure(provider)
+            return []
+
+
 class AllMustPass(Event[*Args]):
-    """The result is True only if every handler returns True, and None if one fails.
-
-    With *may_raise*, a MqttError counts as False instead of as a failure.
-    """
-
-    def __init__(
-        self, caller: HookCaller, declared: Callable[[HookBase, *Args], bool], *, may_raise: bool = False
-    ) -> None:
-        super().__init__(caller, declared)
-        self._contexts = caller.contexts
-        self._may_raise = may_raise
-
     def __call__(self, *args: *Args) -> bool | None:
+        """Return True only if every handler returns True, and None if one fails."""
         for method in self.handlers:
             try:
                 result = self._contexts.initial.copy().run(method.call, *args)
-            except (Exception, asyncio.CancelledError) as error:
-                if self._may_raise and isinstance(error, MqttError):
-                    return False
+            except MqttError:
+                return False
+            except (Exception, asyncio.CancelledError):
                 log_hook_failure(method)
                 return None
             if result is not True:
-                if not is_refusal(result):
-                    warn_once(method, result, "so the message is not delivered; return True or False")
+                check_denial(method, result)
+                return False
+        return True
+
+
+class AllMustPassPerDelivery(Event[str, str]):
+    def allows(self, client_id: str, topic_name: str) -> bool:
+        """Return True only if every handler returns True. Any exception is a failure."""
+        for method in self.handlers:
+            try:
+                result = self._contexts.initial.copy().run(method.call, client_id, topic_name)
+                if result is not True:
+                    check_denial(method, result)
+                    return False
+            except (Exception, asyncio.CancelledError):
+                log_hook_failure(method)
                 return False
         return True

@@ -7,7 +7,6 @@ a future that an asyncio task needs to see. The wrappers here yield that future 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine, Generator
-from contextvars import copy_context
 from functools import partial
 from typing import Any
 
@@ -19,10 +18,8 @@ class StartedCoroutine:
 
     __slots__ = ("_context", "_coroutine", "_waits_for")
 
-    def __init__(
-        self, coroutine: Coroutine[Any, Any, Any], waits_for: object, context: HookContext | None = None
-    ) -> None:
-        self._context = copy_context() if context is None else context
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], waits_for: object, context: HookContext) -> None:
+        self._context = context
         self._coroutine = coroutine
         self._waits_for = waits_for
 
@@ -64,14 +61,6 @@ class PendingResult:
 
     def __await__(self) -> Generator[Any, Any, Any]:
         return self._rest.__await__()
-
-
-def start_eagerly(coroutine: Coroutine[Any, Any, Any], context: HookContext) -> Any:
-    """Return the coroutine's result, or a StartedCoroutine if it suspends. Call this inside *context*."""
-    try:
-        return StartedCoroutine(coroutine, coroutine.send(None), context)
-    except StopIteration as done:
-        return done.value
 
 
 async def as_coroutine(result: Awaitable[Any]) -> Any:

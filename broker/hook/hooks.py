@@ -15,7 +15,7 @@ from types import CoroutineType
 from typing import Any
 
 from broker.errors import MqttError
-from broker.hook import dispatch, variants
+from broker.hook import dispatch
 from broker.hook.base import EVENTS, BrokerApi, ClientInfo, HookBase, Origin
 from broker.hook.context import HookContext
 from broker.hook.eager import PendingResult, StartedCoroutine
@@ -36,7 +36,7 @@ log = logging.getLogger("broker.hook")
 
 
 class Hooks:
-    """All hooks of one broker. Call an event with the arguments of its method in `HookBase`."""
+    """All hooks of one broker."""
 
     def __init__(
         self,
@@ -46,11 +46,11 @@ class Hooks:
         max_expiry_seconds: int = 0,
     ) -> None:
         caller = self.caller = dispatch.HookCaller(hooks, timeout)
-        expiry = self._expiry = variants.ExpiryRule(clock, max_expiry_seconds)
+        expiry = self._expiry = dispatch.ExpiryRule(clock, max_expiry_seconds)
         self.all = caller.hooks
         self.is_rechecking = False  # true while `ask_again` calls hooks, which may call it in turn
 
-        self.on_auth = variants.FirstAuthProvider(caller, HookBase.on_auth)
+        self.on_auth = dispatch.FirstAuthProvider(caller, HookBase.on_auth)
         self.on_connect = dispatch.FirstRefusal(caller, HookBase.on_connect)
         self.on_connack = dispatch.NotifyAllNow(caller, HookBase.on_connack)
         self.on_connected = dispatch.NotifyAll(caller, HookBase.on_connected)
@@ -67,25 +67,25 @@ class Hooks:
 
         self.may_publish = dispatch.Event(caller, HookBase.may_publish)  # called by the PermissionCache
         self.on_publish = dispatch.FirstRefusal(caller, HookBase.on_publish)
-        self.on_publish_received = variants.PublishChain(caller, expiry)
+        self.on_publish_received = dispatch.PublishChain(caller, expiry)
         self.on_taken_back = dispatch.NotifyAllNow(caller, HookBase.on_taken_back)
-        self.on_accepted = variants.FirstRefusalWithUndo(caller, self.on_taken_back)
-        self.on_taken = variants.CollectHolds(caller, HookBase.on_taken)
+        self.on_accepted = dispatch.FirstRefusalWithUndo(caller, self.on_taken_back)
+        self.on_taken = dispatch.CollectHolds(caller, HookBase.on_taken)
         self.on_taken_run = dispatch.NotifyAllNow(caller, HookBase.on_taken_run)
-        self.still_held = variants.CollectFutures(caller, self.on_taken)
+        self.still_held = dispatch.CollectFutures(caller, self.on_taken)
 
-        self.user_may_receive = dispatch.AllMustPass(caller, HookBase.user_may_receive, may_raise=True)
-        self.can_read = dispatch.AllMustPass(caller, HookBase.can_read)
-        self.on_publish_deliver = variants.DeliveryChain(caller, expiry)
+        self.user_may_receive = dispatch.AllMustPass(caller, HookBase.user_may_receive)
+        self.can_read = dispatch.AllMustPassPerDelivery(caller, HookBase.can_read)
+        self.on_publish_deliver = dispatch.DeliveryChain(caller, expiry)
         self.on_delivered = dispatch.NotifyAllNow(caller, HookBase.on_delivered)
         self.on_acknowledged = dispatch.NotifyAllNow(caller, HookBase.on_acknowledged)
         self.on_dropped = dispatch.NotifyAllNow(caller, HookBase.on_dropped)
 
         self.store_retained = dispatch.FirstProvider(caller, HookBase.store_retained)
-        self.get_retained = variants.FirstMessageProvider(caller, HookBase.get_retained)
+        self.get_retained = dispatch.FirstMessageProvider(caller, HookBase.get_retained)
         self.on_store_failed = dispatch.NotifyAllNow(caller, HookBase.on_store_failed)
         self.on_store_recovered = dispatch.NotifyAllNow(caller, HookBase.on_store_recovered)
-        self.sys_values = variants.CollectValues(caller, HookBase.sys_values)
+        self.sys_values = dispatch.CollectValues(caller, HookBase.sys_values)
 
         self._publish_handlers = self.on_publish.handlers + self.on_publish_received.handlers
         self._set_flags()
@@ -96,17 +96,17 @@ class Hooks:
         self.has_async_hooks = any(_has_async_handler(hook) for hook in self.all)
         self.authenticates = self.on_connect.is_handled
         self.verifies_users = self.authenticates or self.on_auth.is_handled
-        self.observes_connects = _any_handled(
-            self.on_session_created, self.on_session_resumed, self.on_connected
-        )
-        self.inspects_publish = _any_handled(self.on_publish, self.on_publish_received, self.on_accepted)
+        observes_sessions = self.on_session_created.is_handled or self.on_session_resumed.is_handled
+        self.observes_connects = observes_sessions or self.on_connected.is_handled
+        self.inspects_publish = bool(self._publish_handlers) or self.on_accepted.is_handled
         self.checks_publish = self.inspects_publish or self.may_publish.is_handled
-        self.inspects_delivery = _any_handled(self.can_read, self.on_publish_deliver)
-        self.replaces_retained_store = _any_handled(self.store_retained, self.get_retained)
+        self.inspects_delivery = self.can_read.is_handled or self.on_publish_deliver.is_handled
+        self.replaces_retained_store = self.store_retained.is_handled or self.get_retained.is_handled
         exporters = [hook for hook in self.all if "on_taken" in hook.provides]
         self.may_hold_acks = any(hook.holds for hook in exporters)
         takes_runs = all("on_taken_run" in hook.provides for hook in exporters)
-        self.observes_each_message = not takes_runs or _any_handled(self.on_delivered, self.on_acknowledged)
+        observes_deliveries = self.on_delivered.is_handled or self.on_acknowledged.is_handled
+        self.observes_each_message = observes_deliveries or not takes_runs
         self.has_on_accepted = self.on_accepted.is_handled
         self.has_on_taken = self.on_taken.is_handled
         self.has_store_retained = self.store_retained.is_handled
@@ -127,9 +127,9 @@ class Hooks:
 
     async def stop(self) -> None:
         """Stop the hooks in reverse order, logging any errors."""
-        await self._stop(list(self.all))
+        await self._stop(self.all)
 
-    async def _stop(self, hooks: list[HookBase]) -> None:
+    async def _stop(self, hooks: Sequence[HookBase]) -> None:
         for hook in reversed(hooks):
             await self.caller.notify(HookMethod(hook, "stop"))
 
@@ -165,7 +165,7 @@ class Hooks:
         given = message
         changed = False
         deadline = message.expires_at
-        interval = None if deadline is None else message.properties.get(variants.EXPIRY_INTERVAL)
+        interval = None if deadline is None else message.properties.get(dispatch.EXPIRY_INTERVAL)
         for method in methods:
             try:
                 result = method.call(client, message)
@@ -223,10 +223,6 @@ def _apply_publish_result(method: HookMethod, result: Any, message: Message) -> 
         return validate_message(method, result)
     check_verdict(method, result)
     return message
-
-
-def _any_handled(*events: dispatch.Event[*tuple[Any, ...]]) -> bool:
-    return any(event.is_handled for event in events)
 
 
 def _has_async_handler(hook: HookBase) -> bool:

@@ -89,10 +89,6 @@ def _accepts_arguments(method: Any, arguments: list[str]) -> bool:
     return True
 
 
-def _own_classes(hook: HookBase) -> list[type]:
-    return [base for base in type(hook).__mro__ if base not in (HookBase, object)]
-
-
 def _find_hidden_handlers(hook: HookBase) -> Iterator[str]:
     """Yield a warning for each correctly named handler that does not override the one in HookBase."""
     name = type(hook).__name__
@@ -111,9 +107,9 @@ def _find_misnamed_handlers(hook: HookBase) -> Iterator[str]:
     """Yield a warning for each method that resembles an event and that no other method uses."""
     methods = [
         (name, value)
-        for base in _own_classes(hook)
+        for base in type(hook).__mro__
         for name, value in vars(base).items()
-        if inspect.isroutine(value)
+        if base not in (HookBase, object) and inspect.isroutine(value)
     ]
     helpers: set[str] = set()
     for name, method in methods:

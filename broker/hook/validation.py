@@ -103,6 +103,12 @@ def check_notification_result(method: HookMethod, value: Any) -> None:
         warn_once(method, value, "which is ignored: this event is a notification and cannot refuse")
 
 
+def check_denial(method: HookMethod, value: Any) -> None:
+    """Warn if a read permission is denied by a value that does not look like a refusal."""
+    if not is_refusal(value):
+        warn_once(method, value, "so the message is not delivered; return True or False")
+
+
 def validate_type(kind: type[T], method: HookMethod, value: Any) -> T:
     """Return *value* if it has the required type. Raise MqttError for a refusal or any other value."""
     if isinstance(value, kind):

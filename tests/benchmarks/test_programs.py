@@ -86,6 +86,12 @@ def test_scenarios_deliver_everything(patterns: list[str], row_count: int) -> No
 
 
 @pytest.mark.full
+def test_startup_compares_two_trees() -> None:
+    _, _, row = rows(run("startup", str(BENCHMARKS.parent), "--rounds", "1"))
+    assert all(float(cell) > 0 for cell in row[1:])
+
+
+@pytest.mark.full
 def test_growth_measures_each_series() -> None:
     printed = run("growth", "--rounds", "1", "--secs", "0.5", "--most", "1")
     mine = [row for row in rows(printed) if row[0] == "pybroker"]

@@ -1,11 +1,22 @@
 """A new section gets loading, errors and documentation from its definition alone."""
 
 import tomllib
-from dataclasses import dataclass, field
+from dataclasses import MISSING, dataclass, field
 
 import pytest
 
-from broker.config import BadSetting, ConfigError, FilePath, Section, Timeout, from_table, to_toml
+from broker.config import (
+    BadSetting,
+    Config,
+    ConfigError,
+    FilePath,
+    Http,
+    Section,
+    Timeout,
+    from_table,
+    settings_of,
+    to_toml,
+)
 from broker.config.reference import Entry, describe
 
 
@@ -62,3 +73,26 @@ def test_reference():
     groups = list(describe(Root))
     assert [group.header for group in groups] == ["", "[auth]", "[[auth.users]]"]
     assert groups[2].entries[0] == Entry("auth.users.name", "", "a string", "Login name.")
+
+
+def sections_below(section):
+    yield section
+    for setting in settings_of(section).values():
+        nested = setting.table or setting.type
+        if issubclass(nested, Section):
+            yield from sections_below(nested)
+
+
+def test_defaults_are_valid_and_canonical():
+    """Construction skips them."""
+    for section in sections_below(Config):
+        for setting in settings_of(section).values():
+            if setting.default is not MISSING:
+                assert setting.accept(setting.default) == setting.default, setting.key
+
+
+def test_sections_compare_by_type_and_values_and_hide_secrets():
+    first, equal, other = (Config(http=Http(token=letter * 16)) for letter in "aab")
+    assert first == equal and hash(first) == hash(equal)
+    assert first != other and first != first.http
+    assert repr(first.http) == "Http(listen='', trust_loopback=True)"

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import inspect
 from collections.abc import Callable, Generator
+from contextvars import copy_context
 from typing import Any
 
 import pytest
@@ -13,7 +15,7 @@ from hypothesis import strategies as st
 
 from broker import HookBase, Message, NotAuthorized, ReasonCode
 from broker.errors import ImplementationSpecificError, MqttError
-from broker.hook.base import ClientInfo
+from broker.hook.base import EVENTS, ClientInfo, HookBase
 from broker.hook.eager import StartedCoroutine
 from broker.hook.hooks import Hooks
 from broker.packet.enums import Version
@@ -262,7 +264,7 @@ def conversation(coroutine: Any, begun: bool, said: list[Any]) -> list[Any]:
     try:
         if begun:
             waits_for = coroutine.send(None)
-            generator = StartedCoroutine(coroutine, waits_for).__await__()
+            generator = StartedCoroutine(coroutine, waits_for, copy_context()).__await__()
         else:
             generator = coroutine.__await__()
         seen.append(next(generator))
@@ -284,3 +286,13 @@ def conversation(coroutine: Any, begun: bool, said: list[Any]) -> list[Any]:
 def test_begun_goes_on_as_await_would(steps: int, stubborn: bool, said: list[Any]) -> None:
     one = conversation(converses(steps, stubborn), False, said)
     assert conversation(converses(steps, stubborn), True, said) == one
+
+
+@pytest.mark.parametrize("name", EVENTS)
+def test_every_event_is_declared_under_its_own_name(name: str) -> None:
+    hooks = Hooks([hook(**{name: lambda *args: None})])
+    assert [each for each in EVENTS if getattr(hooks, each).is_handled] == [name]
+    event = getattr(hooks, name)
+    if callable(event) and inspect.isfunction(type(event).__call__):  # compiled code has no signatures
+        is_async = inspect.iscoroutinefunction(getattr(HookBase, name))
+        assert inspect.iscoroutinefunction(type(event).__call__) == is_async
