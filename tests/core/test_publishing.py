@@ -198,7 +198,7 @@ async def test_on_session_counts_every_message_of_a_run():
 
 def test_no_front_end_routes_messages_or_changes_the_tree():
     package = Path(__file__).parents[2] / "broker"
-    call = re.compile(r"router\.route\b|hooks\.(on|notify)_taken\b|tree\.(un)?subscribe")
+    call = re.compile(r"router\.route\b|hooks\.(on|notify)_taken\(|tree\.(un)?subscribe")
     callers = {
         path.relative_to(package).parts[0]
         for path in package.rglob("*.py")

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from broker import HookBase, Message, NotAuthorized, ReasonCode
 from broker.errors import ImplementationSpecificError, MqttError
-from broker.hook.base import EVENTS, ClientInfo, HookBase
+from broker.hook.base import EVENTS, ClientInfo
 from broker.hook.eager import StartedCoroutine
 from broker.hook.hooks import Hooks
 from broker.packet.enums import Version
