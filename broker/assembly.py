@@ -44,11 +44,8 @@ from broker.queues.service import QueueService
 from broker.session.context import SessionContext
 from broker.session.flow_control import FlowControl
 from broker.session.manager import SessionManager
-from broker.session.pager import Pager
-from broker.session.restore import Restore
 from broker.session.session import Session
 from broker.stats import Stats
-from broker.store.backlog_queries import read_restored_contents, read_totals
 from broker.store.base import DurableStore, parse_fsync_policy
 from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
@@ -164,8 +161,11 @@ def build_core(
         queue_full=limits.queue_full,
         queue_qos_0=limits.queue_qos_0,
     )
-    pager = Pager(journal, context) if journal.has_store else None
-    context.pager = pager
+    pager = None
+    if journal.has_store:
+        from broker.session.pager import Pager
+
+        pager = context.pager = Pager(journal, context)
     sessions = SessionManager(context)
     read_permissions = None
     if hooks.user_may_receive.is_handled:
@@ -261,6 +261,9 @@ async def open_store(core: Core) -> list[Session]:
     pager = core.pager
     if journal.store is None or pager is None:
         return []
+    from broker.session.restore import Restore
+    from broker.store.backlog_queries import read_restored_contents, read_totals
+
     if journal.started:
         raise BrokerError("a broker with a store starts once; make another one for the same file")
     stored_clock = await acquire_in_thread(journal.store.open, journal.store.close)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from broker.config.schema import FilePath, Section
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Acl(Section):
     """Restricts the topics that each user may read and write. See [acl.md](acl.md)."""
 

@@ -12,7 +12,7 @@ CallbackUrl = Annotated[
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class JwtAuth(Section):
     """Accept a JSON Web Token as the password. Needs the extra `auth`."""
 
@@ -46,7 +46,7 @@ class JwtAuth(Section):
             )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class HttpAuth(Section):
     """Ask a web service whether a client may log in."""
 
@@ -62,7 +62,7 @@ class HttpAuth(Section):
     """How long an accepted login is remembered. 0 asks every time."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Auth(Section):
     """Who may connect. See [security.md](security.md)."""
 

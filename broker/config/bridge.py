@@ -51,7 +51,7 @@ def parse_remote_address(text: str) -> RemoteAddress:
     return RemoteAddress(url.hostname, port, url.scheme in ("tls", "mqtts", "wss"), path)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class BridgeTopic(Section):
     """Topics that the bridge above forwards. In each direction, the first matching entry applies."""
 
@@ -79,7 +79,7 @@ class BridgeTopic(Section):
                 raise BadSetting("bridges.topics.filter", self.filter, "a Topic Filter without $share/")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Bridge(Section):
     """A connection to another broker. Needs the extra `bridge`. See [bridge.md](bridge.md)."""
 

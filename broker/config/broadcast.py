@@ -8,7 +8,7 @@ from broker.config.schema import Between, Section
 QUEUE_NAME = "bq"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Broadcast(Section):
     """The broker's own broadcast queue, `$queue/bq`. See [broadcast-queue.md](broadcast-queue.md)."""
 

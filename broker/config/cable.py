@@ -19,7 +19,7 @@ RedisUrl = Annotated[str, Like(r"((rediss?|unix)://\S+)?", "a redis://, rediss:/
 Name = Annotated[str, Like(".+", "a non-empty string")]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Cable(Section):
     """Action Cable and AnyCable clients on the WebSocket listeners. See [cable.md](cable.md)."""
 

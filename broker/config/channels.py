@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from broker.config.schema import BYTES, MIB, Between, Like, Positive, Section
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Channels(Section):
     """Private JSON channels between WebSocket clients. See [channels.md](channels.md)."""
 

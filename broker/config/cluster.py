@@ -36,7 +36,7 @@ def _resolve_server(text: str, folder: str) -> str:
     raise ValueError('URLs like "nats://HOST:PORT" or "tls://HOST:PORT"')
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Cluster(Section):
     """Runs this broker as one of several nodes on NATS JetStream. See [cluster.md](cluster.md)."""
 

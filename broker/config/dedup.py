@@ -6,7 +6,7 @@ from typing import Annotated
 from broker.config.schema import Between, Section
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Dedup(Section):
     """Acknowledges a message that a producer sends again without routing it twice. See
     [hooks.md](hooks.md#dedup)."""

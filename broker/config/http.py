@@ -31,7 +31,7 @@ def _resolve_address(text: str, folder: str) -> str:
     return text and str(parse_http_address(text))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Http(Section):
     """The dashboard, metrics and admin API. See [operations.md](operations.md)."""
 

@@ -35,7 +35,7 @@ DEFAULT_SEND_WINDOW = Default(10_000)
 DEFAULT_QOS_2_WINDOW_3X = 20  # mosquitto, as a bridge, discards the QoS 2 messages beyond this many
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Limits(Section):
     """Limits for each client and session."""
 
@@ -138,7 +138,7 @@ def maximum_qos2_3x(limits: Limits) -> int:
     return DEFAULT_QOS_2_WINDOW_3X if isinstance(configured, Default) else configured
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Capacity(Section):
     """Limits and timers for the whole broker."""
 

@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Literal
 from broker.config.schema import BYTES, MIB, SECONDS, Count, FilePath, Like, Positive, Section, Size, Timeout
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class MessageLog(Section):
     """Writes accepted messages and delivery events to files. See [message-log.md](message-log.md)."""
 

@@ -47,7 +47,7 @@ Origins = Annotated[
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Transport(Section):
     """Socket I/O."""
 
@@ -56,7 +56,7 @@ class Transport(Section):
     loop's transports. `auto` picks `epoll` where it is available."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Tls(Section):
     """Settings for `tls://` and `wss://` listeners. See [transports.md](transports.md)."""
 
@@ -81,7 +81,7 @@ class Tls(Section):
     """Time allowed for the TLS handshake, and again for a WebSocket's HTTP request."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class WebSocket(Section):
     """Settings for `ws://` and `wss://` listeners."""
 
@@ -93,7 +93,7 @@ class WebSocket(Section):
     """Maximum size of the HTTP request line and headers."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Proxy(Section):
     """Reverse proxies that report the addresses of their clients. See
     [transports.md](transports.md#behind-a-proxy)."""
@@ -114,7 +114,7 @@ class Proxy(Section):
             raise BadSetting("proxy.networks", (), 'the addresses of your proxies, such as ["127.0.0.1"]')
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Listener(Section):
     """A listener with its own `auth`, `tls` or `proxy` settings. See
     [transports.md](transports.md#settings-for-one-listener)."""

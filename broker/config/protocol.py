@@ -12,7 +12,7 @@ Prefixes = Annotated[
 Template = Annotated[str, Like(r"([^{}\0]|\{client_id\})*", "a string whose only placeholder is {client_id}")]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Protocol(Section):
     """MQTT versions, and behavior that the standards leave open. See [choices.md](choices.md)."""
 

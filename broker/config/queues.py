@@ -89,7 +89,7 @@ OptionalSize = Annotated[int, Between(0), BYTES]
 Age = Annotated[float, Between(0, 36500 * DAY), SECONDS]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Queues(Section):
     """Durable queues under `$queue/`. See [queues.md](queues.md). A maximum of 0 means no limit."""
 
@@ -131,7 +131,7 @@ class Queues(Section):
     """Stored size of all queues together. Publishes beyond it are refused."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Streams(Section):
     """Logs of ordinary topics, which `$stream/` replays. See [queues.md](queues.md#streams). A maximum of 0
     means no limit."""

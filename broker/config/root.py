@@ -62,7 +62,7 @@ HookReferences = Annotated[
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Config(Section):
     """All settings of one broker."""
 

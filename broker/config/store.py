@@ -11,7 +11,7 @@ FilterLevels = Annotated[
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Store(Section):
     """Keeps sessions, their messages, retained messages and wills across restarts. See
     [durability.md](durability.md)."""

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from broker.config import Config
 from broker.core.access import Access
@@ -22,7 +22,6 @@ from broker.hook.hooks import Hooks
 from broker.packet.packets import Connect
 from broker.session.flow_control import FlowControl
 from broker.session.manager import SessionManager
-from broker.session.pager import Pager
 from broker.session.session import Session
 from broker.stats import Stats
 from broker.store.budget import ByteBudget, Shortage
@@ -31,6 +30,9 @@ from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
 from broker.topic.tree import SubscriptionTree
 from broker.transport.base import LoopIteration
+
+if TYPE_CHECKING:
+    from broker.session.pager import Pager
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

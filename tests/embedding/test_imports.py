@@ -10,8 +10,8 @@ import broker
 UNUSED_FEATURES = """
     acl admin auth bridge broadcast cable channels cli cluster migration testing web
     config.reference hook.dedup hook.export hook.log queues.api queues.descriptions queues.local
-    store.repair store.sqlite transport.frames transport.http11 transport.proxy transport.tls
-    transport.websocket
+    session.pager session.restore store.repair store.sqlite
+    transport.frames transport.http11 transport.proxy transport.tls transport.websocket
 """
 UNUSED_LIBRARIES = "argparse decimal difflib fractions gzip http pathlib shutil sqlite3 tomllib uuid"
 
