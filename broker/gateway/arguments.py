@@ -9,7 +9,6 @@ from dataclasses import replace
 from broker.config import Config, load
 from broker.errors import ConfigError
 from broker.hook.base import HookBase
-from broker.hook.loading import load_hooks
 
 
 def wrong_type(argument: str, expected: str, value: object) -> TypeError:
@@ -63,4 +62,8 @@ def make_hooks(hooks: HookBase | Iterable[HookBase], config: Config) -> list[Hoo
     """Return the program's hook or hooks, followed by those that *config* names."""
     if isinstance(hooks, HookBase) or not isinstance(hooks, Iterable):
         hooks = [hooks]
+    if not config.hooks:
+        return list(hooks)
+    from broker.hook.loading import load_hooks
+
     return [*hooks, *load_hooks(config.hooks)]

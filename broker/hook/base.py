@@ -188,7 +188,6 @@ class HookBase:
 
         `client.authenticated` is true during re-authentication.
         """
-        return None
 
     async def on_connected(self, client: ClientInfo) -> None:
         """Called after a successful CONNACK."""
@@ -248,7 +247,6 @@ class HookBase:
 
         *client* is None for messages from the embedding program or the broker itself.
         """
-        return None
 
     def still_held(self) -> asyncio.Future[None] | None:
         """Return a future that completes when all messages from `on_taken` are saved, or None if they are.
@@ -256,7 +254,6 @@ class HookBase:
         Acknowledgements of duplicates, and commits that refer to earlier messages, wait for the future. They
         fail if it does.
         """
-        return None
 
     def on_taken_run(self, client: ClientInfo, packets: bytes, count: int) -> None:
         """Called instead of `on_taken` for *count* messages that the fast lane forwarded together.

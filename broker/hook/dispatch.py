@@ -60,9 +60,7 @@ class HookCaller:
     def notify_now(self, method: HookMethod, args: tuple[Any, ...]) -> None:
         """Like `call_now`, but a failure is only logged."""
         try:
-            result = self.call_now(method, args)
-            if result is not None:
-                check_notification_result(method, result)
+            check_notification_result(method, self.call_now(method, args))
         except (Exception, asyncio.CancelledError):
             log_hook_failure(method)
 
