@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import secrets
+import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -52,7 +52,7 @@ class Log:
         self.policy = policy
         self.retention = policy.retention_for(name)
         self.fsync = storage.journal.fsync_policy.level_for(name)
-        self.epoch = secrets.token_hex(8)
+        self.epoch = os.urandom(8).hex()
         self.defined_at = float(storage.wall())
         self.used_at = self.defined_at  # when it was last seen with a record, reader or cursor
         self.oldest = 1

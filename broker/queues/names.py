@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
 from typing import NamedTuple
 
 from broker.config.queues import QUEUE_NAME, QUEUE_NAME_RULE
@@ -137,6 +136,8 @@ def parse_start(name: str, value: object) -> Start | None:
     """Parse the `start` or `seek` option: a User Property, or an int or datetime from Python."""
     if value is None:
         return None
+    from datetime import datetime  # slow to import
+
     if isinstance(value, datetime):
         return Start(time=value.timestamp())
     if type(value) is int and value >= 0:
@@ -153,6 +154,8 @@ def parse_start(name: str, value: object) -> Start | None:
 
 
 def _parse_time(text: str) -> Start:
+    from datetime import datetime  # slow to import
+
     if NUMBER.fullmatch(text):
         value = float(text)
         return Start(time=value / 1000 if value > MILLISECONDS_FROM else value)

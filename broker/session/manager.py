@@ -7,7 +7,6 @@ timers. The broker's periodic sweep asks for the due ones, at a cost that depend
 from __future__ import annotations
 
 import heapq
-import secrets
 import string
 from collections.abc import Callable, Collection, Iterator
 
@@ -113,6 +112,8 @@ class SessionManager:
 
     def new_client_id(self) -> str:
         """Return an unused client ID of 23 characters with 130 random bits [MQTT5 3.1.3.1]."""
+        import secrets  # slow to import
+
         while True:
             client_id = "a" + "".join(secrets.choice(ALPHABET) for _ in range(22))
             if client_id not in self._sessions:

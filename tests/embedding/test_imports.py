@@ -13,7 +13,9 @@ UNUSED_FEATURES = """
     session.pager session.restore store.repair store.sqlite
     transport.frames transport.http11 transport.proxy transport.tls transport.websocket
 """
-UNUSED_LIBRARIES = "argparse decimal difflib fractions gzip http pathlib shutil sqlite3 tomllib uuid"
+UNUSED_LIBRARIES = """
+    argparse datetime decimal difflib fractions gzip hashlib http pathlib random shutil sqlite3 tomllib uuid
+"""
 
 START_AND_STOP = """
 import asyncio, sys

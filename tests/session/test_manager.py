@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.session import manager as module
 from broker.session.context import NEVER
 from broker.session.manager import ALPHABET, DeadlineHeap, SessionManager
 from broker.session.session import Session
@@ -258,6 +257,6 @@ def test_assigned_client_ids_are_portable() -> None:
 
 def test_assigned_client_id_avoids_collisions(monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = iter("x" * 22 + "y" * 22)
-    monkeypatch.setattr(module.secrets, "choice", lambda letters: next(drawn))
+    monkeypatch.setattr("secrets.choice", lambda letters: next(drawn))
     manager = manager_with("a" + "x" * 22)
     assert manager.new_client_id() == "a" + "y" * 22
