@@ -46,7 +46,7 @@ class Bypass:
     def run_sink(self, topic_name: str) -> TopicSink | None:
         """Return the sink whose `write_run` can replace the pipeline, because nothing else would act."""
         sinks = self._sinks.find(topic_name)
-        if len(sinks) != 1 or self._hooks.inspects_publish or self._hooks.has_on_taken:
+        if len(sinks) != 1 or self._hooks.inspects_publish or self._hooks.on_taken.is_handled:
             return None
         try:
             self._admission.check_topic(topic_name)

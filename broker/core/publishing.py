@@ -64,8 +64,8 @@ class PublishPipeline:
         self._overflowed = self._flow.overflowed
         self._drop_log = drop_log
         self._flush_pending = flush_pending
-        self._has_commit_hooks = hooks.has_on_accepted or hooks.has_on_taken
-        self._hook_retains = hooks.has_store_retained
+        self._has_commit_hooks = hooks.on_accepted.is_handled or hooks.on_taken.is_handled
+        self._hook_retains = hooks.store_retained.is_handled
         self._has_store = journal.has_store
         # One future for each slowed publisher, however many messages it sends meanwhile.
         self._throttles: dict[Source, asyncio.Future[Any]] = {}
@@ -172,7 +172,7 @@ class PublishPipeline:
         *changes* is the journal's count from before the message arrived.
         """
         hold = None
-        if self._has_commit_hooks and self._hooks.has_on_taken:
+        if self._has_commit_hooks and self._hooks.on_taken.is_handled:
             hold = self._hooks.on_taken(source.info, message, dup, source.origin)
         routed: Message | None = message
         receipt = UNMATCHED
@@ -213,7 +213,7 @@ class PublishPipeline:
         return self._slow_down(source, message, receipt) if self._overflowed else receipt
 
     def _accept(self, source: Source, message: Message) -> None:
-        if self._hooks.has_on_accepted and source.origin == "client" and source.info is not None:
+        if self._hooks.on_accepted.is_handled and source.origin == "client" and source.info is not None:
             self._hooks.on_accepted(source.info, message)
 
     def _take_back(self, source: Source, message: Message) -> None:
@@ -276,7 +276,7 @@ class PublishPipeline:
         return self._take_regardless(source, message, append_id)
 
     def _take_regardless(self, source: Source, message: Message, append_id: str) -> Receipt:
-        if self._hooks.has_on_taken:
+        if self._hooks.on_taken.is_handled:
             self._hooks.notify_taken(source.info, message, source.origin)
         for sink in self._sinks.find(message.topic_name):
             try:
@@ -338,7 +338,7 @@ class PublishPipeline:
             self._check_recipients(source, message, is_stored=session.state_recorder is not None)
             self._check_quotas(source, message, sinks)
             _hold_in_session(session, packet_id, message)
-            if self._hooks.has_on_taken:
+            if self._hooks.on_taken.is_handled:
                 hold = self._hooks.on_taken(source.info, message, dup, source.origin)
         except MqttError:
             if session.inflight.get_held(packet_id) is message:

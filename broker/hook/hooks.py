@@ -107,9 +107,6 @@ class Hooks:
         takes_runs = all("on_taken_run" in hook.provides for hook in exporters)
         observes_deliveries = self.on_delivered.is_handled or self.on_acknowledged.is_handled
         self.observes_each_message = observes_deliveries or not takes_runs
-        self.has_on_accepted = self.on_accepted.is_handled
-        self.has_on_taken = self.on_taken.is_handled
-        self.has_store_retained = self.store_retained.is_handled
 
     async def init(self, broker: BrokerApi) -> None:
         """Start the hooks in order. If one raises, stop the earlier ones and re-raise."""

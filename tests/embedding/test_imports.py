@@ -9,7 +9,7 @@ import broker
 
 UNUSED_FEATURES = """
     acl admin auth bridge broadcast cable channels cli cluster migration testing web
-    config.reference hook.dedup hook.export hook.loading hook.log queues.api queues.descriptions queues.local
+    config.reference hook.dedup hook.loading message_log queues.api queues.descriptions queues.local
     session.pager session.restore store.repair store.sqlite
     transport.frames transport.http11 transport.proxy transport.tls transport.websocket
 """
