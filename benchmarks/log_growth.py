@@ -25,8 +25,8 @@ from collections.abc import AsyncIterator
 
 from broker import Broker, Config
 from broker.config import Queues
-from broker.logs import Logs, Reader
 from broker.packet.message import Message
+from broker.queue_storage import Logs, Reader
 from broker.store.base import Batch, Fsync, FsyncPolicy, Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.chunks import MAX_CHUNK_RECORDS, Chunk, Record, encode_record

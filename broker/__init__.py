@@ -34,6 +34,7 @@ from broker.config import Cable as CableConfig
 from broker.config import Channels as ChannelsConfig
 from broker.config import Dedup as DedupConfig
 from broker.config import MessageLog as MessageLogConfig
+from broker.embedding.local import LocalSubscription
 from broker.errors import (
     AcknowledgeOnly,
     BadUserNameOrPassword,
@@ -52,7 +53,6 @@ from broker.errors import (
     TopicFilterInvalid,
     TopicNameInvalid,
 )
-from broker.gateway.local import LocalSubscription
 from broker.hook.base import AuthStep, ClientInfo, HookBase
 from broker.packet.enums import QoS, Version
 from broker.packet.message import Message

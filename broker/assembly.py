@@ -28,7 +28,7 @@ from broker.core.service import Service
 from broker.core.sink import SinkRegistry
 from broker.core.state import Core
 from broker.core.subscriptions import Subscriptions
-from broker.drop_log import DropLog
+from broker.drop_reporter import DropReporter
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.hook.hooks import Hooks
@@ -69,8 +69,8 @@ def build_services(core: MqttState) -> list[Service]:
     services: list[Service] = []
     node = None
     if config.cluster.enabled:
-        from broker.cluster.logs.service import SharedQueueService
         from broker.cluster.node import Node
+        from broker.cluster.queue_storage.service import SharedQueueService
 
         node = Node(core)
         core.publishing.distributor = node.distributor
@@ -134,11 +134,11 @@ def build_core(
         shortage,
     )
     flow = FlowControl(budget, clock, limits.maximum_queued_bytes, limits.stall_timeout)
-    drop_log = DropLog(config, clock)
+    drop_reporter = DropReporter(config, clock)
     drop_observers: list[DropCallback] = [hooks.on_dropped]
 
     def dropped(client_id: str, message: Message | None, reason: str) -> None:
-        drop_log.dropped(client_id, message, reason)
+        drop_reporter.dropped(client_id, message, reason)
         stats.drop(reason)
         client = access.find(client_id)
         if client is not None:
@@ -183,7 +183,7 @@ def build_core(
         router=router,
         journal=journal,
         sessions=sessions,
-        drop_log=drop_log,
+        drop_reporter=drop_reporter,
         flush_pending=flush_pending,
     )
     return MqttState(

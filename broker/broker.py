@@ -23,10 +23,10 @@ from broker.core.reload import prepare_all
 from broker.core.revocation import refresh_permissions
 from broker.core.service import Service
 from broker.core.source import PROGRAM
+from broker.embedding.arguments import check_callable, make_config, make_hooks, wrong_type
+from broker.embedding.local import LocalSubscription
+from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
 from broker.errors import BrokerError, MqttError, ReasonCode
-from broker.gateway.arguments import check_callable, make_config, make_hooks, wrong_type
-from broker.gateway.local import LocalSubscription
-from broker.gateway.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
 from broker.hook.base import HookBase, Notes
 from broker.hook.cancellation import cancel_task
 from broker.listeners import Listeners

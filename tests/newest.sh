@@ -21,4 +21,4 @@ micromamba create -qy -p "$prefix" --override-channels -c conda-forge python pip
     aiomqtt hypothesis paho-mqtt pytest pytest-asyncio pytest-timeout pytest-xdist trustme
 "$prefix/bin/python" --version
 exec "$prefix/bin/python" -m pytest \
-    tests/{kit,config,conformance,core,embedding,gateway,hook,mqtt,packet,session,store,topic,transport} "$@"
+    tests/{kit,config,conformance,core,embedding,hook,message_log,mqtt,packet,session,store,topic,transport} "$@"

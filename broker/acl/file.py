@@ -6,8 +6,8 @@ import codecs
 import re
 
 from broker.acl.rules import Rule
+from broker.diagnostics import quote
 from broker.errors import ConfigError, TopicFilterInvalid
-from broker.log_limiter import quote
 from broker.topic.name import check_topic_filter
 
 MAX_FILE_BYTES = 16 * 1024 * 1024

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from broker.acl.file import ACCESS_WORDS, TRAILING_COMMENT
 from broker.acl.rules import PLACEHOLDER, Rule
-from broker.log_limiter import quote
+from broker.diagnostics import quote
 
 MAX_LINES = 20
 MAX_RULES_PER_LINE = 8

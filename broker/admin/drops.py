@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from broker.config import Config
-from broker.drop_log import drop_explanations
+from broker.drop_reporter import drop_explanations
 from broker.packet.message import Message
 
 MAX_ENTRIES = 10_000

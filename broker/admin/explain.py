@@ -11,8 +11,8 @@ from broker.admin.openapi import STRING, array, record
 from broker.admin.routing import API, Field, Json, route
 from broker.config.queues import parse_rule
 from broker.core.state import Core
+from broker.diagnostics import quote
 from broker.errors import MqttError
-from broker.log_limiter import quote
 from broker.mqtt.client import Client
 from broker.packet.enums import Version
 from broker.packet.message import Message

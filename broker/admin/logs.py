@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from broker.admin.openapi import DATE_TIME, INTEGER, STRING, record
 from broker.admin.paging import PAGING, Pager, contains, page_of
 from broker.admin.routing import API, Field, Json, not_found, route
-from broker.logs import Log
+from broker.queue_storage import Log
 from broker.queues.api import LogAdministration, Streams
 from broker.queues.descriptions import describe_log
 from broker.queues.names import QUEUE

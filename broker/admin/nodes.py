@@ -13,8 +13,8 @@ from typing import Any
 
 from broker.admin.routing import Handler, Json, Route, RouteTable, error_status
 from broker.core.cluster import ClusterNode
+from broker.diagnostics import quote
 from broker.errors import BrokerError
-from broker.log_limiter import quote
 from broker.transport.http11 import HttpError
 
 COMMAND = "admin"

@@ -9,7 +9,7 @@ from broker.admin.logs import LOG_FIELDS, ORDER, SEARCH, TRIM_FIELDS, TRIM_SCHEM
 from broker.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, array, nullable, record
 from broker.admin.paging import KEYS_PER_STEP, PAGING, Pager, contains, page_of
 from broker.admin.routing import API, Field, Json, not_found, route
-from broker.logs import Cursor, Logs, QueueClient
+from broker.queue_storage import Cursor, Logs, QueueClient
 from broker.queues.api import Queues
 from broker.queues.descriptions import describe_client
 from broker.queues.names import QUEUE

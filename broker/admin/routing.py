@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 from urllib.parse import parse_qsl, unquote
 
+from broker.diagnostics import quote
 from broker.errors import (
     BrokerError,
     ConfigError,
@@ -19,7 +20,6 @@ from broker.errors import (
     StoreError,
     StoreUnavailable,
 )
-from broker.log_limiter import quote
 from broker.transport.http11 import HttpError, Request
 from broker.web.json_text import JsonError, parse
 

@@ -29,8 +29,8 @@ from broker.config import Config
 from broker.config.http import parse_http_address
 from broker.core.service import Service
 from broker.core.state import Core
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import BrokerError
-from broker.log_limiter import LogLimiter, quote
 from broker.mqtt.server import MqttServer
 from broker.queues.service import QueueService
 from broker.transport import tls

@@ -15,8 +15,8 @@ from broker.admin.queues import lags_by_queue
 from broker.admin.routing import API, Json, route
 from broker.config import VERSION
 from broker.core.state import Core
-from broker.logs import Logs
 from broker.mqtt.server import MqttServer
+from broker.queue_storage import Logs
 from broker.stats import SYS_PREFIX
 from broker.sys_topics import current_values
 from broker.transport.http11 import HttpError

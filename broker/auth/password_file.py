@@ -10,8 +10,8 @@ import time
 from broker import system
 from broker.auth.hashes import PasswordHash, parse_hash
 from broker.config.file import read_text
+from broker.diagnostics import quote
 from broker.errors import BrokerError, ConfigError
-from broker.log_limiter import quote
 
 LOCK_TIMEOUT_SECONDS = 5.0
 BLANKS = " \t\ufeff"  # a byte order mark ends up inside a file when files are joined

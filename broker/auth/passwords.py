@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from broker.auth.hashes import PasswordHash
 from broker.auth.password_file import read_passwords
 from broker.auth.workers import Workers
+from broker.diagnostics import quote
 from broker.errors import NotAuthorized
 from broker.hook.login import Login
-from broker.log_limiter import quote
 
 
 class Passwords:

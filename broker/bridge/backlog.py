@@ -9,9 +9,9 @@ from broker.core.receipt import UNMATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import SYS, Source
 from broker.errors import MqttError, QuotaExceeded, StoreUnavailable, TopicNameInvalid
-from broker.logs import Log, Logs
-from broker.logs.registry import PRIVATE
 from broker.packet.message import Message, as_message
+from broker.queue_storage import Log, Logs
+from broker.queue_storage.registry import PRIVATE
 from broker.topic.name import MAXIMUM_LENGTH
 
 LOG_PREFIX = PRIVATE + "bridge/"

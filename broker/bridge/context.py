@@ -10,8 +10,8 @@ from typing import NamedTuple
 from broker.config.bridge import Bridge
 from broker.core.source import Sender
 from broker.core.state import Core
+from broker.diagnostics import LogLimiter
 from broker.hook.base import ClientInfo
-from broker.log_limiter import LogLimiter
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Properties

@@ -15,8 +15,8 @@ from broker.bridge.sender import Sender
 from broker.config.bridge import Bridge, RemoteAddress, parse_remote_address
 from broker.core.state import Core
 from broker.errors import MqttError
-from broker.logs import Logs
 from broker.packet.message import Message
+from broker.queue_storage import Logs
 
 STABLE_SECONDS = 10.0  # a connection that lasts this long resets the back-off
 TRIM_INTERVAL_SECONDS = 0.25

@@ -11,13 +11,13 @@ from broker.bridge.backlog import RETAIN, Backlog
 from broker.bridge.connection import Connection, RemoteSession
 from broker.bridge.context import BridgeContext
 from broker.config import Limits
+from broker.diagnostics import quote
 from broker.errors import MqttError, PacketTooLarge, ReasonCode
-from broker.log_limiter import quote
-from broker.logs import Reader, Record
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES
 from broker.packet.properties import Place, property_block, read_block
 from broker.packet.wire import decode_text, varint_bytes
+from broker.queue_storage import Reader, Record
 
 PERMANENT_REFUSALS = {
     ReasonCode.NOT_AUTHORIZED: "not authorized",

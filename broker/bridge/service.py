@@ -9,7 +9,7 @@ from broker.bridge.context import log
 from broker.bridge.link import Link
 from broker.core.service import Service
 from broker.core.state import Core
-from broker.logs import Logs
+from broker.queue_storage import Logs
 
 
 class BridgeService(Service):

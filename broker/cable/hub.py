@@ -15,10 +15,10 @@ from broker.cable.streams import Streams
 from broker.cable.timers import Timers
 from broker.cable.tokens import TokenVerifier
 from broker.core.state import Core
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.cancellation import wait_for_hook
-from broker.log_limiter import LogLimiter, quote
-from broker.logs import Logs
+from broker.queue_storage import Logs
 
 logger = logging.getLogger("broker.cable")
 

@@ -13,7 +13,7 @@ from broker.cable.extras import missing_extra
 from broker.cable.publications import optional
 from broker.cable.signing import derive_key
 from broker.config import Config
-from broker.log_limiter import quote
+from broker.diagnostics import quote
 from broker.web.json_text import dump, is_json, parse
 
 try:

@@ -18,7 +18,7 @@ from broker.cable.sessions import Revocation
 from broker.cable.socket import CableSocket
 from broker.core.state import Core
 from broker.errors import BrokerError, ConfigError
-from broker.logs import Logs
+from broker.queue_storage import Logs
 from broker.threads import await_in_loop, running_loop
 from broker.transport.websocket import Handler
 from broker.web.json_text import dump

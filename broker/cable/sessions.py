@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 from broker.cable.signing import signature
 from broker.core.state import Core
-from broker.log_limiter import LogLimiter
+from broker.diagnostics import LogLimiter
 from broker.store.notes import ScopedNotes
 from broker.web.json_text import dump
 

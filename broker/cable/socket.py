@@ -17,9 +17,9 @@ from broker.cable.sessions import Owner, Session
 from broker.cable.signing import sid_digest
 from broker.cable.subscription import Command, Subscription
 from broker.cable.tokens import TokenExpired
+from broker.diagnostics import quote
 from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo
-from broker.log_limiter import quote
 from broker.packet.packets import SubscribeRequest
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import CloseCode, text_frame

@@ -24,8 +24,8 @@ from broker.core.sink import TopicSink
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.hook.base import ClientInfo
-from broker.logs import Log, Logs, Reader, Record
 from broker.packet.message import Message
+from broker.queue_storage import Log, Logs, Reader, Record
 from broker.queues.sink import StreamPublisher
 from broker.transport.frames import text_frame
 from broker.web.json_text import dump

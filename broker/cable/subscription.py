@@ -32,8 +32,8 @@ from broker.cable.protocol import (
 from broker.cable.publications import Publication
 from broker.cable.streams import Feed, Recipient
 from broker.core.source import Sender
+from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized, ReasonCode, StoreUnavailable
-from broker.log_limiter import quote
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
 from broker.topic.name import has_wildcard

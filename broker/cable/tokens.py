@@ -6,8 +6,8 @@ import math
 from typing import NamedTuple
 
 from broker.cable.extras import missing_extra
+from broker.diagnostics import quote
 from broker.errors import NotAuthorized
-from broker.log_limiter import quote
 from broker.transport.http11 import Request
 
 ALGORITHMS = ["HS256", "HS384", "HS512"]

@@ -18,9 +18,9 @@ from broker.config import CONFIG_VARIABLE, Bridge, ListenerSettings, every_setti
 from broker.config.bridge import parse_remote_address
 from broker.config.file import read_text
 from broker.core.listener_policy import ListenerPolicy
+from broker.diagnostics import quote
 from broker.errors import MqttError
 from broker.listeners import Listeners
-from broker.log_limiter import quote
 from broker.transport.listen import Address, parse_address
 
 log = logging.getLogger("broker")

@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
 from broker.cluster.lease import Lease, fail
 from broker.config.cluster import Cluster
+from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError, QuotaExceeded
-from broker.log_limiter import LogLimiter
 
 try:
     from nats.aio.client import Client, RawCredentials

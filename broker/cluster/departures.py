@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from broker.cluster.entries import Entry
-from broker.cluster.log import ClusterLog
 from broker.cluster.members import Members
 from broker.cluster.records import SharedRecords
+from broker.cluster.sequencer import Sequencer
 from broker.packet.message import Message
 
 KIND = "departure"
@@ -33,7 +33,7 @@ class Departures:
         self,
         shared: SharedRecords,
         nodes: Members,
-        log: ClusterLog,
+        log: Sequencer,
         sync: Callable[[], Awaitable[None]],
         pass_on: Callable[[str, str, Message, int], None],
     ) -> None:

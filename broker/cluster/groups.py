@@ -20,9 +20,9 @@ from broker.cluster.departures import Departure, Departures
 from broker.cluster.entries import Addressee, Codec
 from broker.cluster.errors import WriteConflict
 from broker.cluster.lease import resolve
-from broker.cluster.log import ClusterLog
 from broker.cluster.members import Members
 from broker.cluster.records import Record, SharedRecords
+from broker.cluster.sequencer import Sequencer
 from broker.cluster.streams import name_hash
 from broker.core.state import Core
 from broker.mqtt.client import Client
@@ -85,7 +85,7 @@ class Groups:
         shared: SharedRecords,
         nodes: Members,
         codec: Codec,
-        log: ClusterLog,
+        log: Sequencer,
         congestion: Congestion,
         sync: Callable[[], Awaitable[None]],
     ) -> None:

@@ -16,9 +16,9 @@ from broker.cluster.entries import DIRECT, Addressee, Codec, encode_properties
 from broker.cluster.errors import Fenced
 from broker.cluster.groups import Groups
 from broker.cluster.lease import fail
-from broker.cluster.log import ClusterLog
 from broker.cluster.outbox import Batch, Outbox
 from broker.cluster.retained import RetainedMessages
+from broker.cluster.sequencer import Sequencer
 from broker.core.distribution import LocalDistributor
 from broker.core.receipt import MATCHED, Receipt
 from broker.core.source import Source
@@ -40,7 +40,7 @@ class ClusterDistributor:
         core: Core,
         nats: Connection,
         codec: Codec,
-        log: ClusterLog,
+        log: Sequencer,
         retained: RetainedMessages,
         groups: Groups,
         congestion: Congestion,

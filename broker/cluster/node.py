@@ -24,11 +24,11 @@ from broker.cluster.entries import Codec
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer
 from broker.cluster.groups import Groups
 from broker.cluster.lease import Lease
-from broker.cluster.log import POLL_SECONDS, ClusterLog
 from broker.cluster.members import Members
 from broker.cluster.messages import ClusterDistributor
 from broker.cluster.records import Records, SharedRecords
 from broker.cluster.retained import RetainedMessages
+from broker.cluster.sequencer import POLL_SECONDS, Sequencer
 from broker.cluster.streams import Streams
 from broker.core.cluster import ClusterNode, CommandHandler
 from broker.errors import MqttError, ReasonCode
@@ -67,7 +67,7 @@ class Node(ClusterNode):
         self.codec = codec = Codec(core.clock, core.wall)
         self._commands = Commands(nats, self.settings.prefix)
         self._congestion = congestion = Congestion(core, lease, self._commands)
-        self.log = ClusterLog(core, self.streams.log, codec, congestion)
+        self.log = Sequencer(core, self.streams.log, codec, congestion)
         self._retained = RetainedMessages(core, lease, self.shared, codec)
         self.groups = Groups(core, nats, self.shared, self.members, codec, self.log, congestion, self.sync)
         self.distributor = ClusterDistributor(

@@ -16,6 +16,7 @@ from broker.core.listener_policy import ListenerPolicy
 from broker.core.permissions import PermissionCache
 from broker.core.rate_limits import RateLimiter
 from broker.core.source import Source
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import (
     ClientIdentifierNotValid,
     ImplementationSpecificError,
@@ -27,7 +28,6 @@ from broker.errors import (
 from broker.hook.base import ClientInfo, Origin
 from broker.hook.hooks import Hooks
 from broker.hook.login import CertificateLogin
-from broker.log_limiter import LogLimiter, quote
 from broker.packet.packets import Connect
 from broker.packet.wire import string_bytes
 from broker.stats import Stats

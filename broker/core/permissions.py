@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.dispatch import HookCaller
 from broker.hook.validation import HookMethod, hook_failure_error, invalid_result_error, raise_if_refusal
-from broker.log_limiter import quote
 from broker.packet.message import ENCODED_TOPICS
 
 # cached permissions over all connections; the cache is cleared when full

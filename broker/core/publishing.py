@@ -25,7 +25,7 @@ from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_holds, comb
 from broker.core.router import Router
 from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy, write_to_sinks
 from broker.core.source import Source
-from broker.drop_log import DropLog
+from broker.drop_reporter import DropReporter
 from broker.errors import AcknowledgeOnly, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import Hold
 from broker.hook.hooks import Hooks
@@ -50,7 +50,7 @@ class PublishPipeline:
         router: Router,
         journal: Journal,
         sessions: SessionManager,
-        drop_log: DropLog,
+        drop_reporter: DropReporter,
         flush_pending: Callable[[], None],
     ) -> None:
         self._hooks = hooks
@@ -62,7 +62,7 @@ class PublishPipeline:
         self._context = sessions.context
         self._flow = sessions.context.flow
         self._overflowed = self._flow.overflowed
-        self._drop_log = drop_log
+        self._drop_reporter = drop_reporter
         self._flush_pending = flush_pending
         self._has_commit_hooks = hooks.on_accepted.is_handled or hooks.on_taken.is_handled
         self._hook_retains = hooks.store_retained.is_handled
@@ -438,12 +438,12 @@ class PublishPipeline:
     def report_refusal(self, source: Source, message: Message, refusal: MqttError) -> None:
         """Log and count a refusal. A front end calls this once for each error from admit, commit or hold."""
         if source.origin == "will":
-            self._drop_log.refused(source.client_id, message, refusal, "will")
+            self._drop_reporter.refused(source.client_id, message, refusal, "will")
             reason = "will_refused"
         elif isinstance(refusal, AcknowledgeOnly):
             reason = "not_routed"
         else:
-            self._drop_log.refused(source.client_id, message, refusal)
+            self._drop_reporter.refused(source.client_id, message, refusal)
             reason = "refused"
         self._context.dropped(source.client_id, message, reason)
 

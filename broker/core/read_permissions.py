@@ -11,10 +11,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from broker.core.access import Access
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.hooks import Hooks
-from broker.log_limiter import LogLimiter, quote
 from broker.session.session import Session
 from broker.topic.subscription import Subscriber
 from broker.topic.tree import Route, SubscriptionTree

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import CoroutineType
 from typing import Any, Final, Generic, TypeVar, TypeVarTuple
 
+from broker.diagnostics import quote
 from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError
 from broker.hook.base import AuthStep, ClientInfo, Hold, HookBase, Origin
 from broker.hook.cancellation import wait_for_hook
@@ -31,7 +32,6 @@ from broker.hook.validation import (
     validate_hold,
     validate_message,
 )
-from broker.log_limiter import quote
 from broker.packet.message import Message
 
 T = TypeVar("T")

@@ -14,6 +14,7 @@ from contextvars import copy_context
 from types import CoroutineType
 from typing import Any
 
+from broker.diagnostics import quote
 from broker.errors import MqttError
 from broker.hook import dispatch
 from broker.hook.base import EVENTS, BrokerApi, ClientInfo, HookBase, Origin
@@ -29,7 +30,6 @@ from broker.hook.validation import (
     validate_message,
     validate_request,
 )
-from broker.log_limiter import quote
 from broker.packet.message import Message
 
 log = logging.getLogger("broker.hook")

@@ -24,6 +24,7 @@ from time import monotonic
 from typing import Any, Final
 
 from broker.config import Protocol
+from broker.diagnostics import quote
 from broker.errors import (
     DisconnectedByClient,
     ImplementationSpecificError,
@@ -36,7 +37,6 @@ from broker.errors import (
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import PendingResult
-from broker.log_limiter import quote
 from broker.mqtt.client_state import (
     EMPTY_CLIENT_STATE,
     OPTIONS_BEFORE_CONNECT,

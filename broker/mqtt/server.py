@@ -10,10 +10,10 @@ from typing import Any
 
 from broker.core.rate_limits import limits_input
 from broker.core.service import Service
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import ResumedCoroutine
-from broker.log_limiter import LogLimiter, quote
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
 from broker.mqtt.client_state import ReadState
 from broker.mqtt.fastlane.connect import ConnectPath

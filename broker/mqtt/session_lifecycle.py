@@ -14,6 +14,7 @@ from typing import Any
 from broker.core.revocation import mark_restored_session
 from broker.core.source import Sender
 from broker.core.will_permissions import restore_will_permissions, save_will_permission
+from broker.diagnostics import quote
 from broker.errors import (
     DisconnectedByClient,
     MqttError,
@@ -24,7 +25,6 @@ from broker.errors import (
     StreamEnded,
 )
 from broker.hook.base import ClientInfo, SessionState
-from broker.log_limiter import quote
 from broker.mqtt.client import Client
 from broker.mqtt.refusal import describe
 from broker.mqtt.state import MqttState

@@ -1,4 +1,4 @@
-"""Queues and streams, built on `broker.logs` and attached to the core as a sink, a provider and a service.
+"""Queues and streams, built on `queue_storage/`. They join the core as a sink, a provider and a service.
 
     publish -> sink -> log -> Consumer -> Member -> Feed -> MQTT session or Python iterator
 

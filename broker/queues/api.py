@@ -6,11 +6,11 @@ import builtins
 from collections.abc import Iterable
 from itertools import count
 
+from broker.embedding.arguments import check_text, wrong_type
+from broker.embedding.program import build_message
 from broker.errors import ClientIdentifierNotValid, PacketTooLarge, TopicNameInvalid
-from broker.gateway.arguments import check_text, wrong_type
-from broker.gateway.program import build_message
-from broker.logs import QueueClient
 from broker.packet.packets import Properties
+from broker.queue_storage import QueueClient
 from broker.queues.descriptions import ClientDescription, QueueDescription, describe_client, describe_log
 from broker.queues.local import (
     LocalFeed,

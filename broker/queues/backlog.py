@@ -6,8 +6,8 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Container
 
-from broker.logs import Cursor, Lease, Reader, Record
-from broker.logs.storage import RECORD_OVERHEAD_BYTES, memory_cost
+from broker.queue_storage import Cursor, Lease, Reader, Record
+from broker.queue_storage.storage import RECORD_OVERHEAD_BYTES, memory_cost
 from broker.queues.names import QUEUE
 from broker.store.budget import ByteBudget
 

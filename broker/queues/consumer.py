@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from broker.core.state import Core
+from broker.diagnostics import LogLimiter
 from broker.errors import MqttError
-from broker.log_limiter import LogLimiter
-from broker.logs import Cursor, Lease, Logs, Record
 from broker.packet.message import Message
+from broker.queue_storage import Cursor, Lease, Logs, Record
 from broker.queues.backlog import Backlog
 from broker.queues.messages import MessageBuilder, dead_letter
 from broker.queues.names import QUEUE, Target, dead_log_name

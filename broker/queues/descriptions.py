@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from broker.logs import Cursor, Lease, Log, QueueClient
+from broker.queue_storage import Cursor, Lease, Log, QueueClient
 from broker.queues.names import QUEUE
 
 

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequen
 from datetime import UTC, datetime
 from typing import Any, Generic, Self, TypeVar, cast
 
+from broker.embedding.arguments import check_text, wrong_type
 from broker.errors import BrokerError, LeaseLost
-from broker.gateway.arguments import check_text, wrong_type
 from broker.queues.consumer import Assignment, Member
 from broker.queues.feed import Feed
 from broker.queues.names import QUEUE, ReadOptions, Target, parse_start, queue_log_name

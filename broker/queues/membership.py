@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 from broker.errors import MqttError, NotAuthorized, SessionActive
-from broker.logs import Cursor, Lease, Leases, Log, QueueClient
+from broker.queue_storage import Cursor, Lease, Leases, Log, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import Feed
 from broker.queues.names import (

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from broker.logs import Log, Record
 from broker.packet.message import Message
 from broker.packet.properties import Place, properties_size, property_block
+from broker.queue_storage import Log, Record
 from broker.queues.names import QUEUE, dead_log_name
 
 MAX_PRESET_BYTES = 4096  # presetting copies the payload, which only an MQTT 5 subscriber needs

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from broker.config.queues import Queues, RetentionRule, Streams, parse_retention_rule
-from broker.logs import LogPolicy, Retention
+from broker.queue_storage import LogPolicy, Retention
 from broker.queues.names import MAX_IN_FLIGHT, QUEUE
 from broker.topic.match import match
 

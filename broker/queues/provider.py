@@ -7,10 +7,10 @@ from contextlib import suppress
 
 from broker.core.source import Source
 from broker.core.subscriptions import FilterProvider
+from broker.diagnostics import quote
 from broker.errors import MqttError, TopicFilterInvalid
-from broker.log_limiter import quote
-from broker.logs.session_states import RestoredState
 from broker.packet.packets import Connect, Properties
+from broker.queue_storage.session_states import RestoredState
 from broker.queues.consumer import ConsumerContext
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, ReadOptions, Target, parse_filter, parse_options, refusal

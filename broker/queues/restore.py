@@ -6,10 +6,10 @@ import json
 from collections import defaultdict
 from typing import Any
 
-from broker.logs import Cursor, Logs, Reader
-from broker.logs.session_states import RestoredState
 from broker.packet.message import Message
 from broker.packet.raw import MAX_PACKET_ID
+from broker.queue_storage import Cursor, Logs, Reader
+from broker.queue_storage.session_states import RestoredState
 from broker.queues.membership import Membership, stream_cursor
 from broker.queues.names import QUEUE, parse_filter, parse_in_flight
 from broker.queues.session_feed import SessionFeed, SessionMember, Unacknowledged

@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 
 from broker.core.service import Service
 from broker.core.state import Core
+from broker.diagnostics import LogLimiter
 from broker.errors import BrokerError
-from broker.log_limiter import LogLimiter
-from broker.logs import Logs
-from broker.logs.storage import LogStorage
 from broker.packet.message import Message
+from broker.queue_storage import Logs
+from broker.queue_storage.storage import LogStorage
 from broker.queues.consumer import ConsumerContext
 from broker.queues.membership import Membership
 from broker.queues.names import QUEUE, STREAM

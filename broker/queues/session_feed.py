@@ -12,8 +12,8 @@ from functools import partial
 from typing import cast
 
 from broker.errors import ReasonCode
-from broker.logs import Log, Reader, Record
 from broker.packet.enums import Version
+from broker.queue_storage import Log, Reader, Record
 from broker.queues.consumer import Assignment, ConsumerContext, Member
 from broker.queues.feed import Feed, Registration
 from broker.queues.membership import Membership

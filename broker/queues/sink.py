@@ -15,9 +15,9 @@ from broker.core.source import PROGRAM, Source
 from broker.core.state import Core
 from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
 from broker.hook.base import ClientInfo, Hold, Origin
-from broker.logs import Append, Logs
 from broker.packet.message import Message
 from broker.packet.properties import EncodedProperties
+from broker.queue_storage import Append, Logs
 from broker.queues.names import QUEUE, parse_expect, parse_queue_topic, refusal
 from broker.queues.policy import QueuePolicy
 from broker.topic.match import match

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from broker.core.source import SYS
 from broker.core.state import Core
 from broker.core.subscriptions import FilterProvider
-from broker.logs import Log, Logs, QueueClient
 from broker.packet.message import Message
+from broker.queue_storage import Log, Logs, QueueClient
 from broker.queues.names import QUEUE
 from broker.session.session import Session
 from broker.topic.match import match

@@ -28,8 +28,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import QuotaExceeded
-from broker.log_limiter import LogLimiter, quote
 from broker.packet.message import Message
 from broker.session.allowance import Allowance
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget

@@ -18,8 +18,8 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, TypeVar
 
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import StoreUnavailable
-from broker.log_limiter import LogLimiter, quote
 from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery
 from broker.session.disk_queue import NO_LIMIT, DiskQueue, Handover

@@ -14,9 +14,9 @@ from json import dumps
 from typing import Any, Self
 
 from broker.broker import Broker
+from broker.embedding.arguments import check_callable, check_text, wrong_type
+from broker.embedding.program import build_message
 from broker.errors import BrokerError, ReasonCode
-from broker.gateway.arguments import check_callable, check_text, wrong_type
-from broker.gateway.program import build_message
 from broker.hook.base import HookBase
 from broker.mqtt.refusal import CONNACK_CODES, DISCONNECT_CODES
 from broker.testing.calls import Calls, in_task

@@ -10,7 +10,7 @@ from difflib import SequenceMatcher
 from itertools import islice
 from typing import Any
 
-from broker.gateway.arguments import check_text, wrong_type
+from broker.embedding.arguments import check_text, wrong_type
 from broker.testing.history import MAX_SHOWN_CHARACTERS, RecordedMessage, Records, shorten
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter

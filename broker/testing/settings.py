@@ -11,8 +11,8 @@ from typing import Any
 
 from broker.config import Config, load
 from broker.config.loading import from_table
+from broker.embedding.arguments import make_config, wrong_type
 from broker.errors import ConfigError
-from broker.gateway.arguments import make_config, wrong_type
 from broker.transport.listen import bind_tcp, parse_address
 
 Settings = Mapping[str, Any] | Config | str | os.PathLike[str]

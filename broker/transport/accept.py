@@ -18,7 +18,7 @@ from time import monotonic
 from typing import Any
 
 from broker import system
-from broker.log_limiter import LogLimiter
+from broker.diagnostics import LogLimiter
 
 ACCEPT_BATCH = 64  # connections accepted from one socket in one iteration of the loop
 MIN_PACED_RATE = 1000  # connections a second that a paced Acceptor takes although the loop is busy

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import SplitResult, urlsplit
 
 from broker import system
+from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError
-from broker.log_limiter import LogLimiter
 from broker.transport.accept import Acceptor
 from broker.transport.base import (
     READ_BYTES,

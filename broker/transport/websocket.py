@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from broker.log_limiter import quote
+from broker.diagnostics import quote
 from broker.transport.base import (
     Connection,
     FramingError,

@@ -15,8 +15,8 @@ from typing import Any, ClassVar
 from broker.core.access import GatewayClient
 from broker.core.rate_limits import InputRate, limits_input
 from broker.core.state import Core
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, ReasonCode
-from broker.log_limiter import LogLimiter, quote
 from broker.packet.packets import Connect
 from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.transport.base import Peer, RawConnection

@@ -11,7 +11,7 @@ import pytest
 
 from broker import Conflict, LeaseLost, QuotaExceeded, SessionActive, StoreUnavailable
 from broker.broadcast import ReceiverActive
-from broker.cluster.logs import clients
+from broker.cluster.queue_storage import clients
 from tests.cluster.harness import KEPT
 from tests.conformance import wire
 from tests.queues.helpers import fill, offsets, pairs, progress, take

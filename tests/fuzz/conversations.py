@@ -451,7 +451,7 @@ TARGET = Target(
             "outbound",
             "refusal",
             "router",
-            "gateway.local",
+            "embedding.local",
             "handle.connect",
             "handle.auth",
         ),

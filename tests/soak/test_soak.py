@@ -20,7 +20,7 @@ import pytest
 
 from broker.core.rate_limits import MAX_TRACKED_CLIENT_IDS
 from broker.core.sink import MAX_CACHED_TOPICS
-from broker.log_limiter import MAX_LINES_PER_INTERVAL
+from broker.diagnostics import MAX_LINES_PER_INTERVAL
 from broker.mqtt.client_state import MAX_INTERNED_OPTIONS
 from broker.mqtt.fastlane.properties import MAX_CACHED_PROPERTY_BLOCKS
 from broker.packet.properties import PropertyBlocks

@@ -16,8 +16,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from broker.broadcast.backend import QueueUnavailable
+from broker.diagnostics import quote
 from broker.errors import BrokerError, ConfigError, NotAuthorized, PacketTooLarge
-from broker.log_limiter import quote
 
 DEFAULT_PORT = 8500
 REQUEST_TIMEOUT_SECONDS = 5.0

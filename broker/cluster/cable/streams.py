@@ -7,8 +7,8 @@ import asyncio
 from broker.cable.streams import Streams
 from broker.cluster.node import Node
 from broker.errors import StoreUnavailable
-from broker.logs import Logs
 from broker.packet.message import Message
+from broker.queue_storage import Logs
 
 EVENT = "cable_transient"
 RETRY_SECONDS = 0.25

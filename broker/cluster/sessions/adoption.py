@@ -10,7 +10,7 @@ from broker.cluster.errors import Fenced
 from broker.cluster.node import Node
 from broker.cluster.sessions.claims import Claims
 from broker.cluster.sessions.format import RECORD_KIND, Head
-from broker.log_limiter import quote
+from broker.diagnostics import quote
 
 log = logging.getLogger("broker.cluster")
 

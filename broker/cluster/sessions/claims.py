@@ -22,8 +22,8 @@ from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.writer import RecordWriter
+from broker.diagnostics import quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
-from broker.log_limiter import quote
 from broker.mqtt.session_lifecycle import check_session_owner, detach_lost_connection, detach_session
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 

@@ -24,8 +24,8 @@ from broker.cluster.sessions.replay import Replay
 from broker.cluster.sessions.writer import RecordWriter
 from broker.core.revocation import mark_restored_session
 from broker.core.will_permissions import restored_client_info
+from broker.diagnostics import quote
 from broker.errors import MqttError
-from broker.log_limiter import quote
 from broker.packet.enums import Version
 from broker.session.context import NEVER
 from broker.session.session import Session

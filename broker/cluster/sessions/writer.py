@@ -13,9 +13,9 @@ from broker.cluster.sessions.batches import Batches
 from broker.cluster.sessions.format import RECORD_KIND
 from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_pages
 from broker.cluster.sessions.recorder import Recorder
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, SessionTakenOver
 from broker.hook.validation import future_error
-from broker.log_limiter import LogLimiter, quote
 from broker.mqtt.state import MqttState
 from broker.session.context import NEVER
 from broker.session.session import Session

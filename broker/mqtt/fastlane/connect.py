@@ -11,8 +11,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from broker.diagnostics import quote
 from broker.errors import ImplementationSpecificError
-from broker.log_limiter import quote
 from broker.mqtt.client import EMPTY_DISCONNECT, Client
 from broker.mqtt.client_state import Phase, intern_connect_options
 from broker.mqtt.handlers.connect import connack_limit_properties, log_connected

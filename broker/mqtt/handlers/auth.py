@@ -8,6 +8,7 @@ from typing import Any
 
 from broker.core.access import check_user_name
 from broker.core.revocation import refresh_permissions
+from broker.diagnostics import quote
 from broker.errors import (
     BadAuthenticationMethod,
     NotAuthorized,
@@ -15,7 +16,6 @@ from broker.errors import (
     ReasonCode,
 )
 from broker.hook.base import AuthStep
-from broker.log_limiter import quote
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.handlers.subscribe import reauthorize_subscriptions

@@ -13,6 +13,7 @@ from broker.core.access import check_assigned_client_id
 from broker.core.revocation import check_resumed_session
 from broker.core.source import Sender
 from broker.core.will_permissions import save_will_permission
+from broker.diagnostics import quote
 from broker.errors import (
     ClientIdentifierNotValid,
     ImplementationSpecificError,
@@ -23,7 +24,6 @@ from broker.errors import (
     TopicNameInvalid,
     UnsupportedProtocolVersion,
 )
-from broker.log_limiter import quote
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import ConnectOptions, Phase, intern_connect_options
 from broker.mqtt.handlers.auth import begin_authentication

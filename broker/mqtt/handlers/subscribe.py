@@ -7,6 +7,7 @@ import logging
 from dataclasses import dataclass
 
 from broker.core.subscriptions import Prepared
+from broker.diagnostics import quote
 from broker.errors import (
     ImplementationSpecificError,
     MqttError,
@@ -18,7 +19,6 @@ from broker.errors import (
     SubscriptionIdentifiersNotSupported,
     WildcardSubscriptionsNotSupported,
 )
-from broker.log_limiter import quote
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.publish import check_user_properties, identifier_in_use_error
 from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed

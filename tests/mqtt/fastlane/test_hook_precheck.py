@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from broker import Broker, ClientInfo, HookBase, Message, MqttError, NotAuthorized
-from broker.gateway.local import LocalSubscription
+from broker.embedding.local import LocalSubscription
 from broker.mqtt.fastlane import hook_precheck
 from broker.packet.codec import encode
 from broker.packet.packets import Puback, Publish

@@ -10,7 +10,7 @@ import pytest
 
 from broker import ClientInfo, HookBase, MqttError, Version
 from broker.core.permissions import MAX_CACHED_PERMISSIONS, MAX_CACHED_TOPIC_BYTES
-from broker.gateway.local import LocalSubscription
+from broker.embedding.local import LocalSubscription
 from broker.mqtt.fastlane.lane import MAX_WORK_PER_READ as WORK
 from broker.mqtt.fastlane.lane import PERMISSION_CHECK_WORK
 from broker.packet.codec import encode

@@ -1,0 +1,129 @@
+"""Read the records that are older than a log's tail from NATS."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Set
+from contextlib import aclosing
+
+from broker.cluster.node import Node
+from broker.cluster.queue_storage.access import store_errors, unavailable
+from broker.cluster.queue_storage.blocks import Block, decode_block
+from broker.cluster.queue_storage.log import SharedLog
+from broker.cluster.streams import name_hash
+from broker.queue_storage import Record
+from broker.queue_storage.storage import LOW_MEMORY_READ_RECORDS, MAX_READ_BYTES, LogStorage, is_at_or_after
+from broker.store.base import LogPoint
+
+MAX_BOOKMARKS = 4096
+MAX_BLOCKS_PER_READ = 64
+RELEASE_WINDOW_MS = 120_000
+
+
+class SharedStorage(LogStorage):
+    """Finds a block by bisection over the stream's sequences, so a log needs no index."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(node.core.journal, node.core.budget, node.core.wall)
+        self._node = node
+        self.logs: dict[int, SharedLog] = {}  # by row ID
+        # The sequence at which a sequential reader continues, by row ID and offset.
+        self._bookmarks: dict[tuple[int, int], int] = {}
+
+    @property
+    def is_readable(self) -> bool:
+        return self._node.is_available
+
+    @property
+    def clock_offset(self) -> float:
+        """Stored expiry times are on the wall clock, which the nodes have in common."""
+        return self.wall() - self._node.core.clock()
+
+    def subject(self, log_name: str) -> str:
+        return self._node.streams.logs.subject(name_hash(log_name))
+
+    async def read(self, log_id: int, start: int, limit: int) -> list[Record]:
+        if self.budget.used > self.budget.maximum // 2:
+            limit = min(limit, LOW_MEMORY_READ_RECORDS)
+        found: list[Record] = []
+        blocks_left = MAX_BLOCKS_PER_READ
+        bookmark = self._bookmarks.get((log_id, start), 0)
+        async with self._read_slots, aclosing(self._scan(log_id, LogPoint(start, 0, 0), bookmark)) as blocks:
+            async for sequence, records in blocks:
+                if found and records[0].offset != found[-1].offset + 1:
+                    break  # overtaken by retention
+                found += records
+                bookmark = sequence if len(found) > limit else sequence + 1
+                blocks_left -= 1
+                size = found[-1].position + found[-1].size - found[0].position
+                if len(found) >= limit or size >= MAX_READ_BYTES or not blocks_left:
+                    break
+        del found[limit:]
+        if found:
+            if len(self._bookmarks) >= MAX_BOOKMARKS:
+                self._bookmarks.clear()
+            self._bookmarks[log_id, found[-1].offset + 1] = bookmark
+        return found
+
+    async def find(self, log_id: int, point: LogPoint, newest: int) -> Record | None:
+        async with self._read_slots, aclosing(self._scan(log_id, point)) as blocks:
+            async for _, records in blocks:
+                return records[0] if records[0].offset <= newest else None
+        return None
+
+    async def _scan(
+        self, log_id: int, point: LogPoint, sequence: int = 0
+    ) -> AsyncGenerator[tuple[int, list[Record]], None]:
+        """Yield the records from *point*, block by block, with the sequence of each block."""
+        log = self.logs.get(log_id)
+        if log is None:
+            return
+        sequence = sequence or await self.locate(log, point)
+        while following := await self._next_block(log, sequence, log.sequence):
+            sequence, block = following
+            try:
+                records = [each for each in block.records(self.clock_offset) if is_at_or_after(each, point)]
+            except ValueError as error:
+                raise unavailable(f"block {sequence} in NATS is damaged: {error}") from None
+            if records:
+                yield sequence, records
+            sequence += 1
+
+    async def locate(self, log: SharedLog, point: LogPoint) -> int:
+        """Return the sequence of the first block that reaches *point*, or else of the last block."""
+        low = 1
+        found = log.sequence
+        high = found - 1
+        while low <= high:
+            middle = (low + high) // 2
+            following = await self._next_block(log, middle, high)
+            if following is None:
+                high = middle - 1
+                continue
+            sequence, block = following
+            if block.epoch == log.epoch and block.reaches(point):
+                found = sequence
+                high = min(middle - 1, block.previous)
+            else:
+                low = sequence + 1
+        return found
+
+    async def _next_block(self, log: SharedLog, first: int, last: int) -> tuple[int, Block] | None:
+        if first > last:
+            return None
+        with store_errors():
+            stored = await self._node.streams.logs.next(self.subject(log.name), first)
+        if stored is None or stored.sequence > last:
+            return None
+        try:
+            return stored.sequence, decode_block(stored.data)
+        except ValueError as error:
+            raise unavailable(f"block {stored.sequence} in NATS is damaged: {error}") from None
+
+    async def find_releases(self, log: SharedLog, wanted: Set[bytes]) -> dict[bytes, int]:
+        """Return the offsets of those QoS 2 messages that are in the last two minutes of the log."""
+        start = await self.locate(log, LogPoint(1, 0, log.last_ms - RELEASE_WINDOW_MS))
+        found = {}
+        async for stored in self._node.streams.logs.read(self.subject(log.name), start, log.sequence):
+            releases = decode_block(stored.data).releases
+            found.update({key: offset for key, offset in releases.items() if key in wanted})
+        return found

@@ -1,0 +1,87 @@
+"""Write blocks by compare-and-set on the preceding one, so that offsets have no holes."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from itertools import count
+
+from broker.cluster.errors import WriteConflict
+from broker.cluster.node import Node
+from broker.cluster.queue_storage.access import NamedLocks, store_errors, unavailable
+from broker.cluster.queue_storage.blocks import Block
+from broker.cluster.queue_storage.log import ORIGIN, SharedLog
+from broker.cluster.queue_storage.storage import SharedStorage
+
+STARVING_EVENT = "logs-starving"
+CONFLICTS_BEFORE_STARVING = 2
+GIVE_WAY_SECONDS = 0.005
+
+
+class BlockWriter:
+    """Has one write in flight for each log."""
+
+    def __init__(
+        self,
+        node: Node,
+        storage: SharedStorage,
+        get_log: Callable[[str], SharedLog | None],
+        reach: Callable[[int], Awaitable[None]],
+    ) -> None:
+        self._node = node
+        self._storage = storage
+        self._get_log = get_log
+        self._reach = reach
+        self._locks = NamedLocks()
+        self._give_way: set[str] = set()
+        node.on_event(STARVING_EVENT, self._on_starving)
+
+    def _on_starving(self, sender: str, data: bytes) -> None:
+        """The last writer learns of its success first, so it would win every race unless it paused."""
+        log = self._get_log(data.decode())
+        if log is not None and log.writer == self._node.id and log.name not in self._give_way:
+            self._give_way.add(log.name)
+            asyncio.get_running_loop().call_later(1, self._give_way.discard, log.name)
+
+    async def write(self, name: str, fill: Callable[[Block, SharedLog | None], bool]) -> None:
+        """Store the log's next block and wait until the mirror has it. This defines an unknown log.
+
+        *fill* completes the block, or returns False to write nothing. It runs again after each conflict.
+        """
+        stream = self._node.streams.logs
+        subject = self._storage.subject(name)
+        async with self._locks[name]:
+            if name in self._give_way:
+                await asyncio.sleep(GIVE_WAY_SECONDS)
+                self._give_way.discard(name)
+            with store_errors():
+                for attempt in count(1):
+                    previous = 0 if self._get_log(name) else await self._catch_up(subject)
+                    log = self._get_log(name)
+                    block = self._first_block(name) if log is None else log.next_block()
+                    block.previous = previous if log is None else log.sequence
+                    block.writer = self._node.id
+                    if not fill(block, log):
+                        return
+                    try:
+                        await self._reach(await stream.append(subject, block.encode(), block.previous))
+                        return
+                    except WriteConflict:
+                        if attempt >= CONFLICTS_BEFORE_STARVING:
+                            self._node.emit(STARVING_EVENT, name.encode())
+                    if log is not None and log.sequence == block.previous:
+                        await self._catch_up(subject)
+                        if log.sequence == block.previous and not log.deleted:
+                            raise unavailable(f"another program has changed the NATS subject {subject}")
+
+    def _first_block(self, name: str) -> Block:
+        return Block(name, secrets.token_hex(8), self._storage.wall(), ORIGIN, ORIGIN)
+
+    async def _catch_up(self, subject: str) -> int:
+        """Bring the mirror up to the subject's last block, and return its sequence or 0."""
+        last = await self._node.streams.logs.last(subject)
+        if last is None:
+            return 0
+        await self._reach(last.sequence)
+        return last.sequence

@@ -1,0 +1,95 @@
+"""The front end of the program that embeds the broker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from itertools import chain, count
+
+from broker.core.state import Core
+from broker.embedding.arguments import check_text, wrong_type
+from broker.embedding.local import LocalSubscription
+from broker.errors import ProtocolError
+from broker.packet.message import Message, as_message, travelling
+from broker.packet.packets import NO_PROPERTIES, Properties
+from broker.packet.properties import Place, property_block
+from broker.topic.name import check_topic_filter, split_share
+from broker.topic.subscription import Subscription
+
+
+class DefaultMaximum(int):
+    """Tells the default of `Broker.subscribe` from the same number passed by a caller."""
+
+
+DEFAULT_MAXIMUM = DefaultMaximum(10_000)
+PAYLOAD_TYPES = (bytes, str, bytearray, memoryview)
+
+
+def build_message(
+    topic_name: str, payload: bytes | str, qos: int, retain: bool, properties: Properties | None
+) -> Message:
+    """Make a Message from the arguments of `Broker.publish`. Raise TypeError or ProtocolError."""
+    check_text("topic_name", topic_name)
+    if qos not in (0, 1, 2):
+        raise ProtocolError(f"qos is 0, 1 or 2, not {qos!r}")
+    forwarded = _forwarded_properties(properties) if properties else NO_PROPERTIES
+    if not isinstance(payload, PAYLOAD_TYPES):
+        raise TypeError(f"payload is bytes or str, not {type(payload).__name__}")
+    data = payload.encode() if isinstance(payload, str) else bytes(payload)
+    return Message(topic_name, data, qos, retain, forwarded)
+
+
+def _forwarded_properties(properties: Properties) -> Properties:
+    if not hasattr(properties, "items"):
+        raise wrong_type("properties", 'a mapping such as {"content_type": "text/plain"}', properties)
+    forwarded = travelling(properties)
+    try:
+        property_block(forwarded, Place.PUBLISH)
+    except (ValueError, TypeError, AttributeError, KeyError) as error:
+        raise ProtocolError(f"properties that no PUBLISH can carry: {error}") from error
+    return forwarded
+
+
+class LocalSubscriptions:
+    """The open results of `Broker.subscribe`."""
+
+    def __init__(self, core: Core, broker_loop: Callable[[], asyncio.AbstractEventLoop | None]) -> None:
+        self._core = core
+        self._broker_loop = broker_loop
+        self._filters: dict[LocalSubscription, str] = {}
+        self._numbers = count(1)
+
+    def open(self, topic_filter: str, qos: int, retained: bool, maximum: int) -> LocalSubscription:
+        """Implement `Broker.subscribe`."""
+        check_text("topic_filter", topic_filter)
+        if qos not in (0, 1, 2):
+            raise ProtocolError(f"qos must be 0, 1 or 2, got {qos!r}")
+        if not isinstance(maximum, int | float):
+            raise wrong_type("maximum", "a number of messages", maximum)
+        check_topic_filter(topic_filter)
+        core = self._core
+        limits = core.config.limits
+        client_id = f"$local/{next(self._numbers)}"
+        local = LocalSubscription(
+            client_id, maximum, core.budget, core.dropped, self._remove, self._broker_loop
+        )
+        if isinstance(maximum, DefaultMaximum) and limits.queue_full == "slow_publishers":
+            local.enable_flow_control(core.flow, limits.maximum_queued_bytes)
+        share_name = split_share(topic_filter)[0]
+        subscription = Subscription(topic_filter, qos, retain_as_published=True, share_name=share_name)
+        core.subscriptions.add(local, subscription)
+        self._filters[local] = topic_filter
+        core.flow.program_backlogs.add(local)
+        core.subscriptions.activate(local, subscription)
+        if retained and not share_name:
+            for message in chain(*core.subscriptions.builtin_initial_messages(topic_filter, local)):
+                core.router.deliver(local, as_message(message), subscription)
+        return local
+
+    def _remove(self, local: LocalSubscription) -> None:
+        self._core.subscriptions.remove(local, self._filters.pop(local))
+        self._core.flow.program_backlogs.discard(local)
+
+    def close_all(self) -> None:
+        for local in tuple(self._filters):
+            local.close()

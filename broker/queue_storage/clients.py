@@ -1,0 +1,242 @@
+"""Registered queue clients and the storage of their cursors."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from broker.errors import QuotaExceeded, SessionActive
+from broker.queue_storage.cursor import Cursor, validate_start
+from broker.queue_storage.lease import Leases
+from broker.queue_storage.log import Log
+from broker.queue_storage.storage import LogStorage
+from broker.store.base import Row, RowEncoder, Table
+
+CLIENT_OVERHEAD_BYTES = 400  # the Python objects of a client
+CURSOR_OVERHEAD_BYTES = 400
+
+
+@dataclass(eq=False, slots=True)
+class QueueClient:
+    """A named consumer. It outlives its connections and MQTT sessions."""
+
+    row_id: int
+    name: str
+    user_name: str | None
+    persistent: bool
+    defined_at: float  # Unix time
+    cursors: dict[str, Cursor] = field(default_factory=dict)  # by log name
+
+    @property
+    def memory_cost(self) -> int:
+        return CLIENT_OVERHEAD_BYTES + len(self.name) + len(self.user_name or "")
+
+    def to_row(self) -> Row:
+        return Row((self.name, self.user_name, int(self.persistent), self.defined_at))
+
+
+class QueueClients:
+    """All clients by name. Cursor movements are written every *cursor_interval* seconds, the rest at once."""
+
+    def __init__(self, storage: LogStorage, leases: Leases, cursor_interval: float, maximum: int) -> None:
+        self._storage = storage
+        self._journal = storage.journal
+        self._leases = leases
+        self._cursor_interval = cursor_interval
+        self._maximum = maximum
+        self._clients: dict[str, QueueClient] = {}
+        self._cursors: dict[str, set[Cursor]] = {}  # by log name
+        self._trimmable: set[str] = set()  # logs whose cursors have changed since `_trim_acknowledged`
+        self._moved: set[Cursor] = set()
+        self._flush_timer: asyncio.TimerHandle | None = None
+        leases.on_release = self.flush
+        if not storage.is_durable:
+            storage.on_full = self._trim_acknowledged
+
+    def __iter__(self) -> Iterator[QueueClient]:
+        return iter(tuple(self._clients.values()))
+
+    def __len__(self) -> int:
+        return len(self._clients)
+
+    def get(self, name: str) -> QueueClient | None:
+        return self._clients.get(name)
+
+    def has_other_owner(self, name: str, user_name: str | None) -> bool:
+        client = self._clients.get(name)
+        return client is not None and client.user_name != user_name
+
+    def register(self, name: str, persistent: bool, user_name: str | None = None) -> QueueClient:
+        """Create a client, or set `persistent` on an existing one, which keeps its User Name.
+
+        Raise QuotaExceeded or StoreUnavailable without changing anything.
+        """
+        client = self._clients.get(name)
+        if client is not None and client.persistent == persistent:
+            return client
+        self._journal.check_open()
+        self._journal.check_writable()
+        if client is None:
+            self._check_count()
+            f"{name}{user_name}".encode()  # raise here for a lone surrogate, which would fail every commit
+            now = float(self._storage.wall())
+            client = QueueClient(self._journal.new_id(), name, user_name, persistent, now)
+            self._check_memory(client.memory_cost)
+            self._add_client(client)
+        client.persistent = persistent
+        self._save(Table.QUEUE_CLIENT, QueueClient.to_row, client)
+        return client
+
+    def unregister(self, name: str) -> bool:
+        """Delete a client and its cursors. Return False if it is unknown; raise SessionActive if leased."""
+        if (lease := self._leases.get(name)) is not None:
+            raise SessionActive(lease.node, lease.connected_at)
+        client = self._clients.pop(name, None)
+        if client is None:
+            return False
+        for log_name in tuple(client.cursors):
+            self.delete_cursor(client, log_name)
+        self._storage.budget.release(client.memory_cost)
+        self._delete(Table.QUEUE_CLIENT, client.row_id)
+        return True
+
+    def expire_transient(self, retention_seconds: float) -> None:
+        """Delete the transient clients that are older than that and have no active session."""
+        deadline = self._storage.wall() - retention_seconds
+        for client in self:
+            if not client.persistent and client.defined_at < deadline and not self._leases.get(client.name):
+                self.unregister(client.name)
+
+    def _add_client(self, client: QueueClient) -> None:
+        self._clients[client.name] = client
+        self._storage.budget.reserve(client.memory_cost)
+
+    def _check_count(self) -> None:
+        if 0 < self._maximum <= len(self):
+            reason = "too many queue clients"
+            raise QuotaExceeded(f"{reason} (queues.maximum_clients = {self._maximum})", reason_string=reason)
+
+    def _check_memory(self, size: int) -> None:
+        budget = self._storage.budget
+        if not budget.has_room(size):
+            reason = "memory limit reached"
+            raise QuotaExceeded(f"{reason} (capacity.maximum_bytes = {budget.maximum})", reason_string=reason)
+
+    # ---- cursors
+
+    def open_cursor(self, client: QueueClient, log: Log, start: int | None = None) -> Cursor:
+        """Return the client's cursor in *log*, creating it at *start* or else at the oldest record.
+
+        A cursor from another epoch restarts at the oldest record. Raise QuotaExceeded, or ValueError if
+        *start* is past the end.
+        """
+        cursor = client.cursors.get(log.name)
+        if cursor is not None and cursor.log is log:
+            cursor.discard_dropped()
+            return cursor
+        start = log.oldest if start is None or cursor is not None else validate_start(log, start)
+        self._check_memory(CURSOR_OVERHEAD_BYTES)
+        cursor = self._add_cursor(self._journal.new_id(), client, log, start)
+        self._save(Table.CURSOR, Cursor.to_row, cursor)
+        return cursor
+
+    def delete_cursor(self, client: QueueClient, log_name: str) -> bool:
+        """Delete one cursor. Return False if it does not exist."""
+        cursor = client.cursors.pop(log_name, None)
+        if cursor is None:
+            return False
+        self._cursors[log_name].remove(cursor)
+        if self._cursors[log_name]:
+            self._trimmable.add(log_name)
+        else:
+            del self._cursors[log_name]
+            self._trimmable.discard(log_name)
+        self._storage.budget.release(CURSOR_OVERHEAD_BYTES)
+        self._delete(Table.CURSOR, cursor.row_id)
+        return True
+
+    def get_cursor(self, name: str, log_name: str) -> Cursor | None:
+        client = self._clients.get(name)
+        return None if client is None else client.cursors.get(log_name)
+
+    def with_cursor_on(self, log_name: str) -> list[QueueClient]:
+        clients = (self._clients.get(cursor.client_name) for cursor in self._cursors.get(log_name, ()))
+        return [client for client in clients if client is not None]
+
+    def cursors_on(self, log_names: Iterable[str]) -> list[Cursor]:
+        cursors = (cursor for log_name in log_names for cursor in self._cursors.get(log_name, ()))
+        return [cursor for cursor in cursors if not cursor.log.deleted]
+
+    def has_cursor_on(self, log_name: str) -> bool:
+        return log_name in self._cursors
+
+    def _add_cursor(self, row_id: int, client: QueueClient, log: Log, start: int) -> Cursor:
+        self.delete_cursor(client, log.name)
+        cursor = client.cursors[log.name] = Cursor(row_id, client.name, log, start, self._on_cursor_moved)
+        self._cursors.setdefault(log.name, set()).add(cursor)
+        self._storage.budget.reserve(CURSOR_OVERHEAD_BYTES)
+        log.is_provisional = False
+        return cursor
+
+    def _trim_acknowledged(self) -> None:
+        """Delete the records that every cursor has acknowledged, from logs that drop records when full.
+
+        Without a store, memory can run out before any log reaches its own limit.
+        """
+        while self._trimmable:
+            if cursors := self._cursors.get(self._trimmable.pop()):
+                slowest = min(cursors, key=lambda cursor: cursor.ack_floor)
+                retention = slowest.log.retention
+                if (retention.maximum_bytes or retention.maximum_messages) and not retention.reject:
+                    slowest.log.trim_cached(slowest.ack_floor + 1)
+
+    # ---- the store
+
+    def flush(self) -> None:
+        """Pass the cursors that have moved to the journal now."""
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
+        for cursor in self._moved:
+            client = self._clients.get(cursor.client_name)
+            if client is not None and client.cursors.get(cursor.log.name) is cursor:
+                self._journal.put(Table.CURSOR, cursor.row_id, Cursor.to_row, cursor)
+        self._moved.clear()
+
+    def _on_cursor_moved(self, cursor: Cursor) -> None:
+        if not self._storage.is_durable:
+            self._trimmable.add(cursor.log.name)
+            return
+        self._moved.add(cursor)
+        if not self._cursor_interval:
+            self.flush()
+        elif self._flush_timer is None:
+            self._flush_timer = asyncio.get_running_loop().call_later(self._cursor_interval, self.flush)
+
+    def _save(self, table: Table, encode: RowEncoder, source: QueueClient | Cursor) -> None:
+        if self._storage.is_durable:
+            self._journal.put(table, source.row_id, encode, source)
+            self._journal.require_fsync(self._journal.fsync_policy.default)
+
+    def _delete(self, table: Table, row_id: int) -> None:
+        if self._storage.is_durable:
+            self._journal.delete(table, row_id)
+            self._journal.require_fsync(self._journal.fsync_policy.default)
+
+    async def load(self, logs: Mapping[str, Log]) -> None:
+        """Read the clients and cursors. Cursors of deleted logs are deleted now."""
+        async for row_id, row in self._storage.load(Table.QUEUE_CLIENT):
+            name, user_name, persistent, defined_at = row.values
+            self._add_client(QueueClient(row_id, name, user_name, bool(persistent), defined_at))
+        async for row_id, row in self._storage.load(Table.CURSOR):
+            client_name, log_name, epoch, acked, outstanding = row.values
+            client = self._clients.get(client_name)
+            log = logs.get(log_name)
+            if client is None or log is None:
+                self._delete(Table.CURSOR, row_id)
+            elif epoch != log.epoch or acked > log.newest:
+                self._save(Table.CURSOR, Cursor.to_row, self._add_cursor(row_id, client, log, log.oldest))
+            else:
+                self._add_cursor(row_id, client, log, acked + 1).outstanding.update(json.loads(outstanding))

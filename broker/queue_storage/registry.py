@@ -1,0 +1,373 @@
+"""All logs of one broker, by name."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
+from broker.packet.message import Message
+from broker.queue_storage.appends import Append, Appender
+from broker.queue_storage.clients import QueueClients
+from broker.queue_storage.history import StreamHistory
+from broker.queue_storage.lease import Leases
+from broker.queue_storage.log import Log
+from broker.queue_storage.policy import LogPolicy, Retention
+from broker.queue_storage.session_states import SessionStates
+from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
+from broker.store.base import Table
+from broker.store.budget import ByteBudget
+from broker.store.chunks import encode_record
+from broker.store.journal import Journal
+
+logger = logging.getLogger("broker.store")
+
+# A log with this prefix belongs to one service, which trims it. No Topic Name can refer to it, and iteration
+# and `on_change` leave it out.
+PRIVATE = "#"
+
+LOGS_PER_STEP = 200  # retention yields to the event loop after this many
+
+
+class Logs:
+    """Defines, appends to and deletes logs. A log's name is a Topic Name, which the caller validates."""
+
+    def __init__(
+        self,
+        journal: Journal,
+        budget: ByteBudget,
+        wall: Callable[[], float] = time.time,
+        *,
+        cursor_interval: float = 0.1,
+        maximum_clients: int = 0,
+        node: str = "local",
+        storage: LogStorage | None = None,
+    ) -> None:
+        self._journal = journal
+        self._storage = storage or LogStorage(journal, budget, wall)
+        self.history = StreamHistory(self._storage, self.delete)
+        self._storage.on_history_change = self.history.update
+        self._appender = Appender(self._storage, self.history, self.delete)
+        self._logs: dict[str, Log] = {}
+        self._by_policy: defaultdict[LogPolicy, dict[str, Log]] = defaultdict(dict)
+        self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
+        self.leases = Leases(node, wall)
+        self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
+        self.session_states = SessionStates(self._storage)
+        self.on_change: Callable[[str], object] = lambda name: None  # a log was defined or deleted
+        journal.participant = self._appender
+
+    def set_policy(self, prefix: str, policy: LogPolicy) -> None:
+        """Apply *policy* to names that start with *prefix*; the longest prefix wins. Call before `start`."""
+        self._policies[prefix] = policy
+        if policy.is_history:
+            self.history.policy = policy
+
+    def _policy_for(self, name: str) -> LogPolicy:
+        log = self._logs.get(name)
+        if log is not None:
+            return log.policy
+        return self._policies[max(filter(name.startswith, self._policies), key=len)]
+
+    async def start(self) -> None:
+        """Load everything except the records. The journal must be started."""
+        store = self._journal.store
+        if store is None:
+            return
+        self._journal.mark_id_used(store.last_id(Table.CHUNK))
+        async for row_id, row in self._storage.load(Table.LOG):
+            name = row.values[0]
+            self._add(Log(self._storage, row_id, name, self._policy_for(name))).restore(row)
+            self._report_change(name)
+        await self.clients.load(self._logs)
+        await self.session_states.load()
+
+    async def stop(self) -> None:
+        """End background reads and pass the cursors to the journal, which the caller stops next."""
+        self.clients.flush()
+        await self._storage.cancel_tasks()
+
+    async def sync(self) -> None:
+        """Wait until all changes so far, cursors included, are committed. Raise StoreUnavailable."""
+        journal = self._journal
+        before = journal.change_count
+        self.clients.flush()
+        await journal.wait_committed(journal.require_commit(before) or journal.pending_batch)
+
+    async def refresh(self) -> None:
+        """In a cluster, catch up with the changes that other nodes have stored. Raise StoreUnavailable."""
+
+    def gauges(self) -> dict[str, int | str]:
+        return {
+            "logs/count": len(self._logs),
+            "logs/bytes": sum(policy.size for policy in set(self._policies.values())),
+            "logs/memory": self._storage.memory_bytes,
+            "logs/evicted/messages": self.history.evicted_messages,
+            "logs/evicted/streams": self.history.evicted_streams,
+            "logs/unrecorded": self.history.unrecorded_messages,
+        }
+
+    # ---- defining and deleting
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._logs
+
+    def __iter__(self) -> Iterator[Log]:
+        return iter([log for name, log in self._logs.items() if not name.startswith(PRIVATE)])
+
+    def under(self, prefix: str) -> Mapping[str, Log]:
+        """Return a live view of the logs with the policy that was set for *prefix*."""
+        return self._by_policy[self._policies[prefix]]
+
+    def with_prefix(self, prefix: str) -> list[Log]:
+        """Return the logs whose name starts with *prefix*, including private ones."""
+        return [log for name, log in self._logs.items() if name.startswith(prefix)]
+
+    def _report_change(self, name: str) -> None:
+        if not name.startswith(PRIVATE):
+            self.on_change(name)
+
+    def get(self, name: str) -> Log | None:
+        return self._logs.get(name)
+
+    def open(self, name: str) -> Log:
+        """Return the log, defining it if necessary. Only a queue raises QuotaExceeded or StoreUnavailable."""
+        log = self._logs.get(name)
+        if log is None:
+            self._journal.check_open()
+            policy = self._policy_for(name)
+            if not policy.is_history:
+                self._journal.check_writable()
+                policy.check_room(1, 0)
+                self._storage.check_memory(LOG_OVERHEAD_BYTES + len(name))
+            log = self._define(name)
+        log.is_provisional = False
+        log.mark_used()
+        return log
+
+    async def define(self, name: str) -> Log:
+        """Return the log, defining it if necessary. Unlike `open`, this can define one in a cluster."""
+        return self.open(name)
+
+    async def record(self, name: str) -> Log:
+        """Define a stream that does not depend on readers, and wait for the store. Raise MqttError."""
+        if name not in self._logs and self.history.oldest_idle is None:
+            self._policy_for(name).check_room(1, 0)
+            self._storage.check_memory(LOG_OVERHEAD_BYTES + len(name))
+        log = await self.define(name)
+        log.is_on_demand = False
+        log.mark_used()
+        log.save()
+        await self.sync()
+        return log
+
+    async def remove(self, name: str) -> None:
+        """Delete a log with its cursors, and wait for the store. A stream with readers begins a new epoch."""
+        log = self._logs[name]
+        if not log.fits_one_trim:
+            await log.trim(log.newest + 1)
+        if not log.deleted:
+            restart = log.policy.is_history and log.readers > 0  # a publish would not start recording again
+            self.delete(name)
+            if restart:
+                self.open(name).is_on_demand = log.is_on_demand
+            for client in self.clients.with_cursor_on(name):
+                self.clients.delete_cursor(client, name)
+        await self.sync()
+
+    def delete(self, name: str) -> bool:
+        """Delete a log and its records. Return False if it does not exist."""
+        log = self._logs.pop(name, None)
+        if log is None:
+            return False
+        log.destroy()
+        del self._by_policy[log.policy][name]
+        log.policy.count -= 1
+        log.policy.overhead_bytes -= LOG_OVERHEAD_BYTES + len(name)
+        self._storage.release(LOG_OVERHEAD_BYTES + len(name))
+        self._journal.require_fsync(log.fsync)
+        self._report_change(name)
+        return True
+
+    def _add(self, log: Log) -> Log:
+        self._logs[log.name] = self._by_policy[log.policy][log.name] = log
+        log.policy.count += 1
+        log.policy.overhead_bytes += LOG_OVERHEAD_BYTES + len(log.name)
+        self._storage.reserve(LOG_OVERHEAD_BYTES + len(log.name))
+        return log
+
+    def _define(self, name: str) -> Log:
+        policy = self._policy_for(name)
+        if policy.is_history:
+            self.history.make_room()
+        log = self._add(Log(self._storage, self._journal.new_id(), name, policy))
+        log.is_provisional = True
+        log.save()
+        self._journal.require_fsync(log.fsync)
+        self._report_change(name)
+        return log
+
+    # ---- appending
+
+    def append(
+        self,
+        names: Sequence[str],
+        message: Message,
+        *,
+        expect: int | None = None,
+        owned: bool = False,
+        on_commit: Callable[[Append], object] | None = None,
+    ) -> Append:
+        """Append *message* to all the named logs or to none, defining them if necessary.
+
+        With *expect*, append only if that is the last offset of the one log, counting appends that are
+        waiting for their commit. An *owned* message is one that the broker has already accepted: it is
+        exempt from quotas, and after a failed commit it is appended again, possibly at another offset.
+        A stream never refuses: if it cannot record the message, it gets a gap and is not in the result.
+
+        Raise Conflict, QuotaExceeded or StoreUnavailable without changing anything.
+        """
+        if len(names) > 1:
+            names = list(dict.fromkeys(names))
+        logs = [self._logs[name] for name in names if name in self._logs]
+        timestamp_ms, encoded = self._appender.encode(logs, message)
+        self._journal.check_open()
+        if expect is not None:
+            self._check_head(names, expect)
+        queues = self._without_streams(names)
+        if queues and not owned:
+            self._check_room(queues, len(encoded))
+        if len(queues) < len(names):
+            names = [name for name in names if name in queues or self._admit(name, message, len(encoded))]
+            logs = []
+        if len(logs) < len(names):
+            logs = [self._logs.get(name) or self._define(name) for name in names]
+        stored = message.with_()  # without the frames that routing caches on the original
+        stored.retain = False
+        append = Append(logs, stored, owned, on_commit)
+        append.is_history = not queues
+        self._appender.stage(append, timestamp_ms, encoded)
+        return append
+
+    def _without_streams(self, names: Sequence[str]) -> list[str]:
+        return [name for name in names if not self._policy_for(name).is_history]
+
+    def _admit(self, name: str, message: Message, size: int) -> bool:
+        """Return True if the stream can record *message*, or else leave a gap in it.
+
+        A record may borrow the room of live traffic, because subscribers get the message through the log.
+        """
+        log = self._logs.get(name)
+        if self._storage.has_live_room(size) and not (log and log.skipped):
+            return True
+        self.history.skip(log, message)
+        return False
+
+    def append_run(self, log: Log, messages: list[Message]) -> int:
+        """Append all *messages* or none, without copying them. They end at `log.staged_newest`.
+
+        Return the batch to wait for, as `Append.batch` does. Raise QuotaExceeded or StoreUnavailable.
+        """
+        self._journal.check_open()
+        self._journal.check_writable()
+        timestamp_ms, first = self._appender.encode([log], messages[0])
+        clock_offset = self._journal.clock_offset
+        encoded = [first] + [encode_record(message, timestamp_ms, clock_offset) for message in messages[1:]]
+        size = sum(map(len, encoded))
+        if log.retention.reject:
+            count = log.staged_newest + 1 - log.oldest + len(messages)
+            check_fits(log.name, log.retention, count, log.staged_size + size)
+        else:
+            check_fits(log.name, log.retention, len(messages), size)
+        log.policy.check_room(0, size)
+        self._storage.check_room(size, size + len(messages) * RECORD_OVERHEAD_BYTES)
+        return self._appender.stage_run(log, messages, timestamp_ms, encoded)
+
+    def check_append(self, names: Sequence[str], message: Message, expect: int | None = None) -> None:
+        """Raise the error that `append` would raise now, if any."""
+        self._journal.check_open()
+        names = self._without_streams(list(dict.fromkeys(names)))
+        if not names:
+            return
+        _, encoded = self._appender.encode([], message)
+        if expect is not None:
+            self._check_head(names, expect)
+        self._check_room(names, len(encoded))
+
+    def _check_head(self, names: Sequence[str], expect: int) -> None:
+        log = self._logs.get(names[0])
+        newest = log.newest if log else 0
+        if len(names) > 1:
+            reason = f"expect needs exactly one queue, got {len(names)}"
+        elif expect == (log.staged_newest if log else 0):
+            return
+        elif expect == newest:
+            reason = f"expected newest index {expect}, but another append is in progress"
+        else:
+            reason = f"expected newest index {expect}, but it is {newest}"
+        raise Conflict(reason, reason_string=reason)
+
+    def _check_room(self, names: Sequence[str], size: int) -> None:
+        self._journal.check_writable()
+        memory = (size + RECORD_OVERHEAD_BYTES) * len(names)
+        needs: dict[LogPolicy, tuple[int, int]] = {}
+        is_live = True
+        for name in names:
+            log = self._logs.get(name)
+            policy = self._policy_for(name) if log is None else log.policy
+            is_live = is_live and log is not None and log.staged_size + size <= log.live_bytes
+            new_logs, new_bytes = needs.get(policy, (0, 0))
+            if log is None:
+                new_logs += 1
+                memory += LOG_OVERHEAD_BYTES + len(name)
+                check_fits(name, policy.retention_for(name), 1, size)
+            elif log.retention.reject:
+                check_fits(name, log.retention, log.staged_newest + 2 - log.oldest, log.staged_size + size)
+            else:  # older records make room, but retention must not drop this one immediately
+                check_fits(name, log.retention, 1, size)
+            new_bytes += size
+            policy.check_room(new_logs, new_bytes)
+            needs[policy] = (new_logs, new_bytes)
+        if is_live:
+            self._storage.check_memory(memory)
+        else:
+            self._storage.check_room(size * len(names), memory)
+
+    # ---- retention
+
+    async def enforce_retention(self) -> None:
+        """Trim every log to its limits and delete the logs that have expired."""
+        for count, log in enumerate(self, 1):
+            try:
+                await log.enforce_retention()
+                if self._has_expired(log):
+                    await log.trim(log.newest + 1)
+            except StoreUnavailable as error:
+                logger.error("cannot apply retention to %.100r: %s", log.name, error)
+                if self._journal.failure is not None:
+                    return  # each further log would wait for the journal's next retry
+            if self._has_expired(log):
+                self.delete(log.name)
+            if count % LOGS_PER_STEP == 0:
+                await asyncio.sleep(0)
+
+    def _has_expired(self, log: Log) -> bool:
+        now = float(self._storage.wall())
+        has_records = log.staged_newest >= log.oldest
+        if log.readers or (has_records and log.records_count_as_use) or self.clients.has_cursor_on(log.name):
+            log.used_at = now
+        return 0 < log.retention.expiry <= now - log.used_at and not log.deleted
+
+
+def check_fits(name: str, retention: Retention, count: int, size: int) -> None:
+    if 0 < retention.maximum_messages < count:
+        limit = f"maximum_messages = {retention.maximum_messages}"
+    elif 0 < retention.maximum_bytes < size:
+        limit = f"maximum_bytes = {retention.maximum_bytes}"
+    else:
+        return
+    reason = "the queue is full" if count > 1 else "the message is larger than the queue"
+    raise QuotaExceeded(f"cannot append to {name!r:.100}: {reason} ({limit})", reason_string=reason)
