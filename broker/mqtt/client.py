@@ -522,7 +522,8 @@ class Client:
                 output.backpressure.gates_qos_0 = True
         else:
             output.put(data)
-            if len(data) > SMALL_MESSAGE_BYTES and (
+            is_uncounted = len(data) > SMALL_MESSAGE_BYTES and not output.blocked
+            if is_uncounted and (
                 len(data) > CLIENT_RESERVE_BYTES or context.budget.is_widely_shared(message.payload)
             ):
                 output.flush()  # the budget counts this copy only once it waits for the socket

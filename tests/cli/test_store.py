@@ -45,7 +45,7 @@ def damage(store: Path, page: int) -> None:
 def test_store_verify(capsys: pytest.CaptureFixture[str], store: Path) -> None:
     assert main(["store", "verify", str(store)]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "format 3"
+    assert lines[0] == "format 4"
     assert "message: 6 rows" in lines
     assert lines[-1] == "no damage was found"
 
@@ -116,7 +116,7 @@ def test_store_salvage_with_damage(capsys: pytest.CaptureFixture[str], store: Pa
     out = capsys.readouterr().out
     assert "delivery: 0 rows copied\n" in out
     assert "lost: delivery: page 7 cannot be read (unexpected page type 0xff): rows from the first to" in out
-    assert "lost: message: 2 rows dropped because each is unreferenced" in out
+    assert "lost: message: 1 rows dropped because each is unreferenced" in out
     assert main(["store", "verify", str(tmp_path / "new.db")]) == 0
 
 

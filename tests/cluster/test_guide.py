@@ -9,7 +9,8 @@ import pytest
 
 from tests.cluster.harness import KEPT, ROOT
 from tests.project.test_docs import blocks
-from tests.support.nats import NatsServer, find_server, free_port, wait_for, wait_for_replication
+from tests.support.nats import NatsServer, find_server, wait_for, wait_for_replication
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 GUIDE = ROOT / "docs" / "cluster.md"

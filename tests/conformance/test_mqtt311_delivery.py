@@ -245,13 +245,15 @@ def test_mqtt311_4_6_0_4__pubrel_order(server: Server) -> None:
 
 def absorb(client: Raw) -> list[bytes]:
     """What has come for *client*, each flow carried through, all acknowledgements of a kind at once."""
-    found = client.drain()
-    client.send(*[wire.ack(0x40 if one.qos == 1 else 0x50, one.packet_id or 0) for one in found if one.qos])
-    releases = client.drain()
-    client.send(*[wire.pubcomp(one.packet_id or 0) for one in releases])
-    client.fence()
-    assert {one.name for one in releases} <= {"PUBREL"} and not client.inbox
-    return [one.payload or b"" for one in found if one.name == "PUBLISH"]
+    payloads = []
+    while found := client.drain():  # an MQTT 3 client gets 20 QoS 2 messages at a time
+        acks = [wire.ack(0x40 if one.qos == 1 else 0x50, one.packet_id or 0) for one in found if one.qos]
+        client.send(*acks)
+        releases = client.drain()
+        client.send(*[wire.pubcomp(one.packet_id or 0) for one in releases])
+        assert {one.name for one in releases} <= {"PUBREL"}
+        payloads += [one.payload or b"" for one in found if one.name == "PUBLISH"]
+    return payloads
 
 
 def received_in_order(serve: Serve, qos: int) -> None:

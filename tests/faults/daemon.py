@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import random
 import re
 import select
-import socket
 import subprocess
 import sys
 import tempfile
@@ -15,19 +13,12 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from tests.support.ports import free_port
+
 ROOT = Path(__file__).parent.parent.parent
 WAIT = 30.0  # seconds, for what takes a moment: the start of an interpreter on a busy machine
 MEMORY = ":memory:"  # no store: everything is lost with the process
 FAILED = re.compile(r" (ERROR|CRITICAL) |^Traceback|^\w+(Error|Exception)\b|^pybroker: ")
-
-
-def free_port(host: str = "127.0.0.1") -> int:
-    """A port that nobody has, below those that clients are given: it can be bound again and again."""
-    while True:
-        port = random.SystemRandom().randrange(20_000, 32_000)
-        with socket.socket() as sock, contextlib.suppress(OSError):
-            sock.bind((host, port))
-            return port
 
 
 class Restartable:

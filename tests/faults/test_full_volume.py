@@ -17,9 +17,9 @@ import pytest
 from broker.message_log.segment import open_lines
 from broker.store.base import Row, Table
 from broker.store.headroom import protected_bytes
-from tests.faults.daemon import free_port
 from tests.faults.scene import WAIT, Scene, Sender, rest, text, until
 from tests.store.contents import FORMATS, message, write_store
+from tests.support.ports import free_port
 from tests.support.volume import Volume, small_volume
 
 MIB = 1 << 20

@@ -18,10 +18,11 @@ from dataclasses import dataclass
 import pytest
 
 from tests.conformance import wire
-from tests.faults.daemon import MEMORY, Restartable, free_port
+from tests.faults.daemon import MEMORY, Restartable
 from tests.hostility.line import WAIT, Line
 from tests.support.bystander import Bystander
 from tests.support.effort import case
+from tests.support.ports import free_port
 from tests.support.volume import small_volume
 
 QUOTA_EXCEEDED = 0x97

@@ -16,7 +16,7 @@ import subprocess
 from collections.abc import Sequence
 from typing import Protocol
 
-from tests.faults.daemon import free_port
+from tests.support.ports import free_port
 
 DIAL = 3.0  # seconds that a connection may take to come about
 WAYS = ("to_broker", "from_broker")

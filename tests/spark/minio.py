@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 
-from tests.faults.daemon import free_port
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 INSTALLED = Path(__file__).parents[2] / "build" / "minio" / "bin" / "minio"

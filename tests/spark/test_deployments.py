@@ -13,12 +13,13 @@ import pyspark
 import pytest
 
 from broker.message_log.line import MessageRecord
-from tests.faults.daemon import free_port, restartable
+from tests.faults.daemon import restartable
 from tests.message_log.files import write_segments
 from tests.spark import jvm
 from tests.spark.jobs import ROOT, Program
 from tests.spark.logs import AT, EPOCH, NODE, WHO
 from tests.spark.test_object_storage import offsets, run_ship
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.full, pytest.mark.slow, pytest.mark.xdist_group("spark")]
 

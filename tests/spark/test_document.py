@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from spark.session import ROOT
-from tests.faults.daemon import free_port
 from tests.project.test_docs import blocks
 from tests.spark import jvm
 from tests.spark.lake import Lake
+from tests.support.ports import free_port
 
 DOCUMENT = (ROOT / "docs" / "spark.md").read_text()
 WAIT = 500.0  # seconds for one command, on a machine that is busy with others

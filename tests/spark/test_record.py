@@ -25,8 +25,8 @@ from spark.mqtt.line import Line, Window
 from spark.mqtt.options import Address
 from spark.session import ROOT
 from spark.tools.record import address_of, main, parser
-from tests.faults.daemon import free_port
 from tests.spark.brokers import broker_with_dedup
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 WAIT = 30.0  # seconds

@@ -147,22 +147,22 @@ def test_the_limit_of_bytes() -> None:
 
 
 def test_the_byte_budget_of_the_process() -> None:
-    kept, budget = store(budget=13)  # retained messages may grow up to three quarters of it
-    budget.try_reserve(6)
+    kept, budget = store(budget=16)  # retained messages may grow up to three quarters of it
+    budget.try_reserve(8)
     kept.put(message("a", b"123"))
     for bad in (message("b"), message("a", b"1234")):
-        with pytest.raises(QuotaExceeded, match="maximum_bytes = 13"):
+        with pytest.raises(QuotaExceeded, match="maximum_bytes = 16"):
             kept.put(bad)
-    assert (budget.used, found(kept)) == (10, {"a": b"123"})
+    assert (budget.used, found(kept)) == (12, {"a": b"123"})
     kept.put(message("a", b"321"))
     budget.reserve(50)
     kept.put(message("a", b"3"))
     kept.delete("a")
-    assert budget.used == 56
+    assert budget.used == 58
 
 
 def test_an_owned_message_goes_above_every_limit() -> None:
-    kept, budget = store(messages=1, size=4, budget=5)
+    kept, budget = store(messages=1, size=4, budget=8)
     kept.put(message("a", b"123"))
     kept.put(message("b", b"12345"), owned=True)
     kept.put(message("a", b"1234567"), owned=True)

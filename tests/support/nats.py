@@ -50,18 +50,6 @@ def find_server(at_least=(2, 9), below=(99,)) -> str:
     return programs[0]
 
 
-_unused_ports = random.SystemRandom().sample(range(12_000, 32_000), 5000)
-
-
-def free_port() -> int:
-    """Return a port below the ephemeral range, so that no connection takes it while its server is down."""
-    while True:
-        port = _unused_ports.pop()
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-
-
 class Process:
     """A child process that writes its output to a file."""
 
