@@ -207,7 +207,6 @@ def build_core(
         sessions=sessions,
         pager=pager,
         flow=flow,
-        users=access.users,
         dropped=dropped,
         drop_observers=drop_observers,
         flush_pending=flush_pending,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from broker.admin.logs import LOG_FIELDS, ORDER, SEARCH, TRIM_FIELDS, TRIM_SCHEMA, LogRoutes, describe
 from broker.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, array, nullable, record
 from broker.admin.paging import KEYS_PER_STEP, PAGING, Pager, contains, page_of
 from broker.admin.routing import API, Field, Json, not_found, route
+from broker.admin.streams import LOG_FIELDS, ORDER, SEARCH, TRIM_FIELDS, TRIM_SCHEMA, LogRoutes, describe
 from broker.queue_storage import Cursor, Logs, QueueClient
 from broker.queues.api import Queues
 from broker.queues.descriptions import describe_client

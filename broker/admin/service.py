@@ -16,7 +16,6 @@ from broker.admin.controls import Controls
 from broker.admin.drops import DropHistory
 from broker.admin.explain import Explainer
 from broker.admin.guard import authorize
-from broker.admin.logs import StreamRoutes
 from broker.admin.messages import MessageRoutes
 from broker.admin.nodes import Forwarder
 from broker.admin.openapi import build_document
@@ -24,6 +23,7 @@ from broker.admin.paging import Pager
 from broker.admin.queues import QueueRoutes
 from broker.admin.routing import API, Json, RouteTable, error_status, method_not_allowed, route
 from broker.admin.status import StatusRoutes
+from broker.admin.streams import StreamRoutes
 from broker.admin.traffic import TrafficSampler
 from broker.config import Config
 from broker.config.http import parse_http_address

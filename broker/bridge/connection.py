@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from broker.bridge.client import BridgeClient
 from broker.bridge.context import BridgeContext
 from broker.config.bridge import RemoteAddress
+from broker.futures import resolve
 from broker.packet.message import Message
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 
@@ -141,7 +142,7 @@ class Connection:
             if (stream := self._client.socket()) is not None:
                 stream.close()
             self._wake_reader.close()
-            self._events.append(partial(_resolve, self._ended, self._failure))
+            self._events.append(partial(resolve, self._ended, self._failure))
             self._flush_events()
 
     def _serve(self) -> None:
@@ -213,7 +214,7 @@ class Connection:
             getattr(properties, "MaximumQoS", 2),
             bool(getattr(properties, "RetainAvailable", True)),
         )
-        self._events.append(partial(_resolve, self.session, session))
+        self._events.append(partial(resolve, self.session, session))
 
     def _on_disconnect(self, client: object, userdata: object, flags: Any, reason: Any, _: Any) -> None:
         if flags.is_disconnect_packet_from_server:
@@ -223,18 +224,13 @@ class Connection:
 
     def _on_answer(self, client: object, userdata: object, message_id: int, reason: Any, _: Any) -> None:
         if (answer := self._answers.pop(message_id, None)) is not None:
-            self._events.append(partial(_resolve, answer, reason))
+            self._events.append(partial(resolve, answer, reason))
 
     def _on_message(self, client: object, userdata: object, packet: Any) -> None:
         message = Message(packet.topic, bytes(packet.payload), packet.qos, bool(packet.retain))
         received = Received(packet.mid, message, self._client.property_blocks.pop(packet.mid, b""))
         self._unprocessed_bytes += received.size
         self._events.append(partial(self._inbox.put_nowait, received))
-
-
-def _resolve(future: asyncio.Future[Any], result: object) -> None:
-    if not future.done():
-        future.set_result(result)
 
 
 def _call_all(callbacks: list[Callable[[], object]]) -> None:

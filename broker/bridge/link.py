@@ -15,6 +15,7 @@ from broker.bridge.sender import Sender
 from broker.config.bridge import Bridge, RemoteAddress, parse_remote_address
 from broker.core.state import Core
 from broker.errors import MqttError
+from broker.futures import cancel_and_wait
 from broker.packet.message import Message
 from broker.queue_storage import Logs
 
@@ -59,8 +60,7 @@ class Link:
                 try:
                     await asyncio.shield(attempt)
                 finally:
-                    attempt.cancel()
-                    await asyncio.wait([attempt])
+                    await cancel_and_wait([attempt])
                     await self.backlog.trim()
                 if self._connections > connections:
                     if self._core.clock() - began >= STABLE_SECONDS:

@@ -9,6 +9,7 @@ from broker.bridge.context import log
 from broker.bridge.link import Link
 from broker.core.service import Service
 from broker.core.state import Core
+from broker.futures import cancel_and_wait
 from broker.queue_storage import Logs
 
 
@@ -31,11 +32,7 @@ class BridgeService(Service):
         self._tasks = [asyncio.create_task(link.run()) for link in self._links]
 
     async def stop(self) -> None:
-        tasks, self._tasks = self._tasks, []
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        await cancel_and_wait(self._tasks)
 
     def gauges(self) -> dict[str, int]:
         return {name: value for link in self._links for name, value in link.gauges().items()}

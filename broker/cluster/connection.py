@@ -22,10 +22,11 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
-from broker.cluster.lease import Lease, fail
+from broker.cluster.lease import Lease
 from broker.config.cluster import Cluster
 from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError, QuotaExceeded
+from broker.futures import fail, resolve
 
 try:
     from nats.aio.client import Client, RawCredentials
@@ -260,9 +261,7 @@ class Connection:
         return message.data
 
     async def _on_reply(self, message: Msg) -> None:
-        reply = self._requests.get(message.subject)
-        if reply is not None and not reply.done():
-            reply.set_result(message)
+        resolve(self._requests.get(message.subject), message)
 
     async def call(
         self, subject: str, data: bytes, expected: Container[int] = (), headers: dict[str, str] | None = None

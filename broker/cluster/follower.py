@@ -9,8 +9,8 @@ from time import monotonic
 
 from broker.cluster.connection import Stored
 from broker.cluster.errors import Fenced
-from broker.cluster.lease import resolve
 from broker.cluster.streams import Bounds, Stream
+from broker.futures import resolve
 
 MAX_BUFFERED_BYTES = 16 << 20  # further records are read from the stream when their turn comes
 RECORD_OVERHEAD_BYTES = 300

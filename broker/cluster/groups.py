@@ -19,12 +19,12 @@ from broker.cluster.connection import Connection
 from broker.cluster.departures import Departure, Departures
 from broker.cluster.entries import Addressee, Codec
 from broker.cluster.errors import WriteConflict
-from broker.cluster.lease import resolve
 from broker.cluster.members import Members
 from broker.cluster.records import Record, SharedRecords
 from broker.cluster.sequencer import Sequencer
 from broker.cluster.streams import name_hash
 from broker.core.state import Core
+from broker.futures import resolve
 from broker.mqtt.client import Client
 from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish

@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from broker.cluster.errors import Fenced
+from broker.futures import fail
 
 log = logging.getLogger("broker.cluster")
 
@@ -90,14 +91,3 @@ class Lease:
             log.error("a cluster task failed: %s", error, exc_info=error)
             if is_vital and self._is_open:
                 self.fence(f"a task failed: {error}")
-
-
-def resolve(future: asyncio.Future[None] | None) -> None:
-    if future is not None and not future.done():
-        future.set_result(None)
-
-
-def fail(future: asyncio.Future[Any], error: Exception) -> None:
-    if not future.done():
-        future.set_exception(error)
-        future.exception()  # the waiter may be gone, so mark the error as retrieved

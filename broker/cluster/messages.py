@@ -15,7 +15,6 @@ from broker.cluster.connection import Connection
 from broker.cluster.entries import DIRECT, Addressee, Codec, encode_properties
 from broker.cluster.errors import Fenced
 from broker.cluster.groups import Groups
-from broker.cluster.lease import fail
 from broker.cluster.outbox import Batch, Outbox
 from broker.cluster.retained import RetainedMessages
 from broker.cluster.sequencer import Sequencer
@@ -24,6 +23,7 @@ from broker.core.receipt import MATCHED, Receipt
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import MqttError
+from broker.futures import fail
 from broker.hook.base import Hold
 from broker.packet.message import Message
 

@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable
 
 from broker.cluster.connection import Connection
 from broker.cluster.entries import BATCH_VERSION
-from broker.cluster.lease import Lease, resolve
+from broker.cluster.lease import Lease
+from broker.futures import resolve
 from broker.hook.base import Hold
 from broker.store.budget import ByteBudget
 

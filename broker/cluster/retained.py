@@ -12,9 +12,10 @@ from collections.abc import Callable, Iterator
 
 from broker.cluster.entries import Codec
 from broker.cluster.errors import WriteConflict
-from broker.cluster.lease import Lease, resolve
+from broker.cluster.lease import Lease
 from broker.cluster.records import Record, SharedRecords
 from broker.core.state import Core
+from broker.futures import resolve
 from broker.packet.message import Message
 
 KIND = "retained"

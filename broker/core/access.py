@@ -104,7 +104,6 @@ class Access:
         mqtt_clients: Mapping[str, ConnectedClient],
         wall: Callable[[], float] = time.time,
     ) -> None:
-        self._config = config
         self._capacity = config.capacity
         self._hooks = hooks
         self._stats = stats

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from broker.errors import StoreError, StoreUnavailable
+from broker.futures import fail, resolve
 from broker.packet.message import Message
 from broker.store.journal import Journal
 from broker.topic.subscription import Subscription
@@ -52,8 +53,8 @@ class FanOut:
             self._deliver_next(SESSIONS_PER_STEP)
             if not self._batches:
                 self._loop.call_soon(self._step)
-        elif not self._batches and not self.done.done():
-            self.done.set_result(None)
+        elif not self._batches:
+            resolve(self.done)
 
     def _deliver_next(self, count: int) -> None:
         journal = self._journal
@@ -90,5 +91,4 @@ class FanOut:
     def _fail(self, failure: Exception) -> None:
         self._remaining.clear()
         self._unlist()
-        self.done.set_exception(failure)
-        self.done.exception()  # the publisher may be gone, so mark it as retrieved
+        fail(self.done, failure)

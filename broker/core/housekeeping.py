@@ -7,6 +7,7 @@ import logging
 
 from broker.core.service import Service
 from broker.core.state import Core
+from broker.futures import cancel_and_wait
 
 log = logging.getLogger("broker")
 
@@ -27,11 +28,8 @@ class Housekeeping(Service):
             self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        task = self._task
-        self._task = None
-        if task is not None:
-            task.cancel()
-            await asyncio.wait([task])
+        if self._task is not None:
+            await cancel_and_wait([self._task])
         if self._core.pager is not None:
             await self._core.pager.stop()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -61,7 +60,6 @@ class Core:
     sessions: SessionManager
     pager: Pager | None  # None without a store
     flow: FlowControl
-    users: Counter[str]  # connections by User Name, counted by `access`
     dropped: DropCallback  # logs and counts a dropped message, and calls the observers
     drop_observers: list[DropCallback]  # begins with the `on_dropped` hooks
     flush_pending: PendingMessages

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from types import TracebackType
 
+from broker.futures import resolve
 from broker.packet.message import Message
 from broker.session.flow_control import CEILING_MARGIN_BYTES, MESSAGE_OVERHEAD_BYTES, FlowControl
 from broker.store.budget import ByteBudget
@@ -142,7 +143,7 @@ class LocalSubscription:
     def _wake(self) -> None:
         for reader in self._readers.copy():
             if not reader.done():
-                call_in_loop(reader.get_loop(), _resolve, reader)
+                call_in_loop(reader.get_loop(), resolve, reader)
 
     async def __anext__(self) -> Message:
         """Return the next message. Cancelling this call loses nothing and keeps the subscription."""
@@ -184,8 +185,3 @@ class LocalSubscription:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-
-
-def _resolve(reader: asyncio.Future[None]) -> None:
-    if not reader.done():
-        reader.set_result(None)

@@ -19,6 +19,7 @@ from typing import Any
 
 from broker.config import MessageLog as Settings
 from broker.errors import ConfigError, ImplementationSpecificError, MqttError, QuotaExceeded, ReasonCode
+from broker.futures import fail, resolve
 from broker.hook.base import BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
 from broker.message_log.line import NO_PUBLISHER, MessageRecord, Publisher, format_event, format_message
 from broker.message_log.names import KINDS
@@ -110,9 +111,7 @@ class MessageLog(HookBase):
             _check_filter(topic_filter)
         self._max_payload_bytes = path.max_payload
         self._now: Callable[[], int] = _microseconds if wall is time.time else self._given_time
-        self._wants = {origin: word in path.also for origin, word in OPTIONAL_ORIGINS.items()} | {
-            "client": True
-        }
+        self._origins = {"client"} | {each for each, word in OPTIONAL_ORIGINS.items() if word in path.also}
         self._ack = self.holds = path.fsync == "ack"
         # The fast lane can pass whole runs if no message has to be examined before its line is formatted.
         plain = self._logs_all_topics and redact is None and path.overflow == "drop"
@@ -274,7 +273,7 @@ class MessageLog(HookBase):
     def on_taken(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
         """Queue a record. Raise QuotaExceeded if the message must be synced and cannot be."""
         topic_name = message.topic_name
-        if not self._wants[origin] or not (self._logs_all_topics or self._is_logged(topic_name)):
+        if origin not in self._origins or not (self._logs_all_topics or self._is_logged(topic_name)):
             return None
         at = self._now()
         recorder = self._messages
@@ -385,9 +384,7 @@ class MessageLog(HookBase):
     def _fail_groups(self, error: MqttError) -> None:
         self._growing = False
         while self._groups:
-            future = self._groups.popleft().future
-            future.set_exception(error)
-            future.exception()  # marks it as retrieved, in case the publisher has left
+            fail(self._groups.popleft().future, error)
 
     def _refusal(self) -> MqttError:
         """Return the error for a message that must be synced before its acknowledgement and cannot be."""
@@ -406,8 +403,7 @@ class MessageLog(HookBase):
         return self._room
 
     def _has_room(self) -> None:
-        if self._room is not None and not self._room.done():
-            self._room.set_result(None)
+        resolve(self._room)
 
     def _state(self, kind: str, failure: OSError | None) -> None:
         if kind == "messages":
@@ -520,10 +516,9 @@ class MessageLog(HookBase):
     def on_dropped(self, client_id: str, message: Message | None, reason: str) -> None:
         mark = None if message is None else message.mark
         qos = None if message is None else int(message.qos)
-        sampled = self.settings.deliveries != "dropped"
         if mark is None:
             self._log_event("dropped", self._publisher_of(client_id), (("q", qos), ("why", reason)))
-        elif not sampled or mark[0] % self.settings.sample == 0:
+        elif self.settings.deliveries == "dropped" or mark[0] % self.settings.sample == 0:
             late = max(0, self._now() - mark[1])
             fields: Fields = (("mo", mark[0]), ("q", qos), ("lat", late), ("why", reason))
             self._log_event("dropped", self._publisher_of(client_id), fields)

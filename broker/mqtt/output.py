@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
 from broker.config import Limits
+from broker.futures import resolve
 from broker.hook.base import ClientInfo
 from broker.hook.validation import future_error
 from broker.packet.message import Message
@@ -501,7 +502,7 @@ class OutputQueue:
         if gate is not None and not gate and self.gate is gate:
             self.backpressure.gate = None  # an empty deque is nearly as large as an idle connection
             self.backpressure.gates_qos_0 = False
-        _wake(self.backpressure.read_waker)
+        resolve(self.backpressure.read_waker)
 
     def _watch_hold(self, future: asyncio.Future[None]) -> None:
         state = self._ensure_backpressure()
@@ -583,7 +584,7 @@ class OutputQueue:
         self._release_blocked()
         self._reserve_pending()
         self.flush()
-        _wake(state.read_waker)
+        resolve(state.read_waker)
         if self.owner is not None:
             self.owner.on_writable()
 
@@ -622,7 +623,7 @@ class OutputQueue:
             self._watch()
             self.owner.start_write_loop()
         else:
-            _wake(state.write_waker)
+            resolve(state.write_waker)
 
     async def _sleep_until_woken(self) -> None:
         waker = asyncio.get_running_loop().create_future()
@@ -675,7 +676,7 @@ class OutputQueue:
         if state.retained_feeds is not None:
             state.retained_feeds.clear()  # a suspended write loop may still refer to the dictionary
             state.retained_feeds = None
-        _wake(state.read_waker)
+        resolve(state.read_waker)
 
     # ---- retained feeds
 
@@ -735,8 +736,3 @@ class OutputQueue:
                 return False
             allowance -= cost
         return True
-
-
-def _wake(waker: asyncio.Future[None] | None) -> None:
-    if waker is not None and not waker.done():
-        waker.set_result(None)

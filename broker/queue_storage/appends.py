@@ -7,6 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
+from broker.futures import fail, resolve
 from broker.packet.message import Message
 from broker.queue_storage.history import StreamHistory
 from broker.queue_storage.log import Log
@@ -48,16 +49,12 @@ class PendingBatch:
 
     def finish(self, failure: Exception | None) -> None:
         self.failure = failure
-        if self._end is not None and not self._end.done():
-            self._end.set_result(None)
+        resolve(self._end)
         for future in self._futures:
-            if future.done():
-                continue
             if failure is None:
-                future.set_result(None)
+                resolve(future)
             else:
-                future.set_exception(failure)
-                future.exception()  # the journal has logged it, so asyncio need not
+                fail(future, failure)
         self._futures.clear()
 
 

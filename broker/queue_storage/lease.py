@@ -10,14 +10,12 @@ from broker.errors import SessionActive
 
 @dataclass(eq=False, slots=True)
 class Lease:
-    """One grant. Cursors refuse changes made with a lease that was released or taken over."""
+    """One grant. Cursors refuse changes made with a lease that was released."""
 
     name: str
     holder: object
-    token: int  # higher for each later grant
     node: str
     connected_at: float  # Unix time
-    on_lost: Callable[[], object] | None = field(repr=False)
     _leases: Leases = field(repr=False)
     is_held: bool = True
 
@@ -33,7 +31,6 @@ class Leases:
         self._node = node
         self._wall = wall
         self._held: dict[str, Lease] = {}
-        self._last_token = 0
         self.on_release: Callable[[], None] = lambda: None
 
     def __iter__(self) -> Iterator[Lease]:
@@ -42,28 +39,13 @@ class Leases:
     def get(self, name: str) -> Lease | None:
         return self._held.get(name)
 
-    def acquire(
-        self,
-        name: str,
-        holder: object = None,
-        *,
-        takeover: bool = False,
-        on_lost: Callable[[], object] | None = None,
-    ) -> Lease:
-        """Grant the lease on client *name*.
-
-        If it is held, raise SessionActive, or with *takeover* end that lease and call its `on_lost`.
-        """
+    def acquire(self, name: str, holder: object = None) -> Lease:
+        """Grant the lease on client *name*. Raise SessionActive if it is held."""
         previous = self._held.get(name)
-        if previous is not None and not takeover:
-            raise SessionActive(previous.node, previous.connected_at)
-        self._last_token += 1
-        lease = Lease(name, holder, self._last_token, self._node, self._wall(), on_lost, self)
-        self._held[name] = lease
         if previous is not None:
-            previous.is_held = False
-            if previous.on_lost is not None:
-                previous.on_lost()
+            raise SessionActive(previous.node, previous.connected_at)
+        lease = Lease(name, holder, self._node, self._wall(), self)
+        self._held[name] = lease
         return lease
 
     def release(self, lease: Lease) -> None:

@@ -120,11 +120,6 @@ class Log:
         index = len(self._tail) - (self.newest + 1 - start)
         return None if index < 0 else self._tail[index : index + limit]
 
-    def cached(self, offset: int) -> Record | None:
-        """Return the record at *offset* if it is in memory."""
-        records = self.read_tail(offset, 1)
-        return records[0] if records else None
-
     async def read(self, start: int, limit: int = READ_RECORDS) -> list[Record]:
         """Return consecutive records, beginning with the first one at or after *start*.
 

@@ -43,7 +43,6 @@ class Logs:
         *,
         cursor_interval: float = 0.1,
         maximum_clients: int = 0,
-        node: str = "local",
         storage: LogStorage | None = None,
     ) -> None:
         self._journal = journal
@@ -54,7 +53,7 @@ class Logs:
         self._logs: dict[str, Log] = {}
         self._by_policy: defaultdict[LogPolicy, dict[str, Log]] = defaultdict(dict)
         self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
-        self.leases = Leases(node, wall)
+        self.leases = Leases("local", wall)
         self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
         self.session_states = SessionStates(self._storage)
         self.on_change: Callable[[str], object] = lambda name: None  # a log was defined or deleted

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
 from broker.errors import QuotaExceeded, StoreError, StoreUnavailable
+from broker.futures import cancel_and_wait
 from broker.store.base import LogPoint, Row, Table
 from broker.store.budget import ByteBudget, Shortage
 from broker.store.chunks import Record, decode_chunk
@@ -229,6 +230,4 @@ class LogStorage:
         return task
 
     async def cancel_tasks(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)

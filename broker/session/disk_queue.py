@@ -50,9 +50,7 @@ class DiskQueue:
         self.expires_at = float("inf")  # the earliest deadline among the older messages
         self.trim_to_bytes = NO_LIMIT  # drop QoS 0 or the oldest messages until the backlog has this size
         self.qos_0_searched_to_id = 0
-        self.filters_to_move: frozenset[str] = (
-            frozenset()
-        )  # shared subscriptions that others should take over
+        self.filters_to_move: frozenset[str] = frozenset()  # shared subscriptions for other members to take
         self.moved_to_id = 0
         self.recheck = 0  # the `Recheck` level for messages that are read back
 

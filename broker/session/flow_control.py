@@ -30,6 +30,7 @@ from typing import Any, Final, Protocol
 
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import QuotaExceeded
+from broker.futures import resolve
 from broker.packet.message import Message
 from broker.session.allowance import Allowance
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
@@ -125,9 +126,7 @@ class Congestion:
     def release(self, everyone: bool) -> None:
         waiters = self.waiters
         while waiters and (everyone or waiters[0][0] <= self.drained_bytes):
-            future = heapq.heappop(waiters)[2]
-            if not future.done():
-                future.set_result(None)
+            resolve(heapq.heappop(waiters)[2])
 
 
 class FlowControl:
@@ -317,8 +316,7 @@ class FlowControl:
 
     def _release_acknowledgements(self, session: Backlog) -> None:
         for future in self._withheld[session][1]:
-            if not future.done():
-                future.set_result(None)
+            resolve(future)
 
     def _is_relay(self, session: Backlog | None) -> bool:
         if session is None:

@@ -81,13 +81,6 @@ class SessionManager:
     def get(self, client_id: str) -> Session | None:
         return self._sessions.get(client_id)
 
-    def get_or_create(self, client_id: str) -> tuple[Session, bool]:
-        """Return the client's session and whether it already existed."""
-        session = self._sessions.get(client_id)
-        if session is not None:
-            return session, True
-        return self.create(client_id), False
-
     def create(self, client_id: str) -> Session:
         """Create an empty session, replacing any with the same client ID."""
         session = Session(client_id, self.context)

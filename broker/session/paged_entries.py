@@ -122,8 +122,9 @@ class EntryLoader:
             message, row.qos, bool(row.retain), identifiers, row.share, from_subscribe=bool(row.requested)
         )
 
-    def load_run(self, row: BacklogRow, page: Page, overhead: int) -> QueuedRun:
+    def _load_run(self, row: BacklogRow, page: Page) -> QueuedRun:
         """Return the run of a row that refers to one. Raise one of INVALID_ROW_ERRORS."""
+        overhead = self._context.overhead
         content = page.contents[row.content]
         count, client_id, is_v5, packet_size, packet_id_offset = content.values
         cost = measure_run(content) + count * overhead
@@ -135,15 +136,12 @@ class EntryLoader:
 
     def enqueue_page(self, session: Session, rows: list[BacklogRow], page: Page) -> None:
         """Append the messages of *rows* to the session's queue in memory, and replace their rows."""
-        overhead = session.context.overhead
         recorder = session.state_recorder
         may_merge = recorder is None or recorder.supports_runs
-        merger = RunMerger(session.version is Version.MQTT_5, overhead)
+        merger = RunMerger(session.version is Version.MQTT_5, self._context.overhead)
         for row in rows:
             try:
-                entry = (
-                    self.load_run(row, page, overhead) if row.run_length else self.load_delivery(row, page)
-                )
+                entry = self._load_run(row, page) if row.run_length else self.load_delivery(row, page)
             except INVALID_ROW_ERRORS as error:
                 self.report_invalid(row, error)
                 session.context.dropped(session.client_id, None, "store_failed")

@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import StoreUnavailable
+from broker.futures import cancel_and_wait
 from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery
 from broker.session.disk_queue import NO_LIMIT, DiskQueue, Handover
@@ -115,10 +116,7 @@ class Pager:
     async def stop(self) -> None:
         """End all work. Whatever is left of it is found again at the next start."""
         self._is_running = False
-        tasks = tuple(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks.values())
 
     def sweep(self) -> None:
         """Resume the work that had to wait."""

@@ -49,9 +49,7 @@ class ByteBudget:
         self.maximum = maximum
         self.used = 0
         self.output_bytes = 0  # the part of `used` that waits for sockets
-        self._shared: dict[
-            int, list[int]
-        ] = {}  # the number of holders and the size of an object, by its `id`
+        self._shared: dict[int, list[int]] = {}  # an object's number of holders and size, by its `id`
         self.pressure_from = maximum - maximum // 4  # above this, publishers wait for slow subscribers
         self.low_threshold = maximum - maximum // 8
         self._critical_threshold = maximum - maximum // 16

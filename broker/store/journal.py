@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
+from broker.futures import resolve
 from broker.packet.message import Message
 from broker.store.base import (
     REFUSING_ATTEMPTS,
@@ -637,8 +638,7 @@ class FutureWaiter:
     def on_commit(self, number: int) -> bool:
         if number < self._number:
             return True
-        if not self.future.done():
-            self.future.set_result(None)
+        resolve(self.future)
         return False
 
     def on_commit_failed(self, number: int, failure: Exception) -> bool:

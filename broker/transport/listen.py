@@ -20,6 +20,7 @@ from urllib.parse import SplitResult, urlsplit
 from broker import system
 from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError
+from broker.futures import cancel_and_wait
 from broker.transport.accept import Acceptor
 from broker.transport.base import (
     READ_BYTES,
@@ -279,10 +280,7 @@ class SocketListener:
             self._engine = None
         self._unlink()
         await asyncio.sleep(0)  # a task must have started to close its socket when it is cancelled
-        tasks = tuple(self._admitting)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._admitting)
 
     async def _bind(self) -> list[socket.socket]:
         address = self._address

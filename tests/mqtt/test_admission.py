@@ -235,7 +235,7 @@ async def test_a_late_teardown_of_the_old_connection_never_touches_the_new_one(e
         await broker.sweep()
         assert broker.clients["c"] is session.client is not old
         assert broker._core.sessions.get("c") is session and session.expires_at == NEVER
-        assert broker._core.users == {"ada": 1}
+        assert broker._core.access.users == {"ada": 1}
         await broker.publish("t", b"x", qos=1)
         assert (await new.expect(Publish)).payload == b"x"
         watcher.close()

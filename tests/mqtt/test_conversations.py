@@ -214,7 +214,7 @@ async def nothing_stays(broker: Broker, clock: Clock) -> None:
         await broker.sweep()
     core = broker._core
     addresses = dict(broker._mqtt_server._addresses)
-    left = (core.tree.count, [*core.sessions], core.clients, dict(core.users), addresses)
+    left = (core.tree.count, [*core.sessions], core.clients, dict(core.access.users), addresses)
     assert left == (0, [], {}, {}, {})
     for message in [*chain.from_iterable(core.retained.find_in_chunks("#", clock.now))]:
         core.retained.delete(as_message(message).topic_name)

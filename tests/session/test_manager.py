@@ -47,12 +47,11 @@ def names(sessions: list[Session]) -> list[str]:
 # ---- by ClientID
 
 
-def test_get_or_create() -> None:
+def test_get_finds_a_created_session() -> None:
     manager = manager_with()
     assert manager.get("a") is None
-    made, existed = manager.get_or_create("a")
-    assert (existed, made.client_id, len(manager)) == (False, "a", 1)
-    assert manager.get_or_create("a") == (made, True)
+    made = manager.create("a")
+    assert (made.client_id, len(manager)) == ("a", 1)
     assert manager.get("a") is made and manager.get("A") is None, "ClientIDs are compared as they are"
 
 

@@ -114,11 +114,11 @@ class World:
     ) -> FakeLink:
         """As mqtt/handlers/connect.py does it, without packets and hooks."""
         core = self.core
-        session, present = core.sessions.get_or_create(client_id)
-        if present and session.connected:
+        if (session := core.sessions.get(client_id)) is not None and session.connected:
             self.cut(client_id)
-            session, present = core.sessions.get_or_create(client_id)
-        if not present:
+        session = core.sessions.get(client_id)
+        if session is None:
+            session = core.sessions.create(client_id)
             session.reserve_fixed_bytes(core.sessions.empty_session_bytes(client_id, f"user of {client_id}"))
         session.expiry_interval = interval
         session.set_will(will)

@@ -15,6 +15,7 @@ from broker.cluster.queue_storage.log import SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
 from broker.cluster.queue_storage.writer import BlockWriter
 from broker.errors import Conflict, MqttError, QuotaExceeded
+from broker.futures import fail
 from broker.packet.message import Message
 from broker.queue_storage import Append, Retention
 from broker.queue_storage.registry import check_fits
@@ -64,9 +65,7 @@ class SharedAppend(Append):
             self.done.set_result(None)
 
     def fail(self, error: MqttError) -> None:
-        if not self.done.done():
-            self.done.set_exception(error)
-            self.done.exception()  # nothing waits for a QoS 0 message
+        fail(self.done, error)
 
 
 Outcomes = dict[SharedAppend, int | MqttError]

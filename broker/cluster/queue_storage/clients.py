@@ -49,7 +49,7 @@ class SharedLeases(Leases):
 
     def get(self, name: str) -> Lease | None:
         for holder in self._clients.record(name).holders.values():
-            return Lease(name, None, 0, holder.node_name, holder.connected_at, None, self, is_held=False)
+            return Lease(name, None, holder.node_name, holder.connected_at, self, is_held=False)
         return None
 
 

@@ -16,7 +16,6 @@ from contextlib import suppress
 from typing import Any
 
 from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
-from broker.cluster.lease import resolve
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
@@ -24,6 +23,7 @@ from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.writer import RecordWriter
 from broker.diagnostics import quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
+from broker.futures import resolve
 from broker.mqtt.session_lifecycle import check_session_owner, detach_lost_connection, detach_session
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 

@@ -29,7 +29,6 @@ class ClusterSessions(Service):
     """Implements SessionDirectory, which documents the methods. It stops after the MQTT server."""
 
     def __init__(self, core: MqttState, node: Node) -> None:
-        self._core = core
         self._node = node
         self.restore_source: Callable[[Session, bytes], Awaitable[None]] = _do_nothing
         self.resume_source: Callable[[Session], Awaitable[None]] = _do_nothing

@@ -1,0 +1,26 @@
+"""Helpers for futures that may have been cancelled, and for background tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+
+def resolve(future: asyncio.Future[Any] | None, result: object = None) -> None:
+    """Set the result of *future*, unless there is no future or it is done."""
+    if future is not None and not future.done():
+        future.set_result(result)
+
+
+def fail(future: asyncio.Future[Any], error: Exception) -> None:
+    """Set the exception of *future*, unless it is done."""
+    if not future.done():
+        future.set_exception(error)
+        future.exception()  # the waiter may be gone, so mark the error as retrieved
+
+
+async def cancel_and_wait(tasks: Iterable[asyncio.Task[Any]]) -> None:
+    """Cancel *tasks* and wait until they have ended."""
+    if running := [task for task in tasks if task.cancel()]:
+        await asyncio.wait(running)
