@@ -54,6 +54,7 @@ from broker.errors import (
     TopicNameInvalid,
 )
 from broker.hook.base import AuthStep, ClientInfo, HookBase
+from broker.lazy import import_on_access
 from broker.packet.enums import QoS, Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, SubscribeRequest
@@ -75,9 +76,7 @@ else:  # type checkers would accept any name from a module that has __getattr__
         """Import an optional feature on first use."""
         if name in _LAZY_CLASSES:
             return getattr(import_module(_LAZY_CLASSES[name]), name)
-        if name in ("broadcast", "cable", "channels"):
-            return import_module(f"broker.{name}")
-        raise AttributeError(f"module 'broker' has no attribute {name!r}")
+        return import_on_access(__name__)(name)
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__all__})
