@@ -27,6 +27,7 @@ from broker import Broker, Config
 from broker.config import Queues
 from broker.packet.message import Message
 from broker.queue_storage import Logs, Reader
+from broker.queue_storage.storage import LogStorage
 from broker.store.base import Batch, Fsync, FsyncPolicy, Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.chunks import MAX_CHUNK_RECORDS, Chunk, Record, encode_record
@@ -46,7 +47,7 @@ async def open_logs(path: str) -> AsyncIterator[Logs]:
     journal = Journal(store, FsyncPolicy(Fsync.NORMAL), time.monotonic)
     journal.start(store.open(), time.time)
     journal.ready = True
-    logs = Logs(journal, ByteBudget(1 << 30))
+    logs = Logs(LogStorage(journal, ByteBudget(1 << 30), time.time))
     await logs.start()
     yield logs
     await logs.stop()

@@ -21,7 +21,7 @@ from typing import Any
 
 from broker.core.admission import Admission
 from broker.core.distribution import Distributor, LocalDistributor
-from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_holds, combine_receipts
+from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
 from broker.core.router import Router
 from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy, write_to_sinks
 from broker.core.source import Source
@@ -29,7 +29,7 @@ from broker.drop_reporter import DropReporter
 from broker.errors import AcknowledgeOnly, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import Hold
 from broker.hook.hooks import Hooks
-from broker.hook.validation import combine_futures, future_error
+from broker.hook.validation import combine_futures, combine_holds, future_error
 from broker.packet.message import NEVER_ROUTED, Message
 from broker.session.manager import SessionManager
 from broker.session.room import check_room, needs_check

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, Final
 
 from broker.hook.base import Hold
-from broker.hook.validation import combine_futures
+from broker.hook.validation import combine_holds
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties
 
@@ -38,14 +38,6 @@ class Receipt:
 # The receipts for a message that can be acknowledged at once.
 MATCHED: Final = Receipt(True)
 UNMATCHED: Final = Receipt(False)
-
-
-def combine_holds(first: Hold | None, second: Hold | None) -> Hold | None:
-    """Return a Hold that waits for both."""
-    if first is None or second is None:
-        return first or second
-    acknowledgement = combine_futures(first.acknowledgement, second.acknowledgement)
-    return Hold(acknowledgement, combine_futures(first.reading, second.reading))
 
 
 def combine_receipts(first: Receipt, second: Receipt) -> Receipt:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from broker.session.pager import Pager
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Core:
     """Everything that a service needs. It belongs to the broker's event loop."""
 

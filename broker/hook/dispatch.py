@@ -25,6 +25,7 @@ from broker.hook.validation import (
     check_notification_result,
     check_verdict,
     combine_futures,
+    combine_holds,
     drop_stale_encoding,
     hook_failure_error,
     log_hook_failure,
@@ -276,11 +277,7 @@ class CollectHolds(Event[ClientInfo | None, Message, bool, Origin]):
             except (Exception, asyncio.CancelledError) as error:
                 raise hook_failure_error(method) from error
             if found is not None:
-                hold = validate_hold(method, found)
-                if held is not None:
-                    acknowledgement = combine_futures(held.acknowledgement, hold.acknowledgement)
-                    hold = Hold(acknowledgement, combine_futures(held.reading, hold.reading))
-                held = hold
+                held = combine_holds(held, validate_hold(method, found))
         if held is not None and held.acknowledgement is not None:
             self.last_held = held.acknowledgement
         return held

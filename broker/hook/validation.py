@@ -218,6 +218,14 @@ def combine_futures(one: Future | None, other: Future | None) -> Future | None:
     return both  # type: ignore[no-any-return]
 
 
+def combine_holds(first: Hold | None, second: Hold | None) -> Hold | None:
+    """Return a Hold that waits for both."""
+    if first is None or second is None:
+        return first or second
+    acknowledgement = combine_futures(first.acknowledgement, second.acknowledgement)
+    return Hold(acknowledgement, combine_futures(first.reading, second.reading))
+
+
 def future_error(until: Future) -> MqttError | None:
     """Return the error of a completed future as a MqttError, or None if it succeeded."""
     failure = None if until.cancelled() else until.exception()

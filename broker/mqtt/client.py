@@ -72,7 +72,7 @@ NEW: Final = Phase.NEW
 CLOSED: Final = Phase.CLOSED
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, eq=False, repr=False)
 class ClientContext(OutputContext):
     """The objects and callbacks that all clients of one broker share."""
 

@@ -164,7 +164,7 @@ class Flusher:
                     queue.owner.on_write_error(error)
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, eq=False, repr=False)
 class OutputContext:
     """The objects that all output queues of one broker share."""
 

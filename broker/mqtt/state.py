@@ -11,7 +11,7 @@ from broker.mqtt.client import Client
 from broker.session.locks import ClientIdLocks
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class MqttState(Core):
     """The first argument of every packet handler."""
 

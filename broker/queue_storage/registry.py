@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -19,9 +18,7 @@ from broker.queue_storage.policy import LogPolicy, Retention
 from broker.queue_storage.session_states import SessionStates
 from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
 from broker.store.base import Table
-from broker.store.budget import ByteBudget
 from broker.store.chunks import encode_record
-from broker.store.journal import Journal
 
 logger = logging.getLogger("broker.store")
 
@@ -35,29 +32,20 @@ LOGS_PER_STEP = 200  # retention yields to the event loop after this many
 class Logs:
     """Defines, appends to and deletes logs. A log's name is a Topic Name, which the caller validates."""
 
-    def __init__(
-        self,
-        journal: Journal,
-        budget: ByteBudget,
-        wall: Callable[[], float] = time.time,
-        *,
-        cursor_interval: float = 0.1,
-        maximum_clients: int = 0,
-        storage: LogStorage | None = None,
-    ) -> None:
-        self._journal = journal
-        self._storage = storage or LogStorage(journal, budget, wall)
+    def __init__(self, storage: LogStorage, cursor_interval: float = 0.1, maximum_clients: int = 0) -> None:
+        self._journal = storage.journal
+        self._storage = storage
         self.history = StreamHistory(self._storage, self.delete)
         self._storage.on_history_change = self.history.update
         self._appender = Appender(self._storage, self.history, self.delete)
         self._logs: dict[str, Log] = {}
         self._by_policy: defaultdict[LogPolicy, dict[str, Log]] = defaultdict(dict)
         self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
-        self.leases = Leases("local", wall)
+        self.leases = Leases("local", storage.wall)
         self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
         self.session_states = SessionStates(self._storage)
         self.on_change: Callable[[str], object] = lambda name: None  # a log was defined or deleted
-        journal.participant = self._appender
+        storage.journal.participant = self._appender
 
     def set_policy(self, prefix: str, policy: LogPolicy) -> None:
         """Apply *policy* to names that start with *prefix*; the longest prefix wins. Call before `start`."""

@@ -60,7 +60,7 @@ class Assignment:
         return self.member.assigned.get(self.record.offset) is self
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ConsumerContext:
     """What all consumers of a broker share."""
 

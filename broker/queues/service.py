@@ -65,14 +65,8 @@ class QueueService(Service):
 
     def _make_logs(self) -> Logs:
         core = self.core
-        logs = Logs(
-            core.journal,
-            core.budget,
-            core.wall,
-            cursor_interval=core.config.queues.cursor_interval,
-            maximum_clients=core.config.queues.maximum_clients,
-            storage=LogStorage(core.journal, core.budget, core.wall, core.shortage),
-        )
+        storage = LogStorage(core.journal, core.budget, core.wall, core.shortage)
+        logs = Logs(storage, core.config.queues.cursor_interval, core.config.queues.maximum_clients)
         core.shortage.history = logs.history
         return logs
 

@@ -127,7 +127,7 @@ def ignore(subject: object) -> None:
     """Do nothing. This is the default of callbacks that are set later."""
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, eq=False, repr=False)
 class SessionContext:
     """The objects and limits shared by all sessions of one broker."""
 

@@ -345,9 +345,8 @@ class Pager:
             disk_queue.trim_to_bytes = NO_LIMIT
             return True
         size = min(PAGE_BYTES, session.excess_bytes(disk_queue.trim_to_bytes))
-        page, rows = await self._read(
-            session, disk_queue, backlog_queries.read_qos_0, disk_queue.qos_0_searched_to_id, size
-        )
+        read = partial(backlog_queries.read_matching, matches=lambda row: row.qos == 0)
+        page, rows = await self._read(session, disk_queue, read, disk_queue.qos_0_searched_to_id, size)
         for row in rows:
             if not session.exceeds(disk_queue.trim_to_bytes):
                 return True
@@ -385,7 +384,7 @@ class Pager:
                 return False  # their commit wakes the task
             disk_queue.filters_to_move = frozenset()
             return True
-        read = partial(backlog_queries.read_shared, filters=filters)
+        read = partial(backlog_queries.read_matching, matches=lambda row: row.share in filters)
         page, rows = await self._read(session, disk_queue, read, disk_queue.moved_to_id, PAGE_BYTES)
         if disk_queue.filters_to_move is not filters:  # the search must start again
             return True

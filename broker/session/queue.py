@@ -101,9 +101,7 @@ class SessionQueue:
         self.last_packet_id = 0  # saved here while `inflight` is a shared empty table
         self.optional = EMPTY_SESSION_STATE
         self.message_bytes = 0  # the cost of the messages in memory
-        self.state_recorder: SessionRecorder | None = (
-            None  # None unless subscriptions and messages are stored
-        )
+        self.state_recorder: SessionRecorder | None = None  # set if subscriptions and messages are stored
 
     # ---- state that is allocated on demand
 
@@ -546,10 +544,7 @@ class SessionQueue:
             return []
         filters = {shared_filter} if shared_filter else set(queued_filters)
         queued_filters.difference_update(filters)
-        removed = self._pop_matching(lambda delivery: delivery.shared_filter in filters)
-        for delivery in removed:
-            self._release(delivery)
-        return removed
+        return self._pop_matching(lambda delivery: delivery.shared_filter in filters)
 
     def move_shared_on_disk(self, shared_filters: Collection[str]) -> None:
         """Have the pager offer the messages of these shared subscriptions to other members."""
@@ -570,13 +565,10 @@ class SessionQueue:
         self.queue = expanded
         if self.optional.queued_qos_0:
             self.optional.qos_0_span = len(expanded)
-        removed = self._pop_matching(lambda delivery: delivery.published_topic in topic_names)
-        for delivery in removed:
-            self._release(delivery)
-        return removed
+        return self._pop_matching(lambda delivery: delivery.published_topic in topic_names)
 
     def _pop_matching(self, matches: Callable[[Delivery], bool]) -> list[Delivery]:
-        """Remove and return the matching deliveries, skipping runs. The caller releases their cost."""
+        """Remove, release and return the matching deliveries, skipping runs."""
         kept: deque[Delivery | QueuedRun] = deque()
         removed: list[Delivery] = []
         for entry in self.queue:
@@ -588,6 +580,8 @@ class SessionQueue:
                 kept.append(entry)
         if removed:
             self.queue = kept
+        for delivery in removed:
+            self._release(delivery)
         return removed
 
     def pop_pageable(self) -> list[Delivery | QueuedRun]:

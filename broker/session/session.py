@@ -204,7 +204,7 @@ class Session(SessionQueue):
             cost -= len(delivery.message.payload)
         if self.queued_qos_0:
             for dropped in self._pop_matching(lambda queued: queued.qos == 0):
-                self._drop(dropped, "memory")
+                self.context.dropped(self.client_id, dropped.message, "memory")
         if budget.has_room(cost) or (is_next and budget.may_overdraw(cost, self.message_bytes)):
             return True
         return budget.has_reserve(cost) and self._may_overflow(delivery.message)

@@ -7,7 +7,7 @@ releases the GIL and a busy event loop is slow to return it.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from broker.store.base import DurableStore, Row, Table
@@ -119,16 +119,12 @@ def read_oldest(store: DurableStore, span: Span, count: int, size: int) -> Page:
     return _with_contents(store, rows, end_id, size)
 
 
-def read_qos_0(store: DurableStore, span: Span, count: int, size: int) -> Page:
-    """Like `read_oldest`, but return only the QoS 0 messages among the first *count* rows."""
+def read_matching(
+    store: DurableStore, span: Span, count: int, size: int, matches: Callable[[BacklogRow], bool]
+) -> Page:
+    """Like `read_oldest`, but return only the matching ones among the first *count* rows."""
     rows, end_id = _scan(store, span, count)
-    return _with_contents(store, [row for row in rows if row.qos == 0], end_id, size)
-
-
-def read_shared(store: DurableStore, span: Span, count: int, size: int, filters: Collection[str]) -> Page:
-    """Like `read_qos_0`, for the messages of these shared subscriptions."""
-    rows, end_id = _scan(store, span, count)
-    return _with_contents(store, [row for row in rows if row.share in filters], end_id, size)
+    return _with_contents(store, list(filter(matches, rows)), end_id, size)
 
 
 def read_abandoned(store: DurableStore, span: Span, count: int, size: int, shared_size: int) -> Page:
@@ -179,13 +175,11 @@ def _with_contents(store: DurableStore, rows: list[BacklogRow], end_id: int, siz
     rows, end_id = _cut(rows, end_id, size)
     contents: dict[int, Row] = {}
     small = [row for row in rows if row.cost <= MAX_INLINE_BYTES]
-    if run_ids := [row.content for row in small if row.run_length]:
-        for row_id, packets, *values in _select_json(store, _SMALL_RUNS, [json.dumps(run_ids)]):
+    if ids := [row.content for row in small if row.run_length]:
+        for row_id, packets, *values in _select_json(store, _SMALL_RUNS, [json.dumps(ids)]):
             contents[row_id] = Row(tuple(values), (bytes.fromhex(packets),))
-    if message_ids := [row.content for row in small if not row.run_length]:
-        for row_id, payload, block, *values in _select_json(
-            store, _SMALL_MESSAGES, [json.dumps(message_ids)]
-        ):
+    if ids := [row.content for row in small if not row.run_length]:
+        for row_id, payload, block, *values in _select_json(store, _SMALL_MESSAGES, [json.dumps(ids)]):
             contents[row_id] = Row(tuple(values), (bytes.fromhex(payload), bytes.fromhex(block)))
     large = [row for row in rows if row.cost > MAX_INLINE_BYTES]
     for table, blob_count in ((Table.RUN, 1), (Table.MESSAGE, 2)):

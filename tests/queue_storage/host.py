@@ -11,6 +11,7 @@ from unittest import mock
 from broker.errors import StoreError
 from broker.packet.message import Message
 from broker.queue_storage import LogPolicy, Logs, Reader
+from broker.queue_storage.storage import LogStorage
 from broker.store.base import parse_fsync_policy
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
@@ -30,7 +31,7 @@ class Host:
         self.store = SqliteStore(str(self.path), self.fsync_policy.lowest) if self.path else None
         self.journal = Journal(self.store, self.fsync_policy, time.monotonic)
         self.budget = ByteBudget(self.memory)
-        self.logs = Logs(self.journal, self.budget, self.wall, maximum_clients=3)
+        self.logs = Logs(LogStorage(self.journal, self.budget, self.wall), maximum_clients=3)
         self.logs.set_policy("", LogPolicy(**self.policy))
         if self.store:
             self.journal.start(self.store.open(), self.wall)

@@ -46,8 +46,7 @@ class SharedLogs(Logs):
     clients: SharedClients
 
     def __init__(self, node: Node) -> None:
-        core = node.core
-        super().__init__(core.journal, core.budget, core.wall, storage=SharedStorage(node))
+        super().__init__(SharedStorage(node))
         self._node = node
         self.clients = SharedClients(node, self._storage, self._logs)
         self.leases = self.clients.leases
