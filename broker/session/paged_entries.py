@@ -127,7 +127,8 @@ class EntryLoader:
         overhead = self._context.overhead
         content = page.contents[row.content]
         count, client_id, is_v5, packet_size, packet_id_offset = content.values
-        cost = measure_run(content) + count * overhead
+        # Validating the packets costs as much as sending them, so it is done only after a restart.
+        cost = row.cost if row.id >= self.first_own_id else measure_run(content) + count * overhead
         stored: StoredRun | None = self._journal.referenced.get(row.content)
         packets = content.blobs[0] if stored is None else stored.packets
         return QueuedRun(
