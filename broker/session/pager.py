@@ -38,6 +38,8 @@ log = logging.getLogger("broker.store")
 
 PAGE_ROWS: Final = 1024
 PAGE_BYTES: Final = 1 << 20  # may be exceeded by one row
+REFILL_BYTES: Final = 4 << 20  # each read waits for the writer thread, so a draining session takes more
+REFILL_BELOW_MESSAGES: Final = 16_384
 DELETION_STEP_BYTES: Final = 16 << 20
 MAX_CONCURRENT_READS: Final = 4  # reads share the writer thread, so a commit waits behind this many at most
 MIN_EXPIRY_INTERVAL_SECONDS: Final = 1.0
@@ -207,7 +209,7 @@ class Pager:
         has_ended = session in self._ended
         if self._wants_page(session):
             free_bytes = session.window_bytes - session.message_bytes
-            await self._page_in(session, disk_queue, min(PAGE_BYTES, free_bytes))
+            await self._page_in(session, disk_queue, min(REFILL_BYTES, free_bytes))
             self._send(session, disk_queue)
             return True
         if has_ended or not session.exceeds(disk_queue.trim_to_bytes):
@@ -258,7 +260,7 @@ class Pager:
 
     def _wants_page(self, session: Session) -> bool:
         client = session.client
-        if client is None or client.is_closing or session.queued_in_memory >= PAGE_ROWS:
+        if client is None or client.is_closing or session.queued_in_memory >= REFILL_BELOW_MESSAGES:
             return False
         if not (session.queue or session.inflight.used_slots or session.inflight.resend):
             return True

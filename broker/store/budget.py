@@ -240,9 +240,12 @@ class Shortage:
             return OFFLINE_WINDOW_BYTES if budget.used < min(budget.maximum // 64, MAX_WINDOW_BYTES) else 0
         ample = (self._stored_memory_bytes - budget.used) // 16
         scarce = (budget.low_threshold - budget.used) // 1024
+        size = max(0, min(MAX_WINDOW_BYTES, max(ample, scarce)))
+        disk = self.disk
+        if disk is not None and disk.free_bytes - disk.unwritten_bytes > MAX_LIVE_DISK_BYTES + 2 * size:
+            return size  # a shortcut, because this runs for every live message
         # Messages in the window are written when they enter it, and must fit on the disk.
-        disk_bytes = max(CLIENT_RESERVE_BYTES, self.live_room(on_disk=True) // 2)
-        return max(0, min(MAX_WINDOW_BYTES, max(ample, scarce), disk_bytes))
+        return min(size, max(CLIENT_RESERVE_BYTES, self.live_room(on_disk=True) // 2))
 
     def check_room(self, size: int, on_disk: bool) -> None:
         """Raise QuotaExceeded unless *size* more bytes of stored data fit."""
