@@ -3,14 +3,14 @@
     python benchmarks/alternate.py FOLDER PATTERN... [--turns 30]
 
 For each scenario of `run.py` that matches a pattern, both daemons keep running while the load alternates
-between them every quarter second. The result is the median of the turns' ratios. Fleets that retain their
-messages are left out, because each turn would receive those of the previous one.
+between them every quarter second. The result is the median of the turns' ratios.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import json
 import statistics
 import subprocess
@@ -46,12 +46,15 @@ def running(tree: Path, scenario: Scenario) -> Iterator[Callable[[], Result]]:
         load = [word for word in load_arguments(scenario, TURN_SECONDS) if word != "--keep"]
         load += ["--port", str(port if scenario.over == "tcp" else other_port)]
         load += ["--pid", ",".join(map(str, broker.pids()))]
-        yield partial(run_load, ["taskset", "-c", str(LOAD_CORE), str(build()[0]), *load])
+        yield partial(run_load, load, itertools.count())
     finally:
         broker.stop()
 
 
-def run_load(command: list[str]) -> Result:
+def run_load(load: list[str], turn_numbers: Iterator[int]) -> Result:
+    command = ["taskset", "-c", str(LOAD_CORE), str(build()[0]), *load]
+    if load[0] == "fleet":  # later turns must not match the sessions and retained messages that it leaves
+        command += ["--prefix", f"t{next(turn_numbers):03}"]
     return dict(json.loads(subprocess.check_output(command, timeout=180)))
 
 
@@ -75,7 +78,6 @@ def main() -> None:
     if not (args.folder / "broker" / "__main__.py").exists():
         parser.error(f"{args.folder} is not a source tree of pybroker")
     chosen = [each for each in SCENARIOS if any(fnmatch(each.name, pattern) for pattern in args.patterns)]
-    chosen = [each for each in chosen if "--retain" not in each.load]
     if not chosen:
         parser.error("no scenario matches")
     build()

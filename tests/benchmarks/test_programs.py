@@ -108,6 +108,14 @@ def test_backlog_measures_each_part(part: str, row_count: int) -> None:
     assert all(float(row[3]) > 0 for row in body)
 
 
+@pytest.mark.full
+def test_alternate_compares_two_trees() -> None:
+    tree = str(Path(__file__).parents[2])
+    _, _, *body = rows(run("alternate", tree, "varied-qos1", "fleet-8k-retained", "--turns", "2"))
+    assert len(body) == 3
+    assert all(float(row[3]) > 0 for row in body)
+
+
 def test_the_generator_sees_a_server_that_speaks_something_else() -> None:
     """Plain MQTT where WebSocket is wanted: an answer of the generator's own, and exit status 2."""
     done = subprocess.run(
