@@ -130,7 +130,11 @@ SCENARIOS = (
     extra("qos0-4k", "One topic, QoS 0, 4 KiB", "throughput --size 4096 --outstanding 500"),
     extra("qos0-256k", "One topic, QoS 0, 256 KiB", "throughput --size 262144 --outstanding 8"),
     stored("backlog", "Backlog", f"{BACKLOG} --count {{count:30000}}"),
-    stored("backlog-window-1", "Backlog, window 1", f"{BACKLOG} --count {{count:1000}} --window 1"),
+    Scenario(  # backlog.py measures the delivery of such a backlog
+        "backlog-window-1",
+        f"{BACKLOG} --count {{count:1000}} --window 1 --keep",
+        (Figure("stored", "Backlog, window 1: accepted", "stored_per_s"),),
+    ),
     stored("retained", "Retained", "retained --count {count:30000}"),
     connections(
         "connect",

@@ -21,10 +21,8 @@ MAX_PACKET_ID: Final = 65535
 @cache
 def packet_id_bytes() -> tuple[bytes, bytes]:
     """Return tables of the high and the low byte of every packet ID."""
-    packet_ids = range(MAX_PACKET_ID + 1)
-    high = bytes(packet_id >> 8 for packet_id in packet_ids)
-    low = bytes(packet_id & 0xFF for packet_id in packet_ids)
-    return high, low
+    high = b"".join(bytes([value]) * 256 for value in range(256))
+    return high, bytes(range(256)) * 256
 
 
 def packet_bounds(data: bytes, offset: int) -> tuple[int, int]:
