@@ -95,10 +95,14 @@ def send_batch(port: int, batch: int, size: int, window: int = 64) -> None:
                 waits -= 1
 
 
-def read_all(port: int) -> list[bytes]:
-    """All that waits in the reader's session: until nothing comes before the answer to a PINGREQ."""
+def read_all(port: int, at_least: int = 0) -> list[bytes]:
+    """Return the reader's backlog. Pass *at_least* for a long one, because a PINGRESP overtakes the disk."""
     found: list[bytes] = []
     with line(port, "reader", clean_start=False) as reader:
+        while len(found) < at_least:
+            packet = reader.recv()
+            found.append(packet.payload)
+            reader.send(wire.puback(packet.packet_id or 0))
         more = True
         while more:
             reader.send(wire.pingreq())
@@ -165,7 +169,7 @@ def test_dedup_kill9(tmp_path: Path) -> None:
                 kills += 1
                 broker.start()
             send_batch(broker.port, batch, size)
-        found = read_all(broker.port)
+        found = read_all(broker.port, at_least=sum(sizes))
         assert found == [b"%d:%d" % (batch, n) for batch, size in enumerate(sizes) for n in range(size)]
     assert kills == 9
 

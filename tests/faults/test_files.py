@@ -270,7 +270,7 @@ def test_damage_is_found_and_the_way_out_named(store: Path) -> None:
     assert f"pybroker store salvage {store}" in said
 
 
-OF_A_SESSION = {"session", "subscription", "delivery", "held", "run", "part"}
+OF_A_SESSION = {"session", "subscription", "delivery", "held", "run", "part", "backlog"}
 
 
 @pytest.mark.parametrize("seed", quick_first(1, range(16)))
@@ -308,4 +308,5 @@ def rows(store: Path) -> dict[tuple[str, int], tuple[object, ...]]:
     with closing(sqlite3.connect(store)) as db:
         tables = [name for (name,) in db.execute("select name from sqlite_schema where type = 'table'")]
         tables.remove("meta")
+        tables.remove("backlog_total")  # derived; `store verify` checks it
         return {(name, row[0]): row for name in tables for row in db.execute(f"select * from {name}")}
