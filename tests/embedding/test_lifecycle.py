@@ -338,7 +338,7 @@ def test_nothing_of_a_client_stays(name: str) -> None:
             del peer
             mine = [each for each in clients_in_memory() if each not in before]
             assert not mine, "and no Client, while the broker goes on"
-            assert not broker._core.users and not broker._mqtt_server._addresses
+            assert not broker._core.access.users and not broker._mqtt_server._addresses
             assert broker._core.budget.used == 0
             assert broker._core.tree.count == 0
             left = [each for each in sessions_in_memory() if each not in of_others]

@@ -294,7 +294,7 @@ class Scene:
             await broker.sweep()
         await until(lambda: not (core.leaving or core.background), "work goes on")
         addresses = dict(broker._mqtt_server._addresses)
-        tables = (core.tree.count, [*core.sessions], core.clients, dict(core.users), addresses)
+        tables = (core.tree.count, [*core.sessions], core.clients, dict(core.access.users), addresses)
         assert tables == (0, [], {}, {}, {}), f"tables are not empty: {tables}"
         assert core.turns._waiting == {} and core.tree._by_filter == {}
         for message in [

@@ -352,7 +352,7 @@ async def test_a_user_name_that_the_first_step_claims_is_refused_at_the_end() ->
         peer.send(LAST)
         assert (await peer.expect(Disconnect)).reason_code == 0x87
         await settle(broker, "c")
-        assert broker._core.users == {}
+        assert broker._core.access.users == {}
 
 
 @run_async
@@ -362,13 +362,13 @@ async def test_a_client_that_may_change_its_user_name_counts_for_the_new_one() -
         await peer.connect("c", properties=METHOD)
         peer.send(again(b"first"))
         await peer.expect(Auth)
-        assert broker._core.users == {"alice": 1}
+        assert broker._core.access.users == {"alice": 1}
         peer.send(LAST)
         assert (await peer.expect(Auth)).reason_code == 0x00
-        assert broker._core.users == {"root": 1}
+        assert broker._core.access.users == {"root": 1}
         peer.drop()
         await settle(broker, "c")
-        assert broker._core.users == {}
+        assert broker._core.access.users == {}
 
 
 @pytest.mark.parametrize("data", [b"fail", b"wait"])
@@ -384,9 +384,9 @@ async def test_a_re_authentication_that_is_cut_off_changes_no_count(data: bytes)
             assert await broker.disconnect("c")
         await peer.expect(Disconnect)
         await settle(broker, "c")
-        assert broker._core.users == {}
+        assert broker._core.access.users == {}
         assert (await new.connect("c", properties=METHOD)).reason_code == 0
-        assert broker._core.users == {"alice": 1}
+        assert broker._core.access.users == {"alice": 1}
 
 
 @run_async
@@ -397,7 +397,7 @@ async def test_a_client_counts_for_the_user_that_it_came_as_whatever_a_hook_call
         broker.clients["c"].info.user_name = "bob"
         peer.drop()
         await settle(broker, "c")
-        assert broker._core.users == {}
+        assert broker._core.access.users == {}
 
 
 class EndsWait(HookBase):
@@ -425,7 +425,7 @@ async def test_clients_that_come_in_at_once_do_not_get_past_a_limit(limit: str) 
         hook.gate.open()
         codes = [(await peer.expect(Connack)).reason_code for peer in peers]
         assert sorted(codes) == [0, 0, 0x97, 0x97, 0x97]
-        assert len(broker.clients) == 2 and broker._core.users == {"u": 2}
+        assert len(broker.clients) == 2 and broker._core.access.users == {"u": 2}
 
 
 class Swallows(HookBase):

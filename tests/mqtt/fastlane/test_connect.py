@@ -105,7 +105,7 @@ def seen(broker: Broker, wires: list[Wire], clients: list[Client | None]) -> dic
         "by id": {client_id: clients.index(client) for client_id, client in core.clients.items()},
         "sessions": {session.client_id: of_session(session) for session in core.sessions},
         "stats": {name: getattr(stats, name) for name in counters(stats)},
-        "rest": (core.budget.used, len(broker._mqtt_server), dict(core.users), core.turns._waiting),
+        "rest": (core.budget.used, len(broker._mqtt_server), dict(core.access.users), core.turns._waiting),
     }
 
 
