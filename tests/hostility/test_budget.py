@@ -130,16 +130,22 @@ FILLINGS: list[Filling] = [
     retained_small, retained_with_properties, retained_wide, queued, queued_in_runs,
     in_flight, held, wills, names, idle,
 ]  # fmt: skip
+# Stored data stops before the budget is spent. See "The order of giving way" in docs/overload.md.
+CEILINGS = {
+    retained_small: 3 / 4, retained_with_properties: 3 / 4, retained_wide: 3 / 4,
+    queued: 5 / 8, queued_in_runs: 5 / 8, names: 7 / 8,
+}  # fmt: skip
 
 
 @pytest.mark.parametrize("fill", FILLINGS, ids=lambda fill: fill.__name__)
 def test_what_the_budget_counts_is_what_the_process_takes(fill: Filling) -> None:
     budget = 8 * MIB if fill is idle else BUDGET  # as many connections as a process may have
+    level = CEILINGS.get(fill, 15 / 16) - 0.02
     with scene(capacity__maximum_bytes=budget, limits__stall_timeout=0.2, newcomers=False) as s:
         before, counts, more = s.memory(), 0, 3
         for _ in fill(s):
             counts = s.sys()["store/messages/bytes"]
-            more -= counts >= 0.92 * budget  # and then a little more, for which there is no room
+            more -= counts >= level * budget  # and then a little more, for which there is no room
             if not more or s.memory() > 2 * bound(budget):
                 break
         assert not more, f"only {counts} bytes are counted"
@@ -156,7 +162,7 @@ def test_the_reserve_for_those_who_keep_up_is_limited() -> None:
             line = s.line()
             line.push(wire.connect(f"reader-{number}"), wire.subscribe(1, (f"own/{number}", 1)))
             line.expect("CONNACK")
-        fill_to(s, publisher, 0.99 * BUDGET, 0, 40_000)
+        hold_to(s, s.line().connect("holder"), 0.99 * BUDGET, 1, 60_000)
         for size in (60_000, 4000, 60_000):
             packets = (
                 wire.publish(f"own/{n}", b"%04d" % n * (size // 4), qos=1, packet_id=n % 100 + 1)
@@ -169,7 +175,7 @@ def test_the_reserve_for_those_who_keep_up_is_limited() -> None:
 
 
 def test_what_is_shed_in_which_order() -> None:
-    """QoS 0 first, then new clients, then what can be refused; what was acknowledged never."""
+    """Retained messages, QoS 0, new clients, then all that can be refused; what was acknowledged never."""
     budget = 16 * MIB
     with scene(capacity__maximum_bytes=budget, newcomers=False) as s:
         sleeper = s.line(receive_buffer=SMALL).connect("sleeper")
@@ -179,30 +185,30 @@ def test_what_is_shed_in_which_order() -> None:
         away.close()
         publisher = s.line().connect("publisher")
         assert publish_all(publisher, kept_messages(100)) == [0] * 100
-        retained = fill_to(s, publisher, 0.80 * budget, 0)
+        retained = retain_until_refused(publisher)
+        assert 0.74 * budget < s.sys()["store/messages/bytes"] < 0.76 * budget
+
+        holder = s.line().connect("holder")
+        packet_id = hold_to(s, holder, 0.80 * budget, 1)
         flood(s, publisher)
         assert "memory" not in s.dropped(), "there is room for QoS 0 up to the limits of one client"
 
-        retained = fill_to(s, publisher, 0.88 * budget, retained)
+        packet_id = hold_to(s, holder, 0.88 * budget, packet_id)
         flood(s, publisher)
         assert s.dropped()["memory"] > 0, "QoS 0 does not wait any more"
         assert s.accepts("a new client"), "but there is room for new ones"
 
-        retained = fill_to(s, publisher, 0.94 * budget, retained)
+        packet_id = hold_to(s, holder, 0.94 * budget, packet_id)
         for version, reason in ((5, 0x97), (4, 3)):
             s.line(version).connect("too late", reason)
         back = s.line().connect("away", clean_start=False, properties=KEPT)
         assert [back.expect("PUBLISH").payload for _ in range(100)] == [b"%d" % n for n in range(100)]
         assert publish_all(publisher, [wire.publish("r/0", b"x", qos=1, packet_id=1, retain=True)]) == [0x10]
 
-        code = 0
-        while code in (0, 0x10):
-            raw = wire.publish(f"r/{retained}", b"x" * 4096, qos=1, packet_id=1, retain=True)
-            [code] = publish_all(publisher, [raw])
-            retained += code in (0, 0x10)
-        assert code == 0x97, "no more retained messages"
-        while publisher.subscribe(f"s/{retained}/{code}").reason_codes == [0]:
-            code += 1
+        hold_to(s, holder, 0.998 * budget, packet_id)
+        number = 0
+        while publisher.subscribe(f"s/{number}").reason_codes == [0]:
+            number += 1
         assert s.dropped()["refused"] == 1
         check_kept(s, publisher, back, retained)
 
@@ -211,13 +217,22 @@ def kept_messages(count: int) -> Iterator[bytes]:
     return (wire.publish("kept", b"%d" % n, qos=1, packet_id=n + 1) for n in range(count))
 
 
-def fill_to(s: Scene, publisher: Line, wanted: float, number: int, size: int = 4096) -> int:
-    """Retained messages, on top of *number*, until *wanted* bytes are counted; how many there are then."""
+def retain_until_refused(publisher: Line) -> int:
+    """Return the number of retained messages that were accepted."""
+    for number in range(10_000):
+        raw = wire.publish(f"r/{number}", b"x" * 4096, qos=1, packet_id=1, retain=True)
+        if publish_all(publisher, [raw]) == [0x97]:
+            return number
+    raise AssertionError("no retained message was refused")
+
+
+def hold_to(s: Scene, holder: Line, wanted: float, packet_id: int, size: int = 8192) -> int:
+    """Send QoS 2 messages without PUBREL until *wanted* bytes are counted. Return the next packet ID."""
     while s.sys()["store/messages/bytes"] < wanted:
-        raw = wire.publish(f"r/{number}", b"x" * size, qos=1, packet_id=1, retain=True)
-        assert publish_all(publisher, [raw]) == [0x10]
-        number += 1
-    return number
+        holder.send(wire.publish("h", b"x" * size, qos=2, packet_id=packet_id))
+        assert holder.expect("PUBREC").reason_code == 0x10
+        packet_id += 1
+    return packet_id
 
 
 def flood(s: Scene, publisher: Line) -> None:

@@ -26,6 +26,7 @@ from broker.mqtt.fastlane.properties import MAX_CACHED_PROPERTY_BLOCKS
 from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
+from broker.refusals import MAX_RECENT, Refusal
 from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
 from broker.topic.subscription import MAX_CACHED_OPTIONS
 from broker.topic.tree import MAX_CACHED_ROUTES, MAX_COMMON_ROUTES
@@ -44,6 +45,10 @@ MEMORY = "resident"  # bytes, among the sizes
 BOUNDED: dict[str, int] = {
     "TopicNames": TopicNames.MAXIMUM,
     **dict.fromkeys(("SubscriptionTree.routes", "Route", "all Route"), MAX_CACHED_ROUTES),
+    "Router._unrestricted_routes": MAX_CACHED_ROUTES,  # another name for `SubscriptionTree.routes`
+    **dict.fromkeys(("Refusals.counts", "Refusals.last_at"), 20),  # causes
+    "Refusals.recent": MAX_RECENT,
+    "Refusal": MAX_RECENT * len(Refusal._fields),
     **dict.fromkeys(
         ("TakeoverLimiter._histories", "TakeoverHistory", "all TakeoverHistory"), MAX_TRACKED_CLIENT_IDS
     ),
