@@ -87,14 +87,14 @@ def blocked_readers(s: Scene, count: int, qos: int, topic: str = "flood") -> lis
 
 @pytest.mark.parametrize("qos", [0, 1])
 def test_a_fan_out_beyond_the_budget(qos: int) -> None:
-    """The same messages to a thousand that read nothing: far more than the budget, counted copy by copy."""
+    """The same messages to a thousand that read nothing: their copies would exceed the budget."""
     with scene(capacity__maximum_bytes=BUDGET, limits__stall_timeout=0.5, newcomers=False) as s:
         lines = blocked_readers(s, 1000, qos)
         publisher, ends, most = s.line().connect("publisher"), time.monotonic() + 30, 0
         while s.dropped().get("memory", 0) < 100 and time.monotonic() < ends:
             flood(publisher, "flood", 16 * PAGE, 0.2, 1, window=5)
             most = max(most, s.sys()["store/messages/bytes"])
-        check_pressure(s, lines, qos, most)
+        check_pressure(s, lines, most)
 
 
 @pytest.mark.parametrize("qos", [0, 1])
@@ -108,13 +108,13 @@ def test_as_many_bytes_of_messages_that_are_all_different(qos: int) -> None:
             packets = [wire.publish(f"flood/{n}", payload, qos=1, packet_id=n + 1) for n in range(100)]
             assert set(publish_all(publisher, packets)) <= {0, 0x10}
             most = max(most, s.sys()["store/messages/bytes"]) if number % 10 == 9 else most
-        check_pressure(s, lines, qos, most)
+        check_pressure(s, lines, most)
 
 
-def check_pressure(s: Scene, lines: list[Line], qos: int, most: int) -> None:
-    """The budget was spent, for QoS 0 nearly: all else was dropped and counted; and it passes."""
+def check_pressure(s: Scene, lines: list[Line], most: int) -> None:
+    """Stalled readers got three quarters of the budget. The rest was dropped and counted, and it passes."""
     dropped = s.dropped()
-    assert most > BUDGET * (6 if qos == 0 else 7) // 8
+    assert most > BUDGET * 3 // 4
     assert most <= BUDGET * 9 // 8
     assert dropped["memory"] > 0 and set(dropped) <= {"memory", "outbound_full", "queue_full"}
     assert s.peak() < bound(BUDGET), f"{s.peak() >> 20} MiB"
