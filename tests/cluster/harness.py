@@ -28,10 +28,10 @@ from tests.support.nats import (
     NatsServer,
     Process,
     find_server,
-    free_port,
     wait_for,
     wait_for_replication,
 )
+from tests.support.ports import free_port
 
 TCP = ("tcp://127.0.0.1:0",)
 KEPT = {"clean_start": False, "session_expiry_interval": 3600}
