@@ -325,7 +325,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.kept, self.budget = store(messages=5, size=80, budget=120)
+        self.kept, self.budget = store(messages=5, size=80, budget=128)  # divisible into sixteenths
         self.model: dict[str, tuple[bytes, float | None]] = {}
         self.others = 0  # bytes that somebody else holds of the budget
         self.now = 0.0
@@ -344,7 +344,7 @@ class StoreMachine(RuleBasedStateMachine):
         after = self.model | {name: (payload, expires_at)}
         size, before = self.model_size(after), self.model_size(self.model)
         fits = len(after) <= max(5, len(self.model)) and (
-            size <= before or (size <= 80 and size + self.others <= 120 * 3 // 4)
+            size <= before or (size <= 80 and size + self.others <= 128 * 3 // 4)
         )
         try:
             self.kept.put(message(name, payload, expires_at), owned=owned)
