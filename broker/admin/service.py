@@ -123,7 +123,8 @@ class AdminService(Service):
         self._listener = None
         if listener is not None:
             await listener.stop()
-        self.sweep(inf)
+        self._pager.sweep(inf)
+        self._sampler.sweep(inf)
 
     def prepare_reload(self) -> Callable[[], None]:
         context = load_certificate(self._core.config)
@@ -136,6 +137,7 @@ class AdminService(Service):
     def sweep(self, now: float) -> tuple[()]:
         self._pager.sweep(now)
         self._sampler.sweep(now)
+        self._status.problem_finder.sweep(now)
         return ()
 
     @route("GET", f"{API}/openapi.json", {"type": "object"}, public=True)

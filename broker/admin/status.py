@@ -11,9 +11,11 @@ from broker.admin.controls import Controls
 from broker.admin.drops import drop_causes
 from broker.admin.nodes import known_nodes
 from broker.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, in_cluster, nullable, record
+from broker.admin.problems import ProblemFinder
 from broker.admin.queues import lags_by_queue
 from broker.admin.routing import API, Json, route
 from broker.config import VERSION
+from broker.core.service import Problem
 from broker.core.state import Core
 from broker.mqtt.server import MqttServer
 from broker.queue_storage import Logs
@@ -37,6 +39,7 @@ STATUS = record(
     uptime=NUMBER,
     problem=nullable(STRING),
     warnings=array(STRING),
+    problems=array(record(text=STRING, page=STRING)),
     listeners=array(STRING),
     memory_limit=INTEGER,
     values={"type": "object", "additionalProperties": {"type": ["number", "string"]}},
@@ -56,6 +59,7 @@ class StatusRoutes:
         self._logs = logs
         self._capacity = capacity
         self._drop_causes = drop_causes(core.config)
+        self.problem_finder = ProblemFinder(core)
 
     @route("GET", "/health", record(status=STRING), public=True)
     async def get_health(self) -> Json:
@@ -94,7 +98,10 @@ class StatusRoutes:
 
     @route("GET", f"{API}/status", STATUS)
     async def get_status(self) -> Json:
-        """Return the statistics. `values` are keyed by their topic below `$SYS/broker/`."""
+        """Return the statistics. `values` are keyed by their topic below `$SYS/broker/`.
+
+        `problems` lists everything that is wrong now, including `problem` and `warnings`.
+        """
         core = self._core
         return {
             "node": self._cluster.name if self._cluster else None,
@@ -103,6 +110,7 @@ class StatusRoutes:
             "uptime": core.clock() - core.stats.started_at,
             "problem": self._problem(),
             "warnings": self._capacity.warnings(),
+            "problems": [each._asdict() for each in self._all_problems()],
             "listeners": self._broker.addresses,
             "memory_limit": core.budget.maximum,
             "values": self._values(),
@@ -148,6 +156,17 @@ class StatusRoutes:
         if self._core.journal.failure:
             return "the store cannot be written"
         return self.transition() or self._capacity.problem()
+
+    def _all_problems(self) -> list[Problem]:
+        problems = []
+        if text := self._problem():
+            problems.append(Problem(f"the broker is not ready: {text}"))
+        problems += [Problem(text, "capacity") for text in self._capacity.warnings()]
+        nodes = self._nodes()
+        live_names = {node["name"] for node in nodes if node["state"] == "live"}
+        dead_names = {node["name"] for node in nodes if node["state"] == "dead"} - live_names
+        problems += [Problem(f"the node {name!r} does not answer") for name in sorted(dead_names)]
+        return [*problems, *self.problem_finder.find()]
 
     def _values(self) -> dict[str, float | str]:
         self._mqtt_server.backlogs.refresh()

@@ -139,7 +139,8 @@ def _status(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     if status.get("node"):
         values = {"node": f"{status['node']} (the values cover only this node)", **values}
     rows = [{"name": name, "value": value} for name, value in values.items()]
-    return status, _table(rows, ["name", "value"])
+    problems = [f"problem: {each['text']}" for each in status.get("problems", ())]
+    return status, _table(rows, ["name", "value"]) + problems
 
 
 def _nodes(broker: RemoteBroker, args: argparse.Namespace) -> Output:

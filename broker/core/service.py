@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from broker.transport.websocket import Handler
+
+
+class Problem(NamedTuple):
+    """Something that an operator should act on."""
+
+    text: str  # a clause without a final stop, such as "the bridge 'cloud' is not connected: ..."
+    page: str = ""  # the dashboard's page that shows more, such as "capacity"
 
 
 class Service:
@@ -31,6 +38,10 @@ class Service:
     def gauges(self) -> Mapping[str, int | str]:
         """Return values to publish, keyed by their topic under `$SYS/broker/`."""
         return {}
+
+    def problems(self) -> Iterable[Problem]:
+        """Return what is wrong now. An open dashboard asks about once a second."""
+        return ()
 
     def http_routes(self) -> Mapping[str, Handler]:
         """Return the paths to serve on the ws:// and wss:// listeners."""

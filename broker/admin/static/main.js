@@ -48,7 +48,8 @@ async function refresh() {
     overview.record(status);
     await PAGES[currentPage()].refresh?.(status);
     if (status.problem) showState("Not ready", "problem", `Not ready: ${status.problem}.`);
-    else showState("Ready", status.warnings.length ? "warning" : "ok", "", status.warnings);
+    else if (!status.problems.length) showState("Ready", "ok", "");
+    else showState(overview.countProblems(status), "warning", "", currentPage() === "overview" ? [] : status.warnings);
   } catch (error) {
     if (error.status === 401) {
       needsToken = true;

@@ -1,4 +1,4 @@
-// Totals, rate charts and drops. The page computes rates from counters, so the broker keeps no history.
+// Problems, totals, rate charts and drops. The page computes rates from counters, so the broker keeps no history.
 
 import { call } from "./api.js";
 import { byId, empty, facts, html, onSubmit, render, svg } from "./dom.js";
@@ -74,7 +74,18 @@ function dropRow(drop, largest) {
     html("small", { class: "muted" }, drop.cause));
 }
 
+export function countProblems({ problems }) {
+  return problems.length === 1 ? "1 problem" : `${problems.length} problems`;
+}
+
+function problemRow({ text, page }) {
+  const link = page ? html("a", { href: `#${page}` }, "Details") : null;
+  return html("p", {}, `${text[0].toUpperCase()}${text.slice(1)}. `, link);
+}
+
 export function refresh(status) {
+  byId("problems").hidden = !status.problems.length;
+  render(byId("problems"), [html("h2", { class: "warning" }, countProblems(status)), ...status.problems.map(problemRow)]);
   const { values, drops } = status;
   const total = name => count(values[name]);
   render(byId("tiles"), [

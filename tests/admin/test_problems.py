@@ -1,0 +1,41 @@
+"""The list of current problems in /status."""
+
+import pytest
+
+from broker.admin import problems
+from broker.core.service import Problem
+from broker.sys_topics import SysTopics
+from tests.support.peer import Peer
+
+
+def texts(site):
+    return [each["text"] for each in site.get("status")["problems"]]
+
+
+def test_expected_drop_is_no_problem(site):
+    site.connect("away", "news", offline=True)
+    site.publish_all(["news"])
+    assert site.get("status")["drops"] and texts(site) == []
+
+
+def test_service_adds_its_problems(site, monkeypatch):
+    monkeypatch.setattr(SysTopics, "problems", lambda self: [Problem("it is down", "topics")])
+    assert site.get("status")["problems"] == [{"text": "it is down", "page": "topics"}]
+
+
+@pytest.mark.parametrize("event", ["drop", "refusal"])
+def test_recent_event_is_a_problem_for_a_while(start, monkeypatch, event):
+    site = start("limits.maximum_queued_messages=1", "limits.zero_length_client_id=false")
+    if event == "drop":
+        site.connect("away", "news", offline=True)
+        site.publish_all(["news"] * 2, qos=1)
+    else:
+
+        async def connect():
+            await Peer(site.broker).connect("")
+
+        site.run(connect())
+    [text] = texts(site)
+    assert ("limits.maximum_queued_messages = 1" if event == "drop" else "clients were refused") in text
+    monkeypatch.setattr(problems, "RECENT_SECONDS", 0)
+    assert texts(site) == []
