@@ -5,7 +5,6 @@ An optional feature is imported where it is enabled, so that other brokers do no
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -53,6 +52,7 @@ from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
 from broker.sys_topics import SysTopics
 from broker.threads import acquire_in_thread
+from broker.timing import sleep
 from broker.topic.tree import SubscriptionTree
 from broker.transport.base import BusyPoller, LoopIteration
 
@@ -285,7 +285,7 @@ async def open_store(core: Core) -> list[Session]:
         paged_ids,
     )
     for _ in restore.steps():
-        await asyncio.sleep(0)
+        await sleep(0)
     for backlog in backlogs:
         pager.restore(backlog, restore.session_of(backlog.session))
     restore.finish()

@@ -33,6 +33,7 @@ from broker.listeners import Listeners
 from broker.mqtt.client import Client
 from broker.mqtt.server import MqttServer
 from broker.mqtt.session_lifecycle import end_session, maybe_await
+from broker.packet.message import Message
 from broker.packet.packets import Properties
 from broker.queues.service import QueueService
 from broker.stats import Stats
@@ -41,10 +42,12 @@ from broker.threads import (
     await_in_loop,
     block_on_loop,
     call_in_loop,
+    other_process_error,
     running_loop,
     runs_in_other_thread,
     wait_despite_cancellation,
 )
+from broker.timing import sleep
 from broker.transport.base import Listener
 
 if TYPE_CHECKING:
@@ -55,6 +58,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("broker")
 
 S = TypeVar("S", bound=Service)
+
+# The most that the program publishes before the event loop gets to run.
+BURST_MESSAGES = 64
+BURST_BYTES = 64 * 1024
 
 
 class StartInterrupted(BrokerError):
@@ -104,14 +111,16 @@ class Broker:
         self._core.services.extend(build_services(self._core))
         self._mqtt_server = self._service(MqttServer)
         self._listeners = self._service(Listeners).bound
-        self._locals = LocalSubscriptions(self._core, lambda: self._loop)
+        self._locals = LocalSubscriptions(self._core, self._current_loop)
         self._loop: asyncio.AbstractEventLoop | None = None  # set from start until stopped
+        self._process_id = 0  # of the process in which that loop runs
         self._start_deadline: asyncio.Timeout | None = None  # set while a start can be interrupted
         self._starting: asyncio.Future[None] | None = None  # done when start() has returned or raised
         self._reloading = asyncio.Lock()  # keeps a slow reload from undoing a later one
         self._stop_requested = False  # for a run() whose thread has not got as far as start()
         self._stopping: asyncio.Event | None = None
         self._stop: asyncio.Task[None] | None = None  # shared by all callers of stop()
+        self._burst_bytes = 0
 
     def _service(self, kind: type[S]) -> S:
         return next(service for service in self._core.services if isinstance(service, kind))
@@ -166,7 +175,7 @@ class Broker:
 
         Raises OSError, ConfigError, StoreError. After an error nothing is left open.
         """
-        if self._stop is not None and self._loop is running_loop():
+        if self._current_loop() is running_loop() and self._stop is not None:
             await asyncio.wait([self._stop])
         if self._loop is not None:
             raise BrokerError("the broker is started already")
@@ -174,6 +183,7 @@ class Broker:
         self._stop = None
         self._stopping = asyncio.Event()
         self._reloading = asyncio.Lock()
+        self._process_id = os.getpid()
         self._loop = asyncio.get_running_loop()
         self._starting = self._loop.create_future()
         deadline = self._start_deadline = asyncio.timeout(None)
@@ -283,10 +293,12 @@ class Broker:
         """Stop accepting, send queued messages for up to `capacity.grace_time`, and close everything.
 
         MQTT 5.0 clients get DISCONNECT 0x8B. Wills of sessions that end with their connection are published.
-        Do nothing if the broker is not running. Cancelling this call skips only the grace time.
+        Do nothing unless the broker runs in this process. Cancelling this call skips only the grace time.
         """
+        if self._is_forked_copy():
+            return
         if self._loop is None:
-            await asyncio.sleep(0)  # let a serve() task that was just created begin
+            await sleep(0)  # let a serve() task that was just created begin
         if loop := self._other_loop():
             try:
                 await await_in_loop(loop, self.stop())
@@ -337,9 +349,18 @@ class Broker:
         self._stop_requested = False
         log.info("stopped")
 
+    def _is_forked_copy(self) -> bool:
+        return self._loop is not None and self._process_id != os.getpid()
+
+    def _current_loop(self) -> asyncio.AbstractEventLoop | None:
+        """Return the broker's loop while it runs. Raise BrokerError in a forked child, which lacks it."""
+        if self._is_forked_copy():
+            raise other_process_error(self._process_id)
+        return self._loop
+
     def _other_loop(self) -> asyncio.AbstractEventLoop | None:
         """Return the broker's loop if the calling coroutine has to be forwarded to it."""
-        loop = self._loop
+        loop = self._current_loop()
         if loop is None or loop is running_loop():
             return None
         if loop.is_closed() and self._core.journal.store is None:
@@ -392,7 +413,15 @@ class Broker:
             return await await_in_loop(loop, call)
         message = build_message(topic_name, payload, qos, retain, properties)
         receipt = await self._core.publishing.publish(PROGRAM, message)
+        await self._yield_now_and_then(message)
         return ReasonCode.SUCCESS if receipt.matched else ReasonCode.NO_MATCHING_SUBSCRIBERS
+
+    async def _yield_now_and_then(self, message: Message) -> None:
+        """Let other tasks run and sockets be written, even if the program publishes in a tight loop."""
+        self._burst_bytes += len(message.payload) + BURST_BYTES // BURST_MESSAGES
+        if self._burst_bytes >= BURST_BYTES:
+            self._burst_bytes = 0
+            await sleep(0)
 
     def subscribe(
         self, topic_filter: str, *, qos: int = 2, retained: bool = True, maximum: int = DEFAULT_MAXIMUM
@@ -404,25 +433,26 @@ class Broker:
         omitted and the program keeps reading, QoS 1 and 2 messages slow their publishers instead.
         """
         subscribe = partial(self._locals.open, topic_filter, qos, retained, maximum)
-        if (loop := self._loop) and runs_in_other_thread(loop):
+        if (loop := self._current_loop()) and runs_in_other_thread(loop):
             return block_on_loop(loop, subscribe)
         return subscribe()
 
     def notes(self, owner: str) -> Notes:
         """Return the key-value table named *owner*. Raise BrokerError if the store is not open."""
+        self._current_loop()
         self._core.journal.check_open()
         return ScopedNotes(self._core.notes, owner)
 
     @property
     def clients(self) -> Mapping[str, Client]:
         """A live, read-only view of the connected MQTT clients by ClientID."""
-        call_in_loop(self._loop, self._core.flush_pending)
+        call_in_loop(self._current_loop(), self._core.flush_pending)
         return MappingProxyType(self._core.clients)
 
     @property
     def stats(self) -> Stats:
         """The broker's counters."""
-        call_in_loop(self._loop, self._core.flush_pending)
+        call_in_loop(self._current_loop(), self._core.flush_pending)
         return self._core.stats
 
     async def disconnect(
@@ -472,7 +502,7 @@ class Broker:
 
     def ask_again(self, client_id: str | None = None) -> None:
         """Apply changed permissions to one client, or to all clients, including their queued messages."""
-        if (loop := self._loop) and runs_in_other_thread(loop):
+        if (loop := self._current_loop()) and runs_in_other_thread(loop):
             block_on_loop(loop, partial(self.ask_again, client_id))
             return
         refresh_permissions(self._core, client_id)

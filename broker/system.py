@@ -2,7 +2,7 @@
 
 The rest of the package calls these functions instead of anything that Linux, macOS or Windows lacks.
 Each function looks for the feature it needs, never at the name of the platform, so a test can exercise
-a fallback by removing the feature. This module imports nothing from the package.
+a fallback by removing the feature.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 from types import ModuleType
+
+from broker import forks
 
 FilePath = str | os.PathLike[str]
 
@@ -160,6 +162,7 @@ def try_lock(descriptor: int) -> bool:
             _fcntl.flock(descriptor, _fcntl.LOCK_EX | _fcntl.LOCK_NB)
         except BlockingIOError:
             return False
+        forks.keep_lock_from_children(descriptor)
     elif _msvcrt is not None:
         os.lseek(descriptor, LOCKED_BYTE_OFFSET, os.SEEK_SET)
         try:
@@ -289,6 +292,7 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[signal.Signal
         if not loop.is_closed():
             loop.call_soon_threadsafe(callback, number)
 
+    forks.handled_signals.add(number)
     try:
         loop.add_signal_handler(number, callback, number)
     except NotImplementedError:
@@ -297,7 +301,8 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[signal.Signal
 
 def remove_signal_handler(number: signal.Signals) -> None:
     """Undo `add_signal_handler` and restore Python's default action."""
+    forks.handled_signals.discard(number)
     try:
         asyncio.get_running_loop().remove_signal_handler(number)
     except NotImplementedError:
-        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+        forks.restore_default_action(number)

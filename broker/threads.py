@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from broker.errors import BrokerError
+from broker.timing import sleep
 
 T = TypeVar("T")
 
@@ -18,6 +19,14 @@ LOOP_STOPPED = (
     "the event loop that started the broker is not running; keep it running with serve() or run() "
     "while you use the broker"
 )
+
+
+def other_process_error(process_id: int) -> BrokerError:
+    """Return the error for a call in a forked child of the process that runs the broker."""
+    return BrokerError(
+        f"the broker runs in another process ({process_id}), and this one was forked from it; start the "
+        "broker after the fork (with gunicorn, omit --preload), or connect to it with an MQTT client"
+    )
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
@@ -45,8 +54,8 @@ def runs_in_other_thread(loop: asyncio.AbstractEventLoop) -> bool:
 async def await_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Run *work* in another thread's *loop*. Raise BrokerError if that loop stops first."""
     if not loop.is_running() and not loop.is_closed():
-        await asyncio.sleep(LOOP_CHECK_SECONDS)  # its thread may be about to call run_forever()
-    future = _submit(loop, work)
+        await sleep(LOOP_CHECK_SECONDS)  # its thread may be about to call run_forever()
+    future = submit(loop, work)
     waiter = asyncio.wrap_future(future)
     try:
         while not (await asyncio.wait([waiter], timeout=LOOP_CHECK_SECONDS))[0] and loop.is_running():
@@ -62,13 +71,22 @@ def block_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) ->
     async def work() -> T:
         return function()
 
-    future = _submit(loop, work())
-    while not future.done() and loop.is_running():
-        concurrent.futures.wait([future], LOOP_CHECK_SECONDS)
-    return _result(future)
+    return wait_for_result(loop, submit(loop, work()))
 
 
-def _submit(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+def wait_for_result(loop: asyncio.AbstractEventLoop, future: concurrent.futures.Future[T]) -> T:
+    """Block until *future* from `submit` is done. Raise BrokerError if *loop* stops first."""
+    try:
+        while not future.done() and loop.is_running():
+            with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
+                future.exception(LOOP_CHECK_SECONDS)
+        return _result(future)
+    finally:
+        future.cancel()  # after Ctrl-C or a test's timeout
+
+
+def submit(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    """Start *work* in another thread's *loop*. Raise BrokerError if that loop is not running."""
     if loop.is_running():
         with contextlib.suppress(RuntimeError):  # the loop has just been closed
             return asyncio.run_coroutine_threadsafe(work, loop)

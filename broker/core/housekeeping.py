@@ -8,6 +8,7 @@ import logging
 from broker.core.service import Service
 from broker.core.state import Core
 from broker.futures import cancel_and_wait
+from broker.timing import sleep
 
 log = logging.getLogger("broker")
 
@@ -38,11 +39,11 @@ class Housekeeping(Service):
         interval = self._core.config.capacity.sweep_interval
         while True:
             slept_at = loop.time()
-            await asyncio.sleep(interval)
+            await sleep(interval)
             if loop.time() - slept_at > interval + SUSPENDED_AFTER_SECONDS:
                 # Read the packets that arrived meanwhile, so that their senders do not time out.
-                await asyncio.sleep(0)
-                await asyncio.sleep(0)
+                await sleep(0)
+                await sleep(0)
             try:
                 begin_sweep(self._core)
             except Exception:

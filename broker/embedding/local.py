@@ -161,6 +161,7 @@ class LocalSubscription:
         reader = asyncio.get_running_loop().create_future()
         self._readers.append(reader)
         try:
+            self._broker_loop()  # raises in a forked child, where nothing would arrive
             if not self._waiting and not self._closed:  # another thread may have changed either
                 await reader
         finally:

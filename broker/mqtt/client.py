@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from functools import partial
 from math import ceil, inf
 from struct import Struct
-from time import monotonic
 from typing import Any, Final
 
 from broker.config import Protocol
@@ -55,6 +54,7 @@ from broker.session.alias import encode_aliased
 from broker.session.session import Session
 from broker.stats import Stats
 from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES
+from broker.timing import monotonic, sleep
 from broker.transport.base import Connection, FramingError, Peer
 
 log = logging.getLogger("broker.client")
@@ -792,7 +792,7 @@ async def yield_time_slice(stats: Stats) -> float:
     """Let other clients run, and return the deadline of the caller's next time slice."""
     stats.busy += 1
     try:
-        await asyncio.sleep(0)
+        await sleep(0)
     finally:
         stats.busy -= 1
     return time_slice_deadline(stats)

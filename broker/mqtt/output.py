@@ -32,6 +32,7 @@ from broker.session.record import StoredRun
 from broker.stats import Stats
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
+from broker.timing import sleep
 from broker.transport.base import Connection, LoopIteration, Octets
 
 FLUSH_THRESHOLD_BYTES: Final = 256 * 1024  # a larger burst is written before the loop iteration ends
@@ -611,7 +612,7 @@ class OutputQueue:
         """Flush, and mark the socket as blocked if bytes are still unsent one loop iteration later."""
         self.flush()
         if self._connection.pending():
-            await asyncio.sleep(0)
+            await sleep(0)
             pending_bytes = self._reserve_pending()
             if pending_bytes and not self.blocked:
                 self._block(pending_bytes)
@@ -634,7 +635,7 @@ class OutputQueue:
         """Wait until the socket is no longer blocked, or is closed."""
         while self.blocked and not self.closed:
             await self._connection.drain()
-            await asyncio.sleep(0)  # let the write loop run
+            await sleep(0)  # let the write loop run
 
     def is_stalled(self, now: float, seconds: float, completed: int = 0) -> bool:
         """Return True if bytes wait and the client has made no progress for *seconds*.
@@ -713,7 +714,7 @@ class OutputQueue:
         try:
             allowance = max(MIN_FEED_COST_PER_CLIENT, FEED_COST_PER_ITERATION // stats.feeding)
             if self._advance_first_feed(feeds, allowance):
-                await asyncio.sleep(0)
+                await sleep(0)
                 return
         finally:
             stats.feeding -= 1

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
-from time import monotonic
 
 from broker.config import Limits
 from broker.core.rate_limits import InputRate
@@ -12,6 +10,7 @@ from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.session_lifecycle import maybe_await
 from broker.packet.packets import Packet, Publish, Subscribe, Unsubscribe
+from broker.timing import monotonic, sleep
 
 Dispatch = Callable[[Client, Packet], Awaitable[None] | None]
 
@@ -20,7 +19,7 @@ def paced(dispatch: Dispatch, limits: Limits) -> Dispatch:
     """Delay the packets of a client that is too fast. Its read loop waits, so TCP slows the sender."""
 
     async def dispatch_later(delay: float, client: Client, packet: Packet) -> None:
-        await asyncio.sleep(delay)
+        await sleep(delay)
         if not client.is_closing:
             await maybe_await(dispatch(client, packet))
 

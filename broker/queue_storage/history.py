@@ -6,7 +6,6 @@ recently used first. Readers notice the former by their offsets, and the latter 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from broker.packet.message import Message
 from broker.queue_storage.log import Log
 from broker.queue_storage.policy import LogPolicy
 from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
+from broker.timing import sleep
 
 logger = logging.getLogger("broker.queues")
 
@@ -156,10 +156,10 @@ class StreamHistory:
                 if not await self._evict_once():
                     break
                 if number % EVICTIONS_PER_STEP == 0:
-                    await asyncio.sleep(0)
+                    await sleep(0)
             await self._storage.wait_for_commit()  # until then, the disk looks as full as before
         except StoreUnavailable:
-            await asyncio.sleep(RETRY_SECONDS)
+            await sleep(RETRY_SECONDS)
         finally:
             self._wanted_bytes = 0
             self._measured_bytes = self._storage.journal.disk.used_bytes
@@ -196,7 +196,7 @@ class StreamHistory:
     async def _cut(self, log: Log, size: int, limit: str) -> None:
         records, size = await log.evict(size)
         if not records:
-            await asyncio.sleep(0)  # its readers are about to take them
+            await sleep(0)  # its readers are about to take them
             return
         self._count_freed(size + records * self._record_overhead)
         self.evicted_messages += records

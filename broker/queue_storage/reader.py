@@ -10,6 +10,7 @@ from broker.errors import StoreUnavailable
 from broker.queue_storage.log import READ_RECORDS, Log
 from broker.queue_storage.storage import memory_cost
 from broker.store.chunks import Record
+from broker.timing import sleep
 
 logger = logging.getLogger("broker.store")
 
@@ -134,7 +135,7 @@ class Reader:
                 if self.error is None:
                     logger.error("cannot read %.100r at offset %d: %s", self.log.name, self.position, error)
                 self.error = error
-                await asyncio.sleep(RETRY_SECONDS)
+                await sleep(RETRY_SECONDS)
         first = records[0].offset if records else self.log.newest + 1
         if first > self.position:
             self._skip_to(first)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,6 +18,7 @@ from broker.queue_storage.session_states import SessionStates
 from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
 from broker.store.base import Table
 from broker.store.chunks import encode_record
+from broker.timing import sleep
 
 logger = logging.getLogger("broker.store")
 
@@ -339,7 +339,7 @@ class Logs:
             if self._has_expired(log):
                 self.delete(log.name)
             if count % LOGS_PER_STEP == 0:
-                await asyncio.sleep(0)
+                await sleep(0)
 
     def _has_expired(self, log: Log) -> bool:
         now = float(self._storage.wall())

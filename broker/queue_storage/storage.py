@@ -15,6 +15,7 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.store.chunks import Record, decode_chunk
 from broker.store.journal import Journal
 from broker.store.validation import find_row_problem
+from broker.timing import sleep
 
 logger = logging.getLogger("broker.store")
 
@@ -152,7 +153,7 @@ class LogStorage:
                 self.journal.mark_id_used(row_id)
                 yield row_id, row
             if count % ROWS_PER_STEP == 0:
-                await asyncio.sleep(0)
+                await sleep(0)
 
     async def read(self, log_id: int, start: int, limit: int) -> list[Record]:
         """Return up to *limit* consecutive stored records, from the first at or after *start*."""

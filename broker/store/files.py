@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import time
 
 from broker import system
 from broker.errors import StoreError
 from broker.store.database import translate_errors
+from broker.timing import monotonic, sleep_blocking
 
 LOCK_TIMEOUT_SECONDS = 1.0  # gives a process that is exiting time to release the lock
 
@@ -37,14 +37,14 @@ def take_lock(path: str) -> int:
 
 
 def _wait_for_lock(lock: int, path: str) -> None:
-    until = time.monotonic() + LOCK_TIMEOUT_SECONDS
+    until = monotonic() + LOCK_TIMEOUT_SECONDS
     while not system.try_lock(lock):
-        if time.monotonic() > until:
+        if monotonic() > until:
             holder = system.read_at(lock, 20, 0).decode(errors="replace").strip() or "unknown"
             raise StoreError(
                 f"{path}: in use by process {holder}; stop it, or choose another file with store.path"
             )
-        time.sleep(0.02)
+        sleep_blocking(0.02)
 
 
 def _record_holder(lock: int) -> None:

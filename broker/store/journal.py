@@ -7,7 +7,6 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
-from time import monotonic
 from typing import Any, TypeVar
 
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
@@ -30,6 +29,7 @@ from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
 from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
 from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread
+from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.store")
 
@@ -174,7 +174,7 @@ class Journal:
     async def _idle(self, writer: WriterThread) -> None:
         while self._hook_writes is not None:
             await asyncio.wait([self._hook_writes])
-            await asyncio.sleep(0)  # let `_on_hooks_written` run
+            await sleep(0)  # let `_on_hooks_written` run
         await writer.idle()
 
     @property

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -16,6 +15,7 @@ from typing import Any, Self
 from broker.broker import Broker
 from broker.embedding.arguments import check_callable, check_text, wrong_type
 from broker.embedding.program import build_message
+from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError, ReasonCode
 from broker.hook.base import HookBase
 from broker.mqtt.refusal import CONNACK_CODES, DISCONNECT_CODES
@@ -25,8 +25,8 @@ from broker.testing.faults import Fault
 from broker.testing.history import ConnectionEvent, RecordedMessage, Records, shorten
 from broker.testing.matching import Expectation, PayloadPattern
 from broker.testing.settings import Settings, build_config
-from broker.testing.thread import BrokerThread
 from broker.threads import acquire_in_thread
+from broker.timing import monotonic, sleep_blocking
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 from broker.transport.listen import parse_address
@@ -100,7 +100,7 @@ class MqttBroker:
         if self._calls.thread is not None:
             raise BrokerError("the test broker is already running")
         driver = self._make_driver()
-        self._calls.thread = BrokerThread()
+        self._calls.thread = BrokerThread("mqtt_broker")
         self._calls.thread.start()
         try:
             self._calls.block(driver.open)
@@ -115,7 +115,7 @@ class MqttBroker:
         Raises:
             AssertionError: If a call made in an asyncio task was never awaited.
         """
-        if self._calls.thread is None:
+        if self._calls.thread is None or self._calls.thread.is_forked_copy:
             return
         try:
             self._calls.block(self._driver.close)
@@ -388,10 +388,10 @@ class MqttBroker:
         """
         check_callable("condition", condition)
         seconds = self._within(within)
-        deadline = time.monotonic() + seconds
+        deadline = monotonic() + seconds
 
         def check() -> object:
-            is_late = time.monotonic() >= deadline
+            is_late = monotonic() >= deadline
             result = condition()
             if inspect.isawaitable(result):
                 if inspect.iscoroutine(result):
@@ -404,13 +404,13 @@ class MqttBroker:
 
         async def poll() -> object:
             while not (result := check()):
-                await asyncio.sleep(POLL_SECONDS)
+                await asyncio.to_thread(sleep_blocking, POLL_SECONDS)  # the test's loop may be frozen
             return result
 
         if in_task():
             return self._calls.require_await("wait_until", poll())
         while not (result := check()):
-            time.sleep(POLL_SECONDS)
+            sleep_blocking(POLL_SECONDS)
         return result
 
     def _wait_for(

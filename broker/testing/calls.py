@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
 import traceback
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError
-from broker.testing.thread import BrokerThread
 from broker.threads import running_loop
 
 __tracebackhide__ = True  # makes pytest report a failure at the line of the test
@@ -40,28 +39,21 @@ class Calls:
         return self.require_await(name, self._wait(work)) if in_task() else self.block(work)
 
     def block(self, work: Work[T]) -> T:
-        if threading.current_thread() is self.thread:
-            raise BrokerError("a hook cannot wait for its own test broker; use the broker passed to init()")
-        loop = self._loop()
-        future = asyncio.run_coroutine_threadsafe(work(), loop)
         try:
-            return future.result()
+            return self._running_thread().call(work)
         except Unmet as failure:
             raise AssertionError(str(failure)) from None
-        finally:
-            future.cancel()  # after Ctrl-C or a test timeout
 
     async def _wait(self, work: Work[T]) -> T:
-        loop = self._loop()
         try:
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), loop))
+            return await asyncio.wrap_future(self._running_thread().submit(work))
         except Unmet as failure:
             raise AssertionError(str(failure)) from None
 
-    def _loop(self) -> asyncio.AbstractEventLoop:
+    def _running_thread(self) -> BrokerThread:
         if self.thread is None:
             raise BrokerError("the test broker is not running; use `with MqttBroker() as mqtt_broker:`")
-        return self.thread.loop
+        return self.thread
 
     def require_await(self, name: str, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Return *coroutine*, and have `check_awaited` fail if it never starts."""

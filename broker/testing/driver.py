@@ -19,6 +19,7 @@ from broker.testing.calls import Unmet
 from broker.testing.faults import Fault, FaultInjector
 from broker.testing.history import MAX_SHOWN_LINES, History, shorten
 from broker.testing.settings import choose_ports
+from broker.timing import monotonic, sleep
 from broker.topic.match import match
 from broker.topic.name import has_wildcard, split_share
 
@@ -40,7 +41,7 @@ class Driver:
         self._hooks = [*hooks, self.history, self.injector]
         self._real_time = real_time
         self._advanced = 0.0
-        self._started_at = time.monotonic()
+        self._started_at = monotonic()
         self._started_at_wall = time.time()
         self._reservations = ExitStack()
         self._outages: set[Fault] = set()
@@ -131,7 +132,7 @@ class Driver:
     # ---- the clock
 
     def elapsed(self) -> float:
-        return self._advanced + (time.monotonic() - self._started_at if self._real_time else 0.0)
+        return self._advanced + (monotonic() - self._started_at if self._real_time else 0.0)
 
     def wall(self) -> float:
         return self._started_at_wall + self.elapsed()
@@ -173,11 +174,11 @@ class Driver:
         deadline = loop.time() + SETTLE_TIMEOUT_SECONDS
         await self._read_sockets()
         while loop.time() < deadline and (server.tasks() or any(client.is_closing for client in server)):
-            await asyncio.sleep(SETTLE_POLL_SECONDS)
+            await sleep(SETTLE_POLL_SECONDS)
 
     async def _read_sockets(self) -> None:
         for _ in range(ITERATIONS_TO_READ):
-            await asyncio.sleep(0)
+            await sleep(0)
 
     async def clear(self) -> None:
         await self.settle()

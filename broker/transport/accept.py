@@ -14,11 +14,11 @@ import selectors
 import socket
 import threading
 from collections.abc import Callable
-from time import monotonic
 from typing import Any
 
 from broker import system
 from broker.diagnostics import LogLimiter
+from broker.timing import monotonic
 
 ACCEPT_BATCH = 64  # connections accepted from one socket in one iteration of the loop
 MIN_PACED_RATE = 1000  # connections a second that a paced Acceptor takes although the loop is busy

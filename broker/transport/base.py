@@ -10,8 +10,9 @@ from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from time import monotonic
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
+
+from broker.timing import monotonic
 
 READ_BYTES: Final = 64 * 1024  # the size of one read, and the limit on a connection's unread input
 MAX_CACHED_PEERS = 128  # for each listener

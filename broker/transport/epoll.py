@@ -13,9 +13,10 @@ import select
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial
-from time import monotonic
 from typing import Any, ClassVar, Final
 
+from broker.forks import keep_from_children
+from broker.timing import monotonic
 from broker.transport.base import (
     READ_BYTES,
     LoopIteration,
@@ -87,6 +88,11 @@ class EpollEngine:
             loop.add_direct_reader(self.epoll.fileno(), self._handle_wakeup)
         else:
             loop.add_reader(self.epoll.fileno(), self._handle_wakeup)
+        keep_from_children(self, EpollEngine._descriptors)
+
+    def _descriptors(self) -> list[int]:
+        sockets = [each.descriptor for each in self._connections if each is not None]
+        return sockets if self.epoll.closed else [*sockets, self.epoll.fileno()]
 
     def add(self, descriptor: int, name: str | tuple[Any, ...]) -> EpollConnection:
         """Return a connection that owns *descriptor*. Raise OSError.

@@ -20,7 +20,9 @@ from urllib.parse import SplitResult, urlsplit
 from broker import system
 from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError
+from broker.forks import keep_from_children
 from broker.futures import cancel_and_wait
+from broker.timing import sleep
 from broker.transport.accept import Acceptor
 from broker.transport.base import (
     READ_BYTES,
@@ -279,7 +281,7 @@ class SocketListener:
             self._engine.release()
             self._engine = None
         self._unlink()
-        await asyncio.sleep(0)  # a task must have started to close its socket when it is cancelled
+        await sleep(0)  # a task must have started to close its socket when it is cancelled
         await cancel_and_wait(self._admitting)
 
     async def _bind(self) -> list[socket.socket]:
@@ -330,7 +332,7 @@ class SocketListener:
     async def _connect(self, family: int, descriptor: int, address: str) -> None:
         # asyncio sets TCP_NODELAY only if the protocol is given, and not every system can detect it.
         protocol = 0 if self._address.scheme == "unix" else socket.IPPROTO_TCP
-        sock = AcceptedSocket(family, socket.SOCK_STREAM, protocol, descriptor)
+        sock = keep_from_children(AcceptedSocket(family, socket.SOCK_STREAM, protocol, descriptor))
         loop = asyncio.get_running_loop()
         kind = ProactorConnection if isinstance(loop, BaseProactorEventLoop) else TcpConnection
         raw = kind(self._buffer, self._options.linger, self._peer(address))
@@ -447,7 +449,7 @@ def _bind_all(addresses: Iterable[tuple[int, Any]], port: int) -> list[socket.so
 
 
 def _bind_one(family: int, name: tuple[Any, ...]) -> socket.socket:
-    sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    sock = keep_from_children(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
     try:
         sock.setblocking(False)
         system.allow_rebind(sock)
@@ -464,7 +466,7 @@ def _bind_one(family: int, name: tuple[Any, ...]) -> socket.socket:
 def bind_unix(path: str) -> socket.socket:
     """Return a socket bound to *path*, replacing a stale socket file. Raise OSError."""
     _remove_stale(path)
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock = keep_from_children(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
     try:
         sock.setblocking(False)
         sock.bind(path)

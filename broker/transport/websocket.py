@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from broker.diagnostics import quote
+from broker.timing import sleep
 from broker.transport.base import (
     Connection,
     FramingError,
@@ -76,7 +77,7 @@ class HttpRouter:
             if not isinstance(result, KeepAlive):
                 return result
             rest = result.rest
-            await asyncio.sleep(0)  # pipelined requests must not monopolise the loop
+            await sleep(0)  # pipelined requests must not monopolise the loop
 
     def _find_handler(self, path: str) -> Handler:
         if handler := self._routes.get(path) or self._routes.get(path.removesuffix("/")):

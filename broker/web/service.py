@@ -9,6 +9,7 @@ from typing import Any
 from broker.core.service import Service
 from broker.errors import ConfigError, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.cancellation import cancel_task
+from broker.timing import sleep
 from broker.transport.base import Peer, RawConnection
 from broker.transport.http11 import HttpError, Request
 from broker.transport.origin import request_peer
@@ -94,4 +95,4 @@ class WebService(SocketGroup, Service):
         deadline = clock() + seconds
         while self.tasks and clock() < deadline:
             await asyncio.wait(self.tasks, timeout=deadline - clock())
-        await asyncio.sleep(0)  # a task that is cancelled before its first step would skip its cleanup
+        await sleep(0)  # a task that is cancelled before its first step would skip its cleanup

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Coroutine
-from time import monotonic
 from typing import Any, ClassVar
 
 from broker.core.access import GatewayClient
@@ -19,6 +18,7 @@ from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, ReasonCode
 from broker.packet.packets import Connect
 from broker.store.budget import SMALL_MESSAGE_BYTES
+from broker.timing import monotonic, sleep
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import Binary, Close, CloseCode, Event, Invalid, Text
 from broker.transport.http11 import HttpError, Request
@@ -233,7 +233,7 @@ class WebSocket:
                     await waiting
                 if self.closed or not (self._events or self._raw.has_unread()):
                     return
-                await asyncio.sleep(0)
+                await sleep(0)
                 waiting = self._handle(b"" if self._events else await self._read())
         except asyncio.CancelledError:
             self.close(CloseCode.INTERNAL_ERROR, "internal error")
@@ -290,7 +290,7 @@ class WebSocket:
         """Hold a message that exceeds the rate limits. Short sleeps let a closed socket clean up promptly."""
         while not self.closed and (remaining := due_at - monotonic()) > 0:
             self.heard = True  # answers to pings are waiting behind this message
-            await asyncio.sleep(min(remaining, CLOSE_TIMEOUT_SECONDS))
+            await sleep(min(remaining, CLOSE_TIMEOUT_SECONDS))
         if not self.closed and (waiting := self.on_message(text)) is not None:
             await waiting
 

@@ -87,7 +87,7 @@ def test_a_process_that_is_just_ending_is_waited_for(path: Path, monkeypatch: py
     lock = os.open(f"{path}-lock", os.O_CREAT | os.O_RDWR)
     fcntl.flock(lock, fcntl.LOCK_EX)
     began = threading.Event()
-    monkeypatch.setattr("time.sleep", lambda seconds: began.set())
+    monkeypatch.setattr("broker.store.files.sleep_blocking", lambda seconds: began.set())
     opening = threading.Thread(target=lambda: SqliteStore(str(path)).open())
     opening.start()
     assert began.wait(WAIT)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable
-from time import monotonic
 from typing import Any, TypeVar
 
 from broker import Broker, Config
@@ -32,6 +31,7 @@ from broker.packet.packets import (
     SubscribeRequest,
 )
 from broker.packet.reader import PacketReader
+from broker.timing import monotonic, sleep
 from broker.transport.base import Connection
 from broker.transport.memory import MemoryConnection, MemoryListener
 
@@ -155,7 +155,7 @@ async def settle(broker: Broker, client_id: str) -> None:
     for _ in range(10_000):
         if client_id not in broker.clients:
             return
-        await asyncio.sleep(0)
+        await sleep(0)
     raise AssertionError(f"{client_id} is still connected")
 
 

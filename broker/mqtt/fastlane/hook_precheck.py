@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
-from time import monotonic
 from typing import Final
 
 from broker.errors import MqttError
@@ -30,6 +29,7 @@ from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Publish
 from broker.packet.raw import packet_bounds
 from broker.packet.wire import TopicNames
+from broker.timing import monotonic
 
 HOOK_SECONDS_PER_READ: Final = 0.002  # after this, the handlers run the hooks, in time slices
 

@@ -11,7 +11,6 @@ same wildcard filters have a common Route, whose recipients are built only once.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from time import monotonic
 from typing import Any, Final, TypeAlias, TypeVar
 
 from broker.core.bypass import Bypass
@@ -26,6 +25,7 @@ from broker.mqtt.fastlane.recipients import (
 )
 from broker.packet.wire import Seen, TopicNames, decode_text
 from broker.session.session import Session
+from broker.timing import monotonic
 from broker.topic.subscription import Subscription
 from broker.topic.tree import Route
 
