@@ -1,0 +1,29 @@
+"""A small asyncio MQTT 3.1.1 and 5 client connection, for bridges and queue workers.
+
+    connection = await connect("tcp://localhost", Connect("worker", keep_alive=30))
+    try:
+        await connection.subscribe([SubscribeRequest("jobs", 1)])
+        while True:
+            for packet in await connection.receive():
+                connection.acknowledge(packet)
+    finally:
+        await connection.close()
+
+A `Connection` lasts as long as its socket. The caller reconnects, and keeps any session state.
+"""
+
+from broker.mqtt_client.connection import Connection, ServerLimits
+from broker.mqtt_client.decoder import InvalidPublish
+from broker.mqtt_client.errors import ConnectionEnded, ConnectRefused, describe_reason
+from broker.mqtt_client.opening import connect, tls_context
+
+__all__ = [
+    "ConnectRefused",
+    "Connection",
+    "ConnectionEnded",
+    "InvalidPublish",
+    "ServerLimits",
+    "connect",
+    "describe_reason",
+    "tls_context",
+]
