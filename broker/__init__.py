@@ -53,7 +53,7 @@ from broker.errors import (
     TopicFilterInvalid,
     TopicNameInvalid,
 )
-from broker.hook.base import AuthStep, ClientInfo, HookBase
+from broker.hook.base import AuthStep, ClientInfo, HookBase, LoginHook
 from broker.lazy import import_on_access
 from broker.packet.enums import QoS, Version
 from broker.packet.message import Message
@@ -113,6 +113,7 @@ __all__ = [
     "Listener",
     "LocalSubscription",
     "Log",
+    "LoginHook",
     "Message",
     "MessageLog",
     "MessageLogConfig",

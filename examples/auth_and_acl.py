@@ -11,24 +11,15 @@ import asyncio
 import contextlib
 import hmac
 
-from broker import (
-    BadUserNameOrPassword,
-    Broker,
-    ClientInfo,
-    Connect,
-    HookBase,
-    NotAuthorized,
-    SubscribeRequest,
-)
+from broker import Broker, ClientInfo, Connect, LoginHook, NotAuthorized, SubscribeRequest
 
 PASSWORDS = {"ada": b"lovelace", "grace": b"hopper"}  # a real program keeps salted hashes
 
 
-class Users(HookBase):
-    async def on_connect(self, client: ClientInfo, packet: Connect) -> None:
-        expected = PASSWORDS.get(packet.user_name or "", b"")
-        if not expected or not hmac.compare_digest(expected, packet.password or b""):
-            raise BadUserNameOrPassword(f"user {packet.user_name!r}")
+class Users(LoginHook):
+    def authenticate(self, client: ClientInfo, packet: Connect) -> bool:
+        expected = PASSWORDS.get(packet.user_name or "")
+        return expected is not None and hmac.compare_digest(expected, packet.password or b"")
 
     def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
         """Permissions are cached. Call `broker.ask_again()` after changing the rules."""

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
-from broker.errors import StoreError
+from broker.errors import MqttError, NotAuthorized, StoreError
 from broker.hook.context import ContextOwner
+from broker.hook.eager import await_fully
 from broker.hook.login import Login
 from broker.packet.enums import Version
 from broker.packet.message import Message
@@ -178,9 +180,10 @@ class HookBase:
         return frozenset(name for name in EVENTS if getattr(mine, name) is not getattr(HookBase, name))
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> bool | None:
-        """Authenticate a client: return None or True to admit it, or False to refuse it [MQTT5 3.1.4].
+        """Return None or True to admit a client, or False to refuse it [MQTT5 3.1.4].
 
-        Set `packet.client_id` to assign a different ClientID.
+        To check credentials, use `LoginHook`, in which only True admits. Set `packet.client_id` to assign a
+        different ClientID.
         """
 
     async def on_auth(self, client: ClientInfo, method: str, data: bytes | None) -> AuthStep | None:
@@ -236,6 +239,14 @@ class HookBase:
         Both answers are cached until `BrokerApi.ask_again` is called, which makes this much cheaper than
         `can_read`. It runs while a message is being routed, so it must not call the broker.
         """
+        return True
+
+    def may_join_group(self, client: ClientInfo, group: str, queue: str) -> bool:
+        """Return True if the client may take messages from a queue as a member of this group."""
+        return True
+
+    def may_move_group(self, client: ClientInfo, group: str, queue: str) -> bool:
+        """Return True if a member may `seek`, which moves the position of the whole group."""
         return True
 
     def can_read(self, client_id: str, topic_name: str) -> bool:
@@ -316,6 +327,36 @@ class HookBase:
 
     def on_store_recovered(self) -> None:
         """Called when the store is writable again."""
+
+
+class LoginHook(HookBase, ABC):
+    """Base class for hooks that check credentials. A client is admitted only if `authenticate` returns True.
+
+    A subclass can override every other event except `on_connect`.
+    """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if cls.on_connect is not LoginHook.on_connect:
+            raise TypeError(f"{cls.__name__} is a LoginHook, so it must define authenticate, not on_connect")
+
+    @abstractmethod
+    def authenticate(self, client: ClientInfo, packet: Connect) -> object:
+        """Return True to admit the client. This can be a plain function or `async def`.
+
+        Any other result refuses it. Raise a MqttError to choose the Reason Code.
+        """
+
+    async def on_connect(self, client: ClientInfo, packet: Connect) -> bool:
+        result = await await_fully(self.authenticate(client, packet))
+        if result is True:
+            return True
+        if isinstance(result, MqttError):
+            raise result.with_traceback(None)
+        name = f"{self.id or type(self).__name__}.authenticate"
+        if result is None or result is False:
+            raise NotAuthorized(f"{name} returned {result}")
+        raise NotAuthorized(f"{name} returned a value of type {type(result).__name__}; only True admits")
 
 
 EVENTS = tuple(

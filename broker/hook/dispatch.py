@@ -18,7 +18,7 @@ from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError
 from broker.hook.base import AuthStep, ClientInfo, Hold, HookBase, Origin
 from broker.hook.cancellation import wait_for_hook
 from broker.hook.context import HookContext, HookContexts
-from broker.hook.eager import StartedCoroutine, as_coroutine
+from broker.hook.eager import StartedCoroutine, as_coroutine, await_fully
 from broker.hook.validation import (
     HookMethod,
     check_denial,
@@ -103,7 +103,18 @@ class HookCaller:
 
     def decide(self, method: HookMethod, *args: Any) -> Awaitable[Any]:
         """Like `call`, but a failure raises the MqttError that refuses the request."""
-        return refuse_on_failure(method, self.call(method, *args))
+        return refuse_on_failure(method, self._call_fully(method, args))
+
+    async def _call_fully(self, method: HookMethod, args: tuple[Any, ...]) -> Any:
+        result = await self.call(method, *args)
+        if result is None or not inspect.isawaitable(result):
+            return result
+        return await self.finish(result, self.contexts.select(args[0] if args else None))
+
+    async def finish(self, result: Any, context: HookContext) -> Any:
+        """Return a decision. If the handler forgot an `await`, await its *result* first."""
+        result = context.run(self.start, await_fully(result), context)
+        return await self.wait(result) if isinstance(result, StartedCoroutine) else result
 
     async def notify(self, method: HookMethod, *args: Any) -> None:
         """Like `call`, but a failure is only logged."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine, Generator
 from functools import partial
+from inspect import isawaitable
 from typing import Any
 
 from broker.hook.context import HookContext
@@ -93,3 +94,10 @@ class ResumedCoroutine(Coroutine[Any, Any, bool]):
 
     def __await__(self) -> Any:
         return self._coroutine.__await__()
+
+
+async def await_fully(value: object) -> object:
+    """Await *value*, and any awaitable that it returns, so that a forgotten `await` changes nothing."""
+    while isawaitable(value):
+        value = await value
+    return value

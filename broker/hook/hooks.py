@@ -19,7 +19,7 @@ from broker.errors import MqttError
 from broker.hook import dispatch
 from broker.hook.base import EVENTS, BrokerApi, ClientInfo, HookBase, Origin
 from broker.hook.context import HookContext
-from broker.hook.eager import PendingResult, StartedCoroutine
+from broker.hook.eager import PendingResult, StartedCoroutine, await_fully
 from broker.hook.validation import (
     HookMethod,
     check_verdict,
@@ -75,6 +75,8 @@ class Hooks:
         self.still_held = dispatch.CollectFutures(caller, self.on_taken)
 
         self.user_may_receive = dispatch.AllMustPass(caller, HookBase.user_may_receive)
+        self.may_join_group = dispatch.AllMustPass(caller, HookBase.may_join_group)
+        self.may_move_group = dispatch.AllMustPass(caller, HookBase.may_move_group)
         self.can_read = dispatch.AllMustPassPerDelivery(caller, HookBase.can_read)
         self.on_publish_deliver = dispatch.DeliveryChain(caller, expiry)
         self.on_delivered = dispatch.NotifyAllNow(caller, HookBase.on_delivered)
@@ -174,6 +176,8 @@ class Hooks:
                         result = StartedCoroutine(result, result.send(None), context)
                     except StopIteration as done:
                         result = done.value
+                if result is not None and result is not message and _is_unawaited(result):
+                    result = self.caller.start(await_fully(result), context)
             except MqttError:
                 raise
             except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
@@ -182,7 +186,7 @@ class Hooks:
                 rest = self._inspect_later(methods, method, result, client, message, interval, deadline)
                 return PendingResult(result, rest)
             if not method.transforms:
-                if result is not None:
+                if result is not method.usual_verdict:
                     check_verdict(method, result)
             elif not (result is message and is_unchanged(message, before)):
                 message = validate_message(method, result)
@@ -207,11 +211,19 @@ class Hooks:
     ) -> Message:
         """Finish `inspect_publish` after *method* has suspended."""
         result = await dispatch.refuse_on_failure(method, self.caller.wait(started))
+        if inspect.isawaitable(result):
+            context = self.caller.contexts.select(client)
+            result = await dispatch.refuse_on_failure(method, self.caller.finish(result, context))
         message = _apply_publish_result(method, result, message)
         for method in methods:
             result = await self.caller.decide(method, client, message)
             message = _apply_publish_result(method, result, message)
         return self._expiry.update(drop_stale_encoding(message), interval, deadline)
+
+
+def _is_unawaited(result: Any) -> bool:
+    """Return True if a finished handler returned an awaitable."""
+    return result is not True and type(result) is not StartedCoroutine and inspect.isawaitable(result)
 
 
 def _apply_publish_result(method: HookMethod, result: Any, message: Message) -> Message:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 from collections.abc import Callable
 from math import isfinite
@@ -24,7 +25,10 @@ Future = asyncio.Future[None]
 class HookMethod:
     """One hook's handler for one event."""
 
-    __slots__ = ("call", "event", "hook", "position", "transforms", "warned")
+    __slots__ = (
+        "call", "event", "hook", "position", "returned_none", "returned_verdict", "transforms",
+        "usual_verdict", "warned",
+    )  # fmt: skip
 
     def __init__(self, hook: HookBase, event: str, position: int = 0) -> None:
         self.hook: str = hook.id or type(hook).__name__
@@ -33,6 +37,9 @@ class HookMethod:
         self.call: Callable[..., Any] = getattr(hook, event)
         self.transforms = event == "on_publish_received"  # its result replaces the message
         self.warned = False  # an unexpected result has been logged
+        self.returned_none = False
+        self.returned_verdict = False
+        self.usual_verdict: object = NotImplemented  # None or True once it has passed `check_verdict`
 
 
 def log_hook_failure(method: HookMethod) -> None:
@@ -89,12 +96,44 @@ def raise_if_refusal(method: HookMethod, value: Any) -> None:
 def check_verdict(method: HookMethod, value: Any) -> None:
     """Check the result of a handler that can only allow or refuse. Raise MqttError if it refuses."""
     if value is None or value is True:
+        method.usual_verdict = value
+        _warn_about_mixed_results(method, value)
         return
     if isinstance(value, Message):
         warn_once(method, value, "which is ignored; to change a message, return it from on_publish_received")
         return
+    if value is False and method.event == "on_connect":
+        _warn_about_mixed_results(method, value)
     raise_if_refusal(method, value)
+    if inspect.isawaitable(value):
+        raise invalid_result_error(method, value, "verdict")
+    if not isinstance(value, ReasonCode) and not _is_true(method, value):
+        warn_once(method, value, "which is false, so the request is refused; return True or False")
+        raise NotAuthorized(f"{method.hook}.{method.event} returned a false {type(value).__name__}")
     warn_once(method, value, "which is ignored, so the request is allowed; return False to refuse it")
+
+
+def _is_true(method: HookMethod, value: Any) -> bool:
+    try:
+        return bool(value)
+    except Exception as error:  # an array, for example
+        raise hook_failure_error(method) from error
+
+
+def _warn_about_mixed_results(method: HookMethod, value: bool | None) -> None:
+    """Warn once a handler has returned both None and a bool, as `return user and user.is_active` does."""
+    was_mixed = method.returned_none and method.returned_verdict
+    if value is None:
+        method.returned_none = True
+    else:
+        method.returned_verdict = True
+    if method.returned_none and method.returned_verdict and not was_mixed:
+        advice = "; in a LoginHook, only True admits" if method.event == "on_connect" else ""
+        log.warning(
+            "%s.%s returns True or False for some requests and None for others, and None allows the request. "
+            "Return True or False every time%s",
+            method.hook, method.event, advice,
+        )  # fmt: skip
 
 
 def check_notification_result(method: HookMethod, value: Any) -> None:

@@ -97,7 +97,7 @@ async def test_stop_last_first_after_the_last_connection(caplog: pytest.LogCaptu
 @run_async
 async def test_a_plain_function_will_do() -> None:
     calls: list[str] = []
-    waits = [event for event in EVENTS if event not in ("on_auth", "get_retained", *NEVER_WAITS)]
+    waits = [event for event in EVENTS if event not in ("on_auth", "get_retained", *NEVER_WAITS, *GROUPS)]
     async with memory_broker(hooks=[recorder(calls, "a", *waits)]) as broker:
         peer = Peer(broker)
         await peer.connect("c")
@@ -190,6 +190,7 @@ def test_a_hook_that_fails_touches_nobody_else(
         "on_acknowledged",
         "on_taken_back",
         "on_taken_run",
+        *GROUPS,
     )  # by this scene
     if event not in never_called:
         assert "failed in" in caplog.text or "returned" in caplog.text

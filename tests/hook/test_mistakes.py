@@ -5,7 +5,7 @@ import functools
 
 import pytest
 
-from broker import Broker, Capacity, Config, Dedup, HookBase, NotAuthorized, Protocol, ReasonCode
+from broker import Broker, Capacity, Config, Dedup, HookBase, LoginHook, NotAuthorized, Protocol, ReasonCode
 from broker.errors import QuotaExceeded
 from broker.packet.packets import Puback, Publish, Unsuback, Unsubscribe, Will
 from tests.hook.made import NEVER_WAITS, hangs, hook
@@ -203,3 +203,66 @@ async def test_single_hook_needs_no_list():
     async with memory_broker(hooks=Login()) as broker:
         assert (await Peer(broker).connect(password=b"wrong")).reason_code == 0x87
         assert (await Peer(broker).connect(password=b"right")).reason_code == 0
+
+
+VERDICT_EVENTS = ["on_connect", "on_unsubscribe", "on_publish"]
+
+
+@pytest.mark.parametrize("event", VERDICT_EVENTS)
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("inner_style", STYLES[1:])
+@run_async
+async def test_forgotten_await_is_awaited(event, style, inner_style):
+    for verdict in (True, False):
+        verify = in_style(inner_style, lambda *_, verdict=verdict: verdict)
+        async with memory_broker(hooks=[hook(**{event: in_style(style, verify)})]) as broker:
+            assert (await trigger(broker, event) == 0x87) is not verdict
+
+
+@pytest.mark.parametrize("event", [*VERDICT_EVENTS, "on_accepted"])
+@pytest.mark.parametrize("result", [0, b"", "", []], ids=repr)
+@run_async
+async def test_false_value_refuses(event, result):
+    async with memory_broker(hooks=[hook(**{event: lambda *_: result})]) as broker:
+        assert await trigger(broker, event) == 0x87
+
+
+@pytest.mark.parametrize(
+    ("event", "results", "warns"),
+    [
+        ("on_connect", [None, True, None, True], True),
+        ("on_connect", [False, None], True),
+        ("on_connect", [None, NotAuthorized("no"), None], False),
+        ("on_connect", [True, False], False),
+        ("on_publish", [None, None, True, None], True),
+        ("on_publish", [True, None], True),
+        ("on_publish", [None, False, None], False),
+    ],
+)
+@run_async
+async def test_none_beside_verdicts_is_warned_about_once(event, results, warns, caplog):
+    remaining = iter(results)
+    async with memory_broker(hooks=[hook(**{event: lambda *_: next(remaining)})]) as broker:
+        for _ in results:
+            await trigger(broker, event)
+    assert ["None allows" in text for text in warnings_in(caplog)] == [True] * warns
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize(
+    ("result", "code"),
+    [(True, 0), *((each, 0x87) for each in (False, None, b"", 1, "ann")), (QuotaExceeded("full"), 0x97)],
+    ids=repr,
+)
+@run_async
+async def test_only_true_admits_in_a_login_hook(style, result, code, caplog):
+    login = type("Login", (LoginHook,), {"authenticate": in_style(style, lambda *_: result)})
+    async with memory_broker(hooks=[login()]) as broker:
+        assert await trigger(broker, "on_connect") == code
+    assert warnings_in(caplog) == []
+
+
+@pytest.mark.parametrize("name", ["authentcate", "on_connect"])
+def test_login_hook_without_authenticate_is_an_error(name):
+    with pytest.raises(TypeError, match="authenticate"):
+        type("Login", (LoginHook,), {name: lambda *_: True})()
