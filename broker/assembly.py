@@ -12,10 +12,11 @@ from functools import partial
 from typing import Any
 
 from broker.broadcast_service import BroadcastService
-from broker.config import VERSION, Config
+from broker.config import VERSION, Auth, Config
 from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
 from broker.core.access import Access
 from broker.core.admission import Admission
+from broker.core.grants import Grants
 from broker.core.housekeeping import Housekeeping
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
@@ -115,7 +116,8 @@ def build_core(
     limits = config.limits
     budget = ByteBudget(capacity.maximum_bytes)
     stats = Stats(clock())
-    all_hooks = (*check_hooks(user_hooks), *configured_hooks(config))
+    user_hooks = check_hooks(user_hooks)
+    all_hooks = (*user_hooks, *access_hooks(config, user_hooks), *configured_hooks(config))
     hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)
     clients: dict[str, Client] = {}
     access = Access(config, hooks, stats, clock, clients, wall)
@@ -168,7 +170,7 @@ def build_core(
         pager = context.pager = Pager(journal, context)
     sessions = SessionManager(context)
     read_permissions = None
-    if hooks.user_may_receive.is_handled:
+    if hooks.user_may_receive.is_handled or hooks.may_join_group.is_handled:
         read_permissions = ReadPermissions(hooks, access, tree, clock)
     router = Router(
         tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, read_permissions
@@ -216,13 +218,26 @@ def build_core(
     )
 
 
+def access_hooks(config: Config, user_hooks: Sequence[HookBase]) -> list[HookBase]:
+    """Return the hook that enforces the ACL files and the permissions of logins, if there can be any."""
+    logins = [config.auth, *(each.auth for each in config.listener_settings)]
+    logins += [auth for hook in user_hooks if isinstance(auth := getattr(hook, "settings", None), Auth)]
+    has_login_rules = any(auth.jwt.enabled or auth.http.url for auth in logins)
+    has_login_rules = has_login_rules or (config.cable.enabled and bool(config.cable.token_secret))
+    paths = dict.fromkeys(acl.file for acl in (config.acl, *config.listener_acls))
+    if not any(paths):
+        return [Grants({"": None}, "", has_login_rules)] if has_login_rules else []
+    from broker.acl.hook import AclFile
+
+    if len(paths) == 1 and not has_login_rules:
+        return [AclFile(config.acl.file)]
+    files = {path: AclFile(path) if path else None for path in paths}
+    return [Grants(files, config.acl.file, has_login_rules)]
+
+
 def configured_hooks(config: Config) -> list[HookBase]:
     """Return the enabled built-in hooks. They run last, so they never record a refused message."""
     hooks: list[HookBase] = []
-    if config.acl.file:
-        from broker.acl.hook import AclFile
-
-        hooks.append(AclFile(config.acl.file))
     if config.limits.maximum_payload_size:
         hooks.append(PayloadLimit(config.limits.maximum_payload_size))
     if config.dedup.enabled:

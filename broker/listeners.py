@@ -48,7 +48,7 @@ class Listeners(Service):
         warn_about_unused_tls(core.config)
         self._use_tls(load_tls(core.config))
         routes = {path: route for service in core.services for path, route in service.http_routes().items()}
-        for settings in core.config.listener_settings:
+        for settings, acl in zip(core.config.listener_settings, core.config.listener_acls, strict=True):
             proxy = settings.proxy
             proxies = None
             if proxy.enabled:
@@ -59,6 +59,8 @@ class Listeners(Service):
             listener = listen(settings.address, options, self._mqtt_server.accept, routes, proxies)
             await listener.start()
             core.access.policies[listener.url] = self._policies[settings]  # before the loop runs again
+            if core.access.grants is not None:
+                core.access.grants.add_listener(listener.url, acl.file)
             self.bound.append(listener)
 
     async def stop(self) -> None:

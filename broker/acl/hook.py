@@ -9,12 +9,14 @@ from broker.acl.file import read_rules
 from broker.acl.report import describe_rules, find_mistakes
 from broker.acl.rules import RuleSet
 from broker.hook.base import ClientInfo, HookBase
+from broker.hook.login import Action, join_topic, move_topic
 
 
 class AclFile(HookBase):
     """Enforces an ACL file in mosquitto's format. `Broker.reload` reads it again."""
 
     checks_restored_wills = True
+    is_complete = True
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         """Read the file. Raise ConfigError if it is missing or invalid."""
@@ -26,6 +28,15 @@ class AclFile(HookBase):
 
     def user_may_receive(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
         return self._rule_set.allows("read", user_name, client_id, topic_name)
+
+    def may_join_group(self, client: ClientInfo, group: str, queue: str) -> bool:
+        return self.decide("read", client.user_name, client.client_id, join_topic(group, queue)) is not False
+
+    def may_move_group(self, client: ClientInfo, group: str, queue: str) -> bool:
+        return self.decide("read", client.user_name, client.client_id, move_topic(group, queue)) is not False
+
+    def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
+        return self._rule_set.decide(action, user_name, client_id, topic_name)
 
     def prepare_reload(self) -> Callable[[], None]:
         """Read the file and return a function that puts its rules in force. Raise ConfigError."""

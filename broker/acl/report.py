@@ -50,12 +50,18 @@ def _mistakes_in(rule: Rule, users: frozenset[str] | None) -> Iterator[str]:
             yield f"user {quote(rule.user_name)} is not in the password file"
     if topic_filter in ACCESS_WORDS:
         yield f"{quote(topic_filter)} is taken as the topic, because nothing follows it"
-    if topic_filter.startswith(("$share/", "$stream/")):
+    if topic_filter.startswith(("$share/", "$stream/")) and not _may_name_group(topic_filter):
         yield f"{quote(topic_filter)} has no effect; name the topic without $share/GROUP/ or $stream/"
     if not rule.is_pattern and PLACEHOLDER.search(topic_filter):
         yield f"{quote(topic_filter)} is taken literally; %u and %c work only in pattern lines"
     if topic_filter[0] in "\"'" or not topic_filter.isprintable():
         yield f"the topic {quote(topic_filter)} includes quotes or an invisible character"
+
+
+def _may_name_group(topic_filter: str) -> bool:
+    """Return True if the filter can match `$share/GROUP/$queue/NAME`."""
+    levels = topic_filter.split("/")
+    return levels[0] == "$share" and ("#" in levels[1:3] or levels[2:3] in (["$queue"], ["+"]))
 
 
 def _shorten(items: list[str], maximum: int, noun: str) -> list[str]:

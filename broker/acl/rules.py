@@ -5,15 +5,14 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
+from broker.hook.login import Action
 from broker.topic.match import match
 from broker.topic.name import has_wildcard
 from broker.topic.tree import WildcardFilters
 
 PLACEHOLDER = re.compile(r"%[uc]")
-
-Action = Literal["read", "write"]
 
 
 class Rule(NamedTuple):
@@ -61,11 +60,15 @@ class RuleSet:
                 self._users[rule.user_name].add(rule.topic_filter, rule)
 
     def allows(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool:
+        return bool(self.decide(action, user_name, client_id, topic_name))
+
+    def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
+        """Return None if no rule grants or denies the action."""
         own = self._users.get(user_name)
         verdict = None if own is None else _decide(action, own.find(topic_name))
         if verdict is None:
             verdict = _decide(action, self._matching_patterns(user_name, client_id, topic_name))
-        return bool(verdict)
+        return verdict
 
     def _matching_patterns(self, user_name: str | None, client_id: str, topic_name: str) -> list[Rule]:
         names = client_id + (user_name or "")

@@ -128,7 +128,7 @@ class Streams(TopicSink):
             for topic_name, stream in self.by_topic.items()
             for audience in stream.audiences.values()
             for socket in audience.everyone()
-            if not permissions.allows_user(socket.info.user_name, socket.info.client_id, topic_name)
+            if not permissions.allows_client(socket.info, topic_name)
         ]
         for socket in revoked:
             socket.disconnect("remote", True)

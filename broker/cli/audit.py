@@ -41,7 +41,9 @@ def describe_permissions(broker: Broker) -> list[str]:
             lines.append(f"the hook {hook.id or type(hook).__name__} may refuse topics")
     if not lines and not described:
         return ["connected clients may publish and subscribe to every topic"]
-    return ["permissions on every listener:", *(f"  {line}" for line in lines)]
+    is_shared = len({acl.file for acl in broker.config.listener_acls}) <= 1
+    heading = "permissions on every listener:" if is_shared else "permissions:"
+    return [heading, *(f"  {line}" for line in lines)]
 
 
 def describe_bridges(config: Config) -> Iterator[str]:
@@ -87,9 +89,13 @@ def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[s
     if proxy.enabled and any(network.endswith("/0") for network in proxy.networks):
         yield "proxy.networks includes every address, so any client can forge its own"
     yield from _readable_secrets(auth.password_file, tls.key or tls.certificate)
-    for path in (auth.password_file, auth.jwt.key_file, tls.client_ca, tls.crl, broker.config.acl.file):
+    for path in (auth.password_file, auth.jwt.key_file, tls.client_ca, tls.crl, *_acl_files(broker.config)):
         if _others_may(path, stat.S_IWOTH):
             yield f"every user of this machine can change {path}; run chmod o-w on it"
+
+
+def _acl_files(config: Config) -> list[str]:
+    return [acl.file for acl in (config.acl, *config.listener_acls) if acl.file]
 
 
 def _bridge_warnings(broker: Broker, bridge: Bridge) -> Iterator[str]:
@@ -112,7 +118,7 @@ def _readable_secrets(*paths: str) -> Iterator[str]:
 
 def _user_warnings(broker: Broker) -> Iterator[str]:
     core = broker._core
-    if broker.config.acl.file and not (core.access.verifies_names or core.hooks.authenticates):
+    if _acl_files(broker.config) and not (core.access.verifies_names or core.hooks.authenticates):
         yield "nothing verifies user names, so a client can claim any in acl.file; set auth.password_file"
     if core.access.verifies_names and broker.config.http.listen and broker.config.http.trust_loopback:
         yield "local users need no login for the admin API; set http.token and http.trust_loopback = false"

@@ -299,12 +299,13 @@ class Groups:
         if member.key in self._leaving and not self._is_other_live_node(state.node_id):
             return MemberReadiness.REFUSES
         permissions = self._core.router.read_permissions
-        if (
-            permissions is not None
-            and state.kind != "program"
-            and not permissions.allows_user(state.user_name, state.client_id, message.topic_name)
-        ):
-            return MemberReadiness.REFUSES
+        if permissions is not None and state.kind != "program":
+            if local is None:  # its listener and login are known only to its own node, which checks again
+                may_read = permissions.allows_user(state.user_name, state.client_id, message.topic_name)
+            else:
+                may_read = permissions.allows(local.subscriber, message.topic_name)
+            if not may_read:
+                return MemberReadiness.REFUSES
         if local is not None and state.kind == "session":
             is_connected = local.subscriber.connected
         else:
@@ -341,7 +342,9 @@ class Groups:
         if subscription is not None:
             subscriber = subscription.subscriber
             is_offline = isinstance(subscriber, Session) and not subscriber.connected
-            if not (is_offline and self._append_for_other(key, message, MemberReadiness.READY)):
+            if not self._core.router.may_receive(subscriber, message.topic_name):
+                self._core.dropped(member_id, message, "not_authorized")
+            elif not (is_offline and self._append_for_other(key, message, MemberReadiness.READY)):
                 self._core.router.deliver(subscriber, message, subscription)
                 if self._core.flow.overflowed:
                     self._congestion.note_overflow(message)

@@ -81,6 +81,10 @@ class Cable(Section):
     redis_group: Name = "bx"
     """Name of the consumer group."""
 
+    @property
+    def token_secret(self) -> str:
+        return self.jwt_secret or self.secret
+
     def validate(self) -> None:
         if self.rpc_url and self.channel_streams:
             allowed = "empty when cable.rpc_url is set, because the application chooses the streams"

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
+from broker.config.acl import Acl
 from broker.config.auth import Auth
 from broker.config.paths import resolve_path
 from broker.config.schema import BYTES, MIB, BadSetting, Between, FilePath, Like, Resolver, Section, Timeout
@@ -116,7 +117,7 @@ class Proxy(Section):
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Listener(Section):
-    """A listener with its own `auth`, `tls` or `proxy` settings. See
+    """A listener with its own `auth`, `acl`, `tls` or `proxy` settings. See
     [transports.md](transports.md#settings-for-one-listener)."""
 
     NAME: ClassVar[str] = "listeners"
@@ -124,6 +125,7 @@ class Listener(Section):
     address: Annotated[str, Like(_FULL_ADDRESS, "an address as in listen"), Resolver(_resolve_address)]
     """The address to listen on, in addition to those in `listen`."""
     auth: Auth | None = None
+    acl: Acl | None = None
     tls: Tls | None = None
     proxy: Proxy | None = None
 

@@ -116,6 +116,11 @@ class Config(Section):
         return (*shared, *own)
 
     @property
+    def listener_acls(self) -> tuple[Acl, ...]:
+        """The `acl` section of each item of `listener_settings`."""
+        return (*(self.acl for _ in self.listen), *(each.acl or self.acl for each in self.listeners))
+
+    @property
     def addresses(self) -> tuple[str, ...]:
         """Every address to listen on."""
         return tuple(each.address for each in self.listener_settings)

@@ -12,6 +12,7 @@ from math import inf
 from typing import Any, Protocol
 
 from broker.config import Config
+from broker.core.grants import Grants
 from broker.core.listener_policy import ListenerPolicy
 from broker.core.permissions import PermissionCache
 from broker.core.rate_limits import RateLimiter
@@ -128,6 +129,7 @@ class Access:
         self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
         self.users: Counter[str] = Counter()  # connections by User Name
         self.addresses: Counter[str] = Counter()  # open sockets by host, counted by each front end
+        self.grants = next((hook for hook in hooks.all if isinstance(hook, Grants)), None)
         may_publish = hooks.may_publish.handlers
         self.permissions = PermissionCache(may_publish, hooks.caller) if may_publish else None
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from broker.core.access import Access
+from broker.core.grants import Grant
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import NotAuthorized
 from broker.hook.base import ClientInfo
@@ -26,21 +27,25 @@ MAX_CACHED_KEY_LENGTH: Final = 256  # characters of the User Name, ClientID and 
 
 
 class ReadPermissions:
-    """Decides which clients may receive a topic. It exists only if a hook has `user_may_receive`."""
+    """Decides which clients may receive a topic. It exists only if there are rules or hooks for that."""
 
     def __init__(
         self, hooks: Hooks, access: Access, tree: SubscriptionTree[Any], clock: Callable[[], float]
     ) -> None:
+        self._grants = access.grants
         self._hooks = hooks
         self._access = access
         self._tree = tree
         self._log = LogLimiter(log, clock)
-        self._answers: dict[tuple[str | None, str, str], bool] = {}
+        self._answers: dict[tuple[str | None, str, str, Grant | None], bool] = {}
         # Services that deliver without the router check their subscribers again in these callbacks.
         self.on_change: list[Callable[[], None]] = []
 
-    def allows_user(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
-        key = (user_name, client_id, topic_name)
+    def allows_user(
+        self, user_name: str | None, client_id: str, topic_name: str, grant: Grant | None = None
+    ) -> bool:
+        """*grant* is None if the client's connection is unknown, or if all clients have the same rules."""
+        key = (user_name, client_id, topic_name, grant)
         answer = self._answers.get(key)
         if answer is not None:
             return answer
@@ -48,6 +53,8 @@ class ReadPermissions:
         if answer is None:  # a hook failed, so no cache may keep this refusal
             self._tree.advance_generation()
             return False
+        if answer and self._grants is not None:
+            answer = self._grants.may_read(grant, user_name, client_id, topic_name)
         if len(user_name or "") + len(client_id) + len(topic_name) <= MAX_CACHED_KEY_LENGTH:
             if len(self._answers) >= MAX_CACHED_ANSWERS:
                 self._answers.clear()
@@ -58,15 +65,20 @@ class ReadPermissions:
 
     def allows(self, subscriber: Subscriber, topic_name: str) -> bool:
         if isinstance(subscriber, Session):
-            return self.allows_user(subscriber.user_name, subscriber.client_id, topic_name)
+            grant: Any = subscriber.optional.grant
+            return self.allows_user(subscriber.user_name, subscriber.client_id, topic_name, grant)
         if getattr(subscriber, "is_program", False):
             return True
         client = self._access.find(subscriber.client_id)
-        return client is not None and self.allows_user(client.user_name, subscriber.client_id, topic_name)
+        return client is not None and self.allows_client(client.info, topic_name)
+
+    def allows_client(self, client: ClientInfo, topic_name: str) -> bool:
+        grant = None if self._grants is None else self._grants.of(client)
+        return self.allows_user(client.user_name, client.client_id, topic_name, grant)
 
     def check(self, client: ClientInfo, topic_name: str) -> None:
         """Raise NotAuthorized unless the client may receive the topic."""
-        if not self.allows_user(client.user_name, client.client_id, topic_name):
+        if not self.allows_client(client, topic_name):
             raise NotAuthorized(_explain(client.user_name, client.client_id, topic_name))
 
     def restrict(self, route: Route[Any], topic_name: str) -> Route[Any]:

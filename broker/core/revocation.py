@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from broker.core.state import Core
 from broker.core.will_permissions import save_will_permission
+from broker.hook.base import ClientInfo
 from broker.session.delivery import Delivery
 from broker.session.queue import Recheck
 from broker.session.session import Session
@@ -52,10 +53,21 @@ def mark_restored_session(core: Core, session: Session) -> None:
         session.ensure_optional().recheck = Recheck.USER
 
 
-def check_resumed_session(core: Core, session: Session, previous_user_name: str | None) -> None:
+def update_rights(core: Core, session: Session, client: ClientInfo) -> bool:
+    """Give the session the rights of its new connection. Return True if they differ from those it had."""
+    has_changed = session.user_name != client.user_name
+    session.user_name = client.user_name
+    if core.access.grants is not None:
+        grant = core.access.grants.of(client)
+        has_changed = has_changed or session.optional.grant != grant
+        session.ensure_optional().grant = grant
+    return has_changed
+
+
+def check_resumed_session(core: Core, session: Session, has_new_rights: bool) -> None:
     """Remove the messages that the new connection may not read. Call this before sending any."""
     recheck = session.optional.recheck
-    if session.user_name != previous_user_name and core.router.read_permissions is not None:
+    if has_new_rights and core.router.read_permissions is not None:
         core.tree.forget_routes()
         recheck = max(recheck, Recheck.USER)
     if recheck:

@@ -1,9 +1,33 @@
-"""The result of built-in authentication, which stays with the connection."""
+"""The result of built-in authentication, which stays with the connection, and its topic rules."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from math import inf
+from typing import Literal, Protocol
+
+Action = Literal["read", "write"]
+
+
+class TopicRules(Protocol):
+    """The rules of an ACL file, or the permissions that came with a login."""
+
+    def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
+        """Return True if a rule grants the action, False if one denies it, and None if none applies."""
+
+    @property
+    def is_complete(self) -> bool:
+        """True if no other rules may grant what these do not mention."""
+
+
+def join_topic(group: str, queue: str) -> str:
+    """Return the topic that a rule denies to keep a client out of a group."""
+    return f"$share/{group}/$queue/{queue}"
+
+
+def move_topic(group: str, queue: str) -> str:
+    """Return the topic that a rule denies to keep a member from moving its group."""
+    return f"$seek/{group}/$queue/{queue}"
 
 
 @dataclass(slots=True)
@@ -12,6 +36,7 @@ class Login:
 
     user_name: str
     expires_at: float = inf  # seconds since 1970
+    rules: TopicRules | None = None
 
     def check(self) -> None:
         """Raise NotAuthorized if a reload has withdrawn the credentials."""

@@ -39,6 +39,10 @@ class Member:
     mark: int | None = None  # if this offset is skipped, the subscriber is told
     assigned: dict[int, Assignment] = field(default_factory=dict)
     may_receive: Callable[[str], bool] | None = None  # takes a topic; None if nothing is restricted
+    is_barred: bool = False  # it may not take part in its group
+
+    def may_read(self, topic_name: str) -> bool:
+        return self.may_receive is None or (self.may_receive(topic_name) and not self.is_barred)
 
 
 @dataclass(eq=False, slots=True)
@@ -141,7 +145,7 @@ class Consumer:
 
     def take(self, member: Member) -> Assignment | None:
         """Return the member's next message, or None if there is none yet or its window is full."""
-        if member.may_receive is not None and not member.may_receive(self.log.name):
+        if not member.may_read(self.log.name):
             return None  # the records wait for another member, or for the permission to return
         if self._known_oldest != self.log.oldest:
             self.discard_dropped()
@@ -161,7 +165,7 @@ class Consumer:
     def retake(self, member: Member, record: Record) -> Assignment | None:
         """Assign a record that a resumed session has in flight. Return None if it must not be resent."""
         self.discard_dropped()
-        if member.may_receive is not None and not member.may_receive(self.log.name):
+        if not member.may_read(self.log.name):
             return None
         if record.offset in self._assigned or record.offset not in self.cursor.outstanding:
             return None
@@ -173,7 +177,7 @@ class Consumer:
         earlier = self.cursor.deliver(self.lease, offset) - 1
         dropped = self._backlog.dropped
         built = self._builder.build(record, member.qos, earlier, dropped)
-        is_readable = member.may_receive is None or member.may_receive(built.topic_name)
+        is_readable = member.may_read(built.topic_name)
         if built.expires_at is not None and built.expires_at <= core.clock():
             core.dropped(member.client_id, built, "expired")
             message = None

@@ -6,6 +6,7 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from broker.queues.consumer import Assignment, Member
+from broker.queues.names import Target
 
 
 class Registration(NamedTuple):
@@ -25,6 +26,10 @@ class Feed:
 
     def registration(self) -> Registration:
         return Registration()
+
+    def may_join(self, target: Target) -> bool:
+        """Return True if the subscriber may be a member of the target's group."""
+        return True
 
     def notify(self) -> None:
         """Arrange for `take` to be called soon, but not from within this call."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
+from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized, SessionActive
 from broker.queue_storage import Cursor, Lease, Leases, Log, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
@@ -25,6 +27,8 @@ from broker.queues.names import (
 )
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 
+logger = logging.getLogger("broker.queues")
+
 
 class Membership:
     """Owns every consumer, and holds a client's lease while one of its cursors has a consumer."""
@@ -40,9 +44,12 @@ class Membership:
         # Each stream cursor belongs to one subscription, so one lease that never ends serves them all.
         self._stream_lease = Leases("", lambda: 0.0).acquire("")
         if context.core.router.read_permissions is not None:
-            context.core.router.read_permissions.on_change.append(self._wake_all)
+            context.core.router.read_permissions.on_change.append(self._apply_permissions)
 
-    def _wake_all(self) -> None:
+    def _apply_permissions(self) -> None:
+        for feeds in self._feeds.values():
+            for member, feed in feeds.items():
+                member.is_barred = not feed.may_join(member.target)
         for consumer in self._consumers.values():
             consumer.wake()
 
@@ -109,11 +116,13 @@ class Membership:
             self._waiting.pop(member, None)
             member.in_flight = options.in_flight
             member.mark = options.mark
+            member.is_barred = not feed.may_join(member.target)
             consumer.add(member)
             seek = options.seek or (options.start if member.target.is_stream else None)
             if seek is not None:
                 consumer.seek(start_offset(cursor.log, seek))
                 self._logs.clients.flush()
+                log_seek(member, cursor.next_offset)
 
     def rejoin(self, feed: Feed, member: Member) -> None:
         """Resume an accepted subscription, now or as soon as possible. A deleted queue stays deleted."""
@@ -263,6 +272,14 @@ class Membership:
         """Free the windows that are occupied by records which retention has deleted."""
         for consumer in self._consumers.values():
             consumer.discard_dropped()
+
+
+def log_seek(member: Member, offset: int) -> None:
+    """Log that a member has moved its group, since that skips or repeats the work of the others."""
+    target = member.target
+    if target.group:
+        text = "client %s moved group %s of %s to offset %d"
+        logger.warning(text, quote(member.client_id), quote(target.group), target.log_name, offset)
 
 
 def stream_cursor(log: Log, start: int) -> Cursor:

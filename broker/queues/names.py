@@ -56,6 +56,10 @@ class Target(NamedTuple):
     is_stream: bool = False  # read without a registered cursor
     group: str = ""
 
+    @property
+    def queue(self) -> str:
+        return self.log_name.removeprefix(QUEUE)
+
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from broker.core.source import Source
 from broker.core.subscriptions import FilterProvider
 from broker.diagnostics import quote
-from broker.errors import MqttError, TopicFilterInvalid
+from broker.errors import MqttError, NotAuthorized, TopicFilterInvalid
 from broker.packet.packets import Connect, Properties
 from broker.queue_storage.session_states import RestoredState
 from broker.queues.consumer import ConsumerContext
@@ -70,9 +70,21 @@ class QueueProvider(FilterProvider):
         target, start = parse_filter(subscription.topic_filter)
         self._check_enabled(target)
         options = parse_options(properties, target, start)
+        if target.group:
+            self._check_group(source, target, options)
         if source.session is None:
             return options
         return (await self._membership.prepare(self._feed(source.session), [target], options))[0]
+
+    def _check_group(self, source: Source, target: Target, options: ReadOptions) -> None:
+        hooks = self._context.core.hooks
+        info = source.info if hooks.has_hooks else None
+        if info is None:
+            return
+        if not hooks.may_join_group(info, target.group, target.queue):
+            raise refusal(NotAuthorized, f"the client may not join group {quote(target.group)}")
+        if options.seek is not None and not hooks.may_move_group(info, target.group, target.queue):
+            raise refusal(NotAuthorized, f"the client may not move group {quote(target.group)}")
 
     def subscribed(self, subscriber: Subscriber, subscription: Subscription, prepared: ReadOptions) -> None:
         self._feed(subscriber).subscribe(subscription, parse_filter(subscription.topic_filter)[0], prepared)

@@ -75,6 +75,13 @@ class SessionFeed(Feed):
             persistent = session.expiry_interval > 0 or None
         return Registration(persistent, session.user_name, self._context.core.access.protects_client_ids)
 
+    def may_join(self, target: Target) -> bool:
+        event = self._context.core.hooks.may_join_group
+        if not (target.group and event.is_handled):
+            return True
+        client = self._context.core.access.find(self.client_id)
+        return client is not None and bool(event(client.info, target.group, target.queue))
+
     # ---- subscriptions
 
     def subscribe(self, subscription: Subscription, target: Target, options: ReadOptions) -> None:

@@ -44,7 +44,7 @@ class OptionalSessionState:
     """Fields that most sessions never set. Those sessions share EMPTY_SESSION_STATE to save memory."""
 
     __slots__ = (
-        "disconnect_slow", "disk_queue", "extra_run_messages", "qos_0_span", "queue_expires_at",
+        "disconnect_slow", "disk_queue", "extra_run_messages", "grant", "qos_0_span", "queue_expires_at",
         "queued_qos_0", "recheck", "shared_filters", "source", "will", "will_client_info", "will_due",
     )  # fmt: skip
 
@@ -58,6 +58,7 @@ class OptionalSessionState:
         self.queue_expires_at = NEVER
         self.disconnect_slow = False
         self.recheck = Recheck.NONE
+        self.grant: object = None  # the topic rules of the latest connection, if clients have different ones
         self.will: PendingWill | None = None
         self.will_due = NEVER
         self.will_client_info: object = None
@@ -69,7 +70,7 @@ class OptionalSessionState:
             return False
         if self.queue_expires_at != NEVER or self.disconnect_slow or self.source is not None:
             return False
-        if self.disk_queue is not None:
+        if self.disk_queue is not None or self.grant is not None:
             return False
         return self.will is None and self.will_due == NEVER and self.will_client_info is None
 

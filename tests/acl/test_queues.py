@@ -3,7 +3,7 @@
 import pytest
 
 from broker import Version
-from broker.packet.packets import Publish
+from broker.packet.packets import Publish, Suback, Subscribe, SubscribeRequest
 from tests.acl.support import KEEP, change_rules, leave, login, publish_together, received, serving
 from tests.support.peer import Peer, run_async
 
@@ -73,3 +73,42 @@ async def test_busy_queue_still_checks_each_publisher(tmp_path):
         peer.send(*(Publish("$queue/b,jobs", b"x", 1, packet_id=number) for number in range(1, 11)))
         await peer.expect_end()
         assert len(await received(await login(broker, "eve", "$queue/jobs"))) == 20
+
+
+SEEK = {"user_property": [("seek", "newest")]}
+
+
+@pytest.mark.parametrize(
+    ("rule", "joins", "moves"),
+    [
+        ("", True, True),
+        ("topic deny $share/#", False, False),
+        ("pattern deny $share/+/$queue/jobs", False, False),
+        ("topic deny $share/other/#", True, True),
+        ("topic deny $seek/#", True, False),
+        ("topic read $share/g/#\npattern deny $share/#", True, True),
+    ],
+)
+@run_async
+async def test_joining_and_moving_a_group_can_be_denied(tmp_path, caplog, rule, joins, moves):
+    async with serving(tmp_path, RULES + rule) as broker:
+        ann = await login(broker, "ann", "$queue/jobs")
+        for properties, is_allowed in (({}, joins), (SEEK, moves)):
+            ann.send(Subscribe(1, [SubscribeRequest("$share/g/$queue/jobs", 1)], properties))
+            assert (await ann.expect(Suback)).reason_codes == [1 if is_allowed else 0x87]
+    assert ("'ann' moved group 'g' of $queue/jobs" in caplog.text) is moves
+
+
+@run_async
+async def test_member_that_is_denied_its_group_takes_no_more_jobs(tmp_path):
+    async with serving(tmp_path, RULES) as broker:
+        ann = await login(broker, "ann", "$share/g/$queue/jobs", **KEEP)
+        bob = await login(broker, "bob")
+        await change_rules(broker, tmp_path, RULES + "topic deny $share/#")
+        await publish_together(bob, ["$queue/jobs"])
+        assert await received(ann) == []
+        await leave(broker, ann, "ann")
+        ann = await login(broker, "ann", **KEEP)
+        assert await received(ann) == []
+        await change_rules(broker, tmp_path, RULES)
+        assert await received(ann) == ["$queue/jobs"]

@@ -2,9 +2,14 @@
 
 import asyncio
 import contextlib
+import queue
 from functools import cache
 from pathlib import Path
 from urllib.parse import urlsplit
+
+from paho.mqtt import client as mqtt
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
 
 from broker import Broker, Connect, Version
 from broker.auth.hashes import hash_pbkdf2
@@ -82,3 +87,45 @@ async def run_program(*command):
     process = await asyncio.create_subprocess_exec(*map(str, command), **pipes)
     output, _ = await process.communicate()
     return process.returncode, output.decode()
+
+
+@contextlib.asynccontextmanager
+async def paho_client(broker, client_id, user=None, password=None, *, listener=0, filters=()):
+    """Yield a persistent paho-mqtt client, with `topics` for what it receives and `present` for CONNACK."""
+    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id, protocol=mqtt.MQTTv5)
+    answers = queue.Queue()
+    client.topics = []
+    client.on_connect = lambda *args: answers.put(args[2].session_present)
+    client.on_subscribe = lambda *args: answers.put(None)
+    client.on_unsubscribe = lambda *args: answers.put(None)
+    client.on_publish = lambda *args: answers.put(args[3].value)
+    client.on_message = lambda *args: client.topics.append(args[2].topic)
+    client.username_pw_set(user, password)
+    properties = Properties(PacketTypes.CONNECT)
+    properties.SessionExpiryInterval = 3600
+
+    async def answer(_request=None):
+        return await asyncio.to_thread(answers.get, timeout=30)
+
+    async def may_publish(topic):
+        return await answer(client.publish(topic, b"x", qos=1)) < 0x80
+
+    async def received():
+        await answer(client.unsubscribe("nothing"))
+        return client.topics
+
+    client.may_publish = may_publish
+    client.received = received
+    client.connect("127.0.0.1", port(broker, listener), clean_start=False, properties=properties)
+    client.loop_start()
+    try:
+        client.present = await answer()
+        for topic_filter in filters:
+            await answer(client.subscribe(topic_filter, 1))
+        yield client
+    finally:
+        client.disconnect()
+        await asyncio.to_thread(client.loop_stop)
+        async with asyncio.timeout(30):
+            while client_id in broker.clients:
+                await asyncio.sleep(0.005)

@@ -10,7 +10,7 @@ from typing import Any
 
 from broker.config import Limits
 from broker.core.access import check_assigned_client_id
-from broker.core.revocation import check_resumed_session
+from broker.core.revocation import check_resumed_session, update_rights
 from broker.core.source import Sender
 from broker.core.will_permissions import save_will_permission
 from broker.diagnostics import quote
@@ -342,10 +342,11 @@ def _attach_session(
     properties = packet.properties
     session.expiry_interval = min(_requested_expiry(core, packet), limits.session_expiry_interval)
     session.set_will(will)
+    has_new_rights = False
     if core.hooks.has_hooks:
         session.will_client_info = None if will is None else client.info
         client.info.session_expiry_interval = session.expiry_interval
-    previous_user_name = session.user_name
+        has_new_rights = update_rights(core, session, client.info)
     session.user_name = client.user_name
     session.version = client.version
     if core.sessions.directory is None:
@@ -361,8 +362,8 @@ def _attach_session(
     client.options = _connect_options(core, packet, keep_alive)  # a hook may have changed the packet
     _enable_outbound_aliases(core, client, properties)
     window = min(properties.get("receive_maximum", 65535), limits.outbound_receive_maximum)
-    session.attach(client, window)
     core.clients[session.client_id] = client
+    session.attach(client, window)
     core.access.count_user(client, client.user_name)
     client.phase = Phase.CONNECTED
     client.mark_authenticated()
@@ -376,7 +377,7 @@ def _attach_session(
     log_connected(client, present)
     if core.hooks.has_hooks:
         if present:
-            check_resumed_session(core, session, previous_user_name)
+            check_resumed_session(core, session, has_new_rights)
         core.hooks.on_connack(client.info, 0, present)
         core.hooks.on_session(session.client_id, "resumed" if present else "created", session.queued_count)
     session.send_pending()
