@@ -120,11 +120,10 @@ def _find_misnamed_handlers(hook: HookBase) -> Iterator[str]:
         if name.startswith("_") or name in helpers or hasattr(HookBase, name):
             continue
         if event := _nearest_event(name.lower()):
-            if event == "on_connect" and name == "authenticate":
-                event = "on_connect, or to inherit from LoginHook"
+            advice = " To check credentials, inherit from LoginHook." if event == "on_connect" else ""
             yield (
                 f"{type(hook).__name__}.{name} is not a hook event, so the broker never calls it. "
-                f"Did you mean {event}? If it is a helper, start its name with an underscore."
+                f"Did you mean {event}?{advice} If it is a helper, start its name with an underscore."
             )
 
 

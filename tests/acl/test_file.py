@@ -92,7 +92,7 @@ def test_client_id_cannot_lead_a_pattern_to_reserved_topics(tmp_path):
         ("user bob\ntopic a\ntopic b", "line 2: user 'bob' is not in the password file"),
         ("user ann # admin\ntopic a", "includes a comment"),
         ("topic deny", "is taken as the topic"),
-        ("topic deny $share/#", "has no effect"),
+        ("topic deny $share/g/a", "has no effect"),
         ("topic a/%u", "only in pattern lines"),
         ("topic deny a\u00a0", "invisible character"),
     ],

@@ -205,7 +205,7 @@ async def test_auth_and_acl() -> None:
     async with memory_broker(hooks=[hook]) as broker:
         stranger, ada, grace = Peer(broker), Peer(broker), Peer(broker)
         refused = await stranger.connect("x", user_name="ada", password=b"wrong")
-        assert refused.reason_code == ReasonCode.BAD_USER_NAME_OR_PASSWORD
+        assert refused.reason_code == ReasonCode.NOT_AUTHORIZED
         await ada.connect("a", user_name="ada", password=b"lovelace")
         await grace.connect("g", user_name="grace", password=b"hopper")
         suback = await ada.subscribe("users/ada/#", "public/#", "users/grace/#", qos=1)

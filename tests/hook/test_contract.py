@@ -33,6 +33,8 @@ from tests.hook.made import (
 )
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
+GROUPS = ("may_join_group", "may_move_group")
+
 
 def test_a_hook_provides_what_it_overrides() -> None:
     assert HookBase().provides == frozenset()

@@ -86,7 +86,7 @@ async def test_false_refuses_a_will_at_connect():
 
 
 @pytest.mark.parametrize("event", ["on_connect", "on_publish", "on_unsubscribe", "on_accepted"])
-@pytest.mark.parametrize(("result", "warnings"), [(None, 0), (True, 0), ("secret", 1), (0, 1), (135, 1)])
+@pytest.mark.parametrize(("result", "warnings"), [(None, 0), (True, 0), ("secret", 1), (1, 1), (135, 1)])
 @run_async
 async def test_other_results_are_ignored_with_one_warning(event, result, warnings, caplog):
     async with memory_broker(hooks=[hook(**{event: lambda *_: result})]) as broker:
