@@ -3,6 +3,8 @@
 PYTEST_DONT_REWRITE: without this word, pytest warns if the package was imported before its plugin.
 """
 
+import os
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -59,17 +61,31 @@ from broker.packet.enums import QoS, Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, SubscribeRequest
 
+# Python prefers this package to a project's own `broker` folder that has no __init__.py. Keep that usable.
+__path__ += [
+    folder
+    for folder in (os.path.abspath(os.path.join(entry, __name__)) for entry in sys.path)
+    if os.path.isdir(folder) and not os.path.exists(os.path.join(folder, "__init__.py"))
+]
+
 if TYPE_CHECKING:
     from broker.acl.hook import AclFile
+    from broker.background import BackgroundBroker
     from broker.broadcast import BroadcastQueue
+    from broker.embedding.blocking import BlockingSubscription
     from broker.hook.dedup import Dedup
+    from broker.management import SessionInfo, SubscriptionInfo
     from broker.message_log.hook import MessageLog
 else:  # type checkers would accept any name from a module that has __getattr__
     _LAZY_CLASSES = {
         "AclFile": "broker.acl.hook",
+        "BackgroundBroker": "broker.background",
+        "BlockingSubscription": "broker.embedding.blocking",
         "BroadcastQueue": "broker.broadcast",
         "Dedup": "broker.hook.dedup",
         "MessageLog": "broker.message_log.hook",
+        "SessionInfo": "broker.management",
+        "SubscriptionInfo": "broker.management",
     }
 
     def __getattr__(name: str) -> object:
@@ -88,7 +104,9 @@ __all__ = [
     "AclFile",
     "Auth",
     "AuthStep",
+    "BackgroundBroker",
     "BadUserNameOrPassword",
+    "BlockingSubscription",
     "BroadcastConfig",
     "BroadcastQueue",
     "Broker",
@@ -127,11 +145,13 @@ __all__ = [
     "QuotaExceeded",
     "ReasonCode",
     "SessionActive",
+    "SessionInfo",
     "Store",
     "StoreError",
     "StoreUnavailable",
     "Streams",
     "SubscribeRequest",
+    "SubscriptionInfo",
     "Tls",
     "TopicFilterInvalid",
     "TopicNameInvalid",

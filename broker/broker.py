@@ -9,15 +9,16 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from broker import system
 from broker.assembly import build_core, build_services, open_store
 from broker.broadcast_service import BroadcastService
 from broker.config import Config
+from broker.config.schema import with_absolute_paths
 from broker.core.housekeeping import begin_sweep
 from broker.core.reload import prepare_all
 from broker.core.revocation import refresh_permissions
@@ -32,7 +33,7 @@ from broker.hook.cancellation import cancel_task
 from broker.listeners import Listeners
 from broker.mqtt.client import Client
 from broker.mqtt.server import MqttServer
-from broker.mqtt.session_lifecycle import end_session, maybe_await
+from broker.mqtt.session_lifecycle import delete_session
 from broker.packet.message import Message
 from broker.packet.packets import Properties
 from broker.queues.service import QueueService
@@ -51,13 +52,16 @@ from broker.timing import sleep
 from broker.transport.base import Listener
 
 if TYPE_CHECKING:
+    from broker.asgi import AsgiApplication
     from broker.broadcast import BroadcastQueue
     from broker.cable.service import CableApi
+    from broker.management import Management, SessionInfo, SubscriptionInfo
     from broker.queues.api import Queues, Streams
 
 log = logging.getLogger("broker")
 
 S = TypeVar("S", bound=Service)
+T = TypeVar("T")
 
 # The most that the program publishes before the event loop gets to run.
 BURST_MESSAGES = 64
@@ -101,7 +105,7 @@ class Broker:
             check_callable(name, function)
         config = make_config(config, listen, store)
         self.config = config
-        self._core = build_core(config, make_hooks(hooks, config), clock, wall)
+        self._core = build_core(with_absolute_paths(config), make_hooks(hooks, config), clock, wall)
         self._admin = None
         if config.http.listen or config.cluster.enabled:
             from broker.admin.service import AdminService
@@ -152,6 +156,22 @@ class Broker:
         from broker.cable.service import CableApi, CableService
 
         return CableApi(self._service(CableService) if self.config.cable.enabled else None)
+
+    @cached_property
+    def asgi_app(self) -> AsgiApplication:
+        """An ASGI application that serves MQTT over WebSocket, for `app.mount("/mqtt", broker.asgi_app)`.
+
+        Its clients never count as local, so they need a login hook or `[auth]`.
+        """
+        from broker.asgi import AsgiApplication
+
+        return AsgiApplication(self, self._core, self._mqtt_server)
+
+    @cached_property
+    def _management(self) -> Management:
+        from broker.management import Management
+
+        return Management(self._core)
 
     # ---- starting and stopping
 
@@ -367,6 +387,11 @@ class Broker:
             return None  # state in memory stays usable without its loop
         return loop
 
+    async def _in_loop(self, work: Callable[..., Coroutine[Any, Any, T]], *args: object) -> T:
+        """Return the result of `work(*args)`, which runs in the broker's loop."""
+        loop = self._other_loop()
+        return await (work(*args) if loop is None else await_in_loop(loop, work(*args)))
+
     async def __aenter__(self) -> Broker:
         await self.start()
         return self
@@ -510,7 +535,8 @@ class Broker:
     async def delete_session(self, client_id: str) -> bool:
         """Close a client's connection and end its session. Return False if there is no session.
 
-        A pending will is published, and shared messages go to other members.
+        A pending will is published, and shared messages go to other members. If one of the client's own hooks
+        makes this call, the session ends when that hook has returned.
         """
         if loop := self._other_loop():
             return await await_in_loop(loop, self.delete_session(client_id))
@@ -518,9 +544,68 @@ class Broker:
         session = self._core.sessions.get(client_id)
         if session is None:
             return False
-        await self.disconnect(client_id)
-        async with self._core.turns.lock(client_id):
-            if not session.connected:
-                await maybe_await(end_session(self._core, session))
+        client = self._core.clients.get(client_id)
+        ending = delete_session(self._core, session)
+        if client is not None:
+            await self.disconnect(client_id)
+        else:  # the wait is limited because it may be for the hook that is calling
+            await asyncio.wait([ending], timeout=self.config.capacity.grace_time)
         await self._core.journal.drain(self.config.capacity.grace_time)
         return True
+
+    # ---- management
+
+    async def list_sessions(self) -> list[SessionInfo]:
+        """Return the MQTT sessions, both connected and offline."""
+        return await self._in_loop(self._management.list_sessions)
+
+    async def list_subscriptions(self, client_id: str | None = None) -> list[SubscriptionInfo]:
+        """Return the subscriptions of one MQTT session, or of all."""
+        return await self._in_loop(self._management.list_subscriptions, client_id)
+
+    async def list_retained(self, topic_filter: str = "#") -> list[Message]:
+        """Return the retained messages that match *topic_filter*. Raise TopicFilterInvalid."""
+        return await self._in_loop(self._management.list_retained, topic_filter)
+
+    async def get_retained(self, topic_name: str) -> Message | None:
+        """Return the retained message of a topic, if it has one. Raise TopicNameInvalid."""
+        return await self._in_loop(self._management.get_retained, topic_name)
+
+    async def delete_retained(self, topic_name: str) -> bool:
+        """Delete a retained message, or return False if there is none. Raise as `publish` does.
+
+        This publishes an empty retained message, which the topic's subscribers receive.
+        """
+        return await self._in_loop(self._management.delete_retained, topic_name)
+
+    async def send(
+        self,
+        client_id: str,
+        topic_name: str,
+        payload: bytes | str = b"",
+        *,
+        qos: int = 0,
+        properties: Properties | None = None,
+    ) -> bool:
+        """Send a message to one MQTT client, whether or not it has subscribed to the topic.
+
+        The client's read permissions and the delivery hooks apply. QoS 1 and 2 messages are queued for an
+        offline session. Return False if there is no session, or if the message was dropped or may not be
+        read. The arguments and errors are otherwise those of `publish`.
+        """
+        message = build_message(topic_name, payload, qos, False, properties)
+        was_sent = await self._in_loop(self._management.send, client_id, message)
+        await self._yield_now_and_then(message)
+        return was_sent
+
+    async def subscribe_client(self, client_id: str, topic_filter: str, *, qos: int = 0) -> bool:
+        """Add a subscription to a client's session, or return False if there is no session.
+
+        `on_subscribe` is not asked, but read permissions apply to the messages. A new subscription receives
+        the retained messages. Raise TopicFilterInvalid, QuotaExceeded or StoreUnavailable.
+        """
+        return await self._in_loop(self._management.subscribe_client, client_id, topic_filter, qos)
+
+    async def unsubscribe_client(self, client_id: str, topic_filter: str) -> bool:
+        """Remove a subscription from a client's session, or return False if it has none with this filter."""
+        return await self._in_loop(self._management.unsubscribe_client, client_id, topic_filter)

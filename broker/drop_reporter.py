@@ -63,6 +63,7 @@ class DropReporter:
     def __init__(self, config: Config, clock: Callable[[], float]) -> None:
         self._explanations = drop_explanations(config)
         self._limiter = LogLimiter(log, clock)
+        self.refusal_observers: list[Callable[[str, Message, MqttError], None]] = []
 
     def dropped(self, client_id: str, message: Message | None, reason: str) -> None:
         level = logging.INFO if reason in EXPECTED_REASONS else logging.WARNING
@@ -78,6 +79,8 @@ class DropReporter:
         )  # fmt: skip
 
     def refused(self, client_id: str, message: Message, error: MqttError, kind: str = "message") -> None:
+        for observer in self.refusal_observers:
+            observer(client_id, message, error)
         self._limiter.log(
             logging.WARNING, (kind, error.reason), client_id,
             "refused a %s on %s from client %s: %.300s (0x%02X)",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from broker.config import Auth, Config, ListenerSettings, Tls
@@ -89,17 +90,24 @@ class Listeners(Service):
 
     def _transport_options(self, settings: ListenerSettings) -> TransportOptions:
         config = self._core.config
-        return TransportOptions(
+        return replace(
+            websocket_options(config),
             engine=config.transport.engine,
             loop_iteration=self._core.loop_iteration,
             ssl_context=partial(self._contexts.__getitem__, settings.tls),
             paced_accept=settings.auth.enabled,
             handshake_timeout=settings.tls.handshake_timeout,
-            websocket_origins=config.websocket.origins,
-            websocket_require_subprotocol=config.websocket.require_subprotocol,
-            websocket_maximum_message_size=config.limits.maximum_packet_size + 1024,
-            maximum_header_size=config.websocket.maximum_header_size,
         )
+
+
+def websocket_options(config: Config) -> TransportOptions:
+    """Return the options that all listeners share with the ASGI application."""
+    return TransportOptions(
+        websocket_origins=config.websocket.origins,
+        websocket_require_subprotocol=config.websocket.require_subprotocol,
+        websocket_maximum_message_size=config.limits.maximum_packet_size + 1024,
+        maximum_header_size=config.websocket.maximum_header_size,
+    )
 
 
 def load_tls(config: Config) -> dict[Tls, tuple[ssl.SSLContext, RevocationList]]:

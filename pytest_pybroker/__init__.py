@@ -6,7 +6,10 @@ fixture import the broker.
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterator, Mapping
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -71,12 +74,26 @@ def _flatten(settings: Mapping[str, object], prefix: str = "") -> Iterator[tuple
 
 
 def _serve(config: pytest.Config, name: str, options: dict[str, Any]) -> Iterator[MqttBroker]:
+    _check_package()
     from broker.testing import MqttBroker
 
     with MqttBroker(**options) as broker:
         _running.append((config, name, broker))
         yield broker
         _running.remove((config, name, broker))
+
+
+def _check_package() -> None:
+    """Name the project's own file if that is what `import broker` finds."""
+    module = sys.modules.get("broker")
+    spec = None if module else find_spec("broker")
+    path = getattr(module, "__file__", None) or (spec and spec.origin)
+    if path and not os.path.isfile(os.path.join(os.path.dirname(path), "testing", "driver.py")):
+        pytest.fail(
+            f"{path} hides pybroker, whose import name is also `broker`. Rename it, or move it into a "
+            "package of your project, so that its name becomes something like `myapp.broker`.",
+            pytrace=False,
+        )
 
 
 def _brokers(item: pytest.Item) -> dict[str, MqttBroker]:
@@ -86,7 +103,8 @@ def _brokers(item: pytest.Item) -> dict[str, MqttBroker]:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        "mqtt_broker(settings, hooks, listen, timeout, real_time): configure the mqtt_broker fixture",
+        "mqtt_broker(settings, hooks, listen, timeout, real_time, allow_hook_errors): "
+        "configure the mqtt_broker fixture",
     )
 
 
@@ -109,9 +127,9 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """Fail a test that would have passed with a forgotten await."""
+    """Fail a test that would have passed with a forgotten await or a failed hook."""
     for broker in _brokers(item).values():
-        broker._calls.check_awaited()
+        broker._check()
 
 
 @pytest.hookimpl(trylast=True)
@@ -126,6 +144,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     if call.excinfo is None or call.when != "call":
         return
     for name, broker in _brokers(item).items():
+        broker._forget_hook_errors()  # the history names them, and the teardown need not fail as well
         if name in getattr(item, "fixturenames", ()):
             report = broker._driver.history.report()
             if report.partition("\n")[0] not in call.excinfo.exconly():

@@ -1,7 +1,15 @@
 """The pipeline from the broker's message log to tables: see docs/spark.md."""
 
+import os
 import sys
 from importlib.util import find_spec
+
+# Python prefers this package to a project's own `spark` folder that has no __init__.py. Keep that importable.
+__path__ += [
+    folder
+    for folder in (os.path.abspath(os.path.join(entry, __name__)) for entry in sys.path)
+    if os.path.isdir(folder) and not os.path.exists(os.path.join(folder, "__init__.py"))
+]
 
 JOBS = ("ingest", "decode", "report", "compact")
 

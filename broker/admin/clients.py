@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import asdict
 
 from broker.admin.controls import Controls
 from broker.admin.openapi import BOOLEAN, INTEGER, STRING, nullable, record
@@ -10,9 +11,9 @@ from broker.admin.paging import PAGING, Pager, contains, page_of
 from broker.admin.routing import API, Field, Json, not_found, route
 from broker.core.access import ConnectedClient
 from broker.core.state import Core
+from broker.management import describe_session, describe_subscription
 from broker.mqtt.client import Client
 from broker.packet.enums import Version
-from broker.session.context import NEVER
 from broker.session.session import Session
 from broker.topic.subscription import Subscription
 
@@ -144,17 +145,7 @@ class ClientRoutes:
         return await self._pager.page("subscriptions", keys, select, _describe_subscription, limit, cursor)
 
     def _describe_session(self, session: Session) -> Json:
-        expires_at = session.expires_at
-        return {
-            "client_id": session.client_id,
-            "user_name": session.user_name,
-            "connected": session.connected,
-            "subscriptions": len(session.subscriptions),
-            "queued": session.queued_count,
-            "message_bytes": session.backlog_bytes,
-            "expiry_interval": session.expiry_interval,
-            "expires_in": None if expires_at == NEVER else max(0, round(expires_at - self._core.clock())),
-        }
+        return asdict(describe_session(session, self._core.clock()))
 
 
 def _describe_client(client: ConnectedClient) -> Json:
@@ -181,11 +172,6 @@ def _describe_client(client: ConnectedClient) -> Json:
 
 
 def _describe_subscription(entry: tuple[str, Subscription]) -> Json:
-    client_id, subscription = entry
-    return {
-        "client_id": client_id,
-        "filter": subscription.topic_filter,
-        "qos": subscription.qos,
-        "no_local": subscription.no_local,
-        "retain_as_published": subscription.retain_as_published,
-    }
+    result = asdict(describe_subscription(*entry))
+    result["filter"] = result.pop("topic_filter")
+    return result

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from broker.packet.message import Message
+
 
 class Controls(Protocol):
     @property
@@ -14,5 +16,11 @@ class Controls(Protocol):
     async def disconnect(self, client_id: str) -> bool: ...
 
     async def delete_session(self, client_id: str) -> bool: ...
+
+    async def list_retained(self, topic_filter: str) -> list[Message]: ...
+
+    async def get_retained(self, topic_name: str) -> Message | None: ...
+
+    async def delete_retained(self, topic_name: str) -> bool: ...
 
     async def reload(self) -> object: ...

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import codecs
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
 
 from broker.admin.controls import Controls
 from broker.admin.openapi import BOOLEAN, INTEGER, STRING, record
@@ -13,7 +12,7 @@ from broker.admin.paging import PAGING, Pager, page_of
 from broker.admin.routing import API, Field, Json, not_found, route
 from broker.core.state import Core
 from broker.errors import ReasonCode
-from broker.packet.message import Message, as_message
+from broker.packet.message import Message
 from broker.packet.wire import decode_text
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, check_topic_name
@@ -70,7 +69,7 @@ class MessageRoutes:
         keys: Callable[[], Iterable[str]] = self._core.retained.topic_names
         lookup: Callable[[str], Message | None] = self._get_builtin
         if self._core.hooks.replaces_retained_store:
-            found = await self._find(filter or "#")
+            found = {each.topic_name: each for each in await self._broker.list_retained(filter or "#")}
             keys = found.keys
             lookup = found.get
 
@@ -83,13 +82,16 @@ class MessageRoutes:
     @route("GET", API + "/retained/{topic}", MESSAGE, scope="shared")
     async def get_retained(self, topic: str) -> Json:
         """Return a retained message with its whole payload."""
-        return _describe(await self._require(topic), None)
+        message = await self._broker.get_retained(topic)
+        if message is None:
+            raise not_found("retained message on", topic)
+        return _describe(message, None)
 
     @route("DELETE", API + "/retained/{topic}", scope="shared")
     async def delete_retained(self, topic: str) -> None:
         """Delete a retained message by publishing an empty one, which subscribers receive."""
-        await self._require(topic)
-        await self._broker.publish(topic, b"", qos=1, retain=True)
+        if not await self._broker.delete_retained(topic):
+            raise not_found("retained message on", topic)
 
     @route(
         "POST",
@@ -121,14 +123,3 @@ class MessageRoutes:
 
     def _get_builtin(self, topic_name: str) -> Message | None:
         return self._core.retained.get(topic_name, self._core.clock())
-
-    async def _find(self, topic_filter: str) -> dict[str, Message]:
-        chunks = await self._core.router.find_retained(topic_filter)
-        return {message.topic_name: message for message in map(as_message, chain.from_iterable(chunks))}
-
-    async def _require(self, topic_name: str) -> Message:
-        check_topic_name(topic_name)
-        message = (await self._find(topic_name)).get(topic_name)
-        if message is None:
-            raise not_found("retained message on", topic_name)
-        return message

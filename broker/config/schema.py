@@ -16,17 +16,30 @@ import json
 import os
 import re
 from collections.abc import Callable
-from dataclasses import MISSING, Field, fields
+from dataclasses import MISSING, Field, fields, replace
 from functools import cache
 from math import inf
 from types import UnionType
-from typing import Annotated, Any, ClassVar, Literal, NamedTuple, get_args, get_origin, get_type_hints
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Literal,
+    NamedTuple,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
-from broker.config.paths import prefer_existing, resolve_path
+from broker.config.paths import IN_MEMORY, prefer_existing, resolve_path
 from broker.config.units import BYTES as BYTES
 from broker.config.units import SECONDS as SECONDS
 from broker.config.units import Unit
 from broker.errors import ConfigError
+
+S = TypeVar("S", bound="Section")
 
 MIB = 1 << 20
 DAY = 24 * 3600
@@ -83,7 +96,10 @@ Positive = Annotated[int, Between(1)]
 Size = Annotated[int, Between(1), BYTES]
 Timeout = Annotated[float, Between(0.001, DAY), SECONDS]
 Interval = Annotated[float, Between(0, DAY), SECONDS]
-FilePath = Annotated[str, PATH]
+if TYPE_CHECKING:
+    FilePath = str | Any  # a section accepts any os.PathLike, and stores a string
+else:
+    FilePath = Annotated[str, PATH]
 
 
 class BadSetting(ConfigError):
@@ -295,6 +311,24 @@ def settings_of(section: Any) -> dict[str, Setting]:
 def _read_definitions(section: Any) -> dict[str, Setting]:
     hints = get_type_hints(section, include_extras=True)
     return {each.name: _define(key_prefix(section), each, hints[each.name]) for each in fields(section)}
+
+
+def with_absolute_paths(section: S) -> S:
+    """Return *section* with paths that stay valid when the working directory changes."""
+    changes: dict[str, Any] = {}
+    for field in fields(section):
+        old = new = getattr(section, field.name)
+        if not old or old is field.default:
+            continue
+        if isinstance(old, Section):
+            new = with_absolute_paths(old)
+        elif settings_of(type(section))[field.name].table:
+            new = tuple(map(with_absolute_paths, old))
+        elif settings_of(type(section))[field.name].resolver is PATH and not os.path.isabs(old):
+            new = old if old == IN_MEMORY else os.path.join(os.getcwd(), old)
+        if new != old:
+            changes[field.name] = new
+    return replace(section, **changes) if changes else section
 
 
 def settings_below(section: Any, prefix: str = "") -> dict[str, Setting]:

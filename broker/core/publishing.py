@@ -36,6 +36,7 @@ from broker.session.room import check_room, needs_check
 from broker.session.session import Session
 from broker.store.journal import FutureWaiter, Journal
 from broker.topic.name import check_topic_name
+from broker.topic.subscription import Subscription
 
 
 class PublishPipeline:
@@ -210,6 +211,24 @@ class PublishPipeline:
         receipt = self.distributor.distribute(source, message, message.retain and not self._hook_retains)
         if self._has_store:
             receipt = Receipt(receipt.matched, self._journal.require_commit(changes, message.topic_name))
+        return self._slow_down(source, message, receipt) if self._overflowed else receipt
+
+    def deliver(
+        self, source: Source, message: Message, session: Session, subscription: Subscription
+    ) -> Receipt:
+        """Give a message to one session without routing it. Pass the receipt to `wait_for`."""
+        self._journal.check_open()
+        self._admission.start_expiry(message)
+        if message.qos and session.state_recorder is not None:
+            self._journal.check_writable()
+            if not self._journal.has_room(message.size):
+                raise self._journal.full_error()
+        changes = self._journal.change_count
+        self._overflowed.clear()
+        self._router.deliver(session, message, subscription)
+        message.forget_frames()
+        batch = self._journal.require_commit(changes, message.topic_name) if message.qos else 0
+        receipt = Receipt(True, batch, None, message=message)
         return self._slow_down(source, message, receipt) if self._overflowed else receipt
 
     def _accept(self, source: Source, message: Message) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from broker.config import Config, load
-from broker.errors import ConfigError
+from broker.errors import ConfigError, ProtocolError
 from broker.hook.base import HookBase
 
 
@@ -27,6 +27,12 @@ def check_callable(argument: str, value: object) -> None:
     """Raise TypeError unless *value* can be called."""
     if not callable(value):
         raise wrong_type(argument, "a function", value)
+
+
+def check_qos(qos: object) -> None:
+    """Raise ProtocolError unless *qos* is 0, 1 or 2."""
+    if qos not in (0, 1, 2):
+        raise ProtocolError(f"qos must be 0, 1 or 2, got {qos!r}")
 
 
 def make_config(config: object, listen: object, store: object) -> Config:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from types import TracebackType
 
+from broker.errors import BrokerError
 from broker.futures import resolve
 from broker.packet.message import Message
 from broker.session.flow_control import CEILING_MARGIN_BYTES, MESSAGE_OVERHEAD_BYTES, FlowControl
 from broker.store.budget import ByteBudget
-from broker.threads import call_in_loop
+from broker.threads import block_on_loop, call_in_loop, runs_in_other_thread
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
 
@@ -23,8 +26,8 @@ class LocalSubscription:
     The guide explains what happens [when the reader falls behind](embedding.md#subscriptions).
     """
 
-    # Readers only pop messages and register futures. Every other change happens in the event loop that
-    # `broker_loop` returns. Waiting messages count in `budget`.
+    # Readers only pop messages and register to be woken. Every other change happens in the event loop
+    # that `broker_loop` returns. Waiting messages count in `budget`.
 
     def __init__(
         self,
@@ -45,6 +48,7 @@ class LocalSubscription:
         self._broker_loop = broker_loop
         self._budgeted_bytes = 0
         self._readers: list[asyncio.Future[None]] = []
+        self._blocked_readers: list[threading.Event] = []
         self._closing = False
         self._closed = False
         self._has_read = False
@@ -131,6 +135,15 @@ class LocalSubscription:
         """End the subscription. The iterator still yields the messages that are waiting."""
         call_in_loop(self._broker_loop(), self._close)
 
+    def close_and_wait(self) -> None:
+        """Like `close`, but return only when no further message can arrive."""
+        loop = self._broker_loop()
+        if loop is not None and runs_in_other_thread(loop):
+            with suppress(BrokerError):  # the broker has just stopped, which closes all subscriptions
+                block_on_loop(loop, self._close)
+        else:
+            self._close()
+
     def _close(self) -> None:
         if not self._closing:
             self._closing = True
@@ -144,18 +157,35 @@ class LocalSubscription:
         for reader in self._readers.copy():
             if not reader.done():
                 call_in_loop(reader.get_loop(), resolve, reader)
+        for event in self._blocked_readers.copy():
+            event.set()
+
+    def poll(self) -> Message | None:
+        """Return the next message if one is waiting. Raise StopAsyncIteration if none ever will be."""
+        self._has_read = True
+        was_closed = self._closed  # read first: another thread may deliver and then close
+        try:
+            return self._take()
+        except IndexError:
+            if was_closed:
+                raise StopAsyncIteration from None
+        return None
+
+    def wait_blocking(self, seconds: float) -> None:
+        """Block another thread than the broker's until `poll` has a result, for *seconds* at most."""
+        event = threading.Event()
+        self._blocked_readers.append(event)
+        try:
+            if not self._waiting and not self._closed:
+                event.wait(seconds)
+        finally:
+            self._blocked_readers.remove(event)
 
     async def __anext__(self) -> Message:
         """Return the next message. Cancelling this call loses nothing and keeps the subscription."""
-        self._has_read = True
-        while True:
-            was_closed = self._closed  # read first: another thread may deliver and then close
-            try:
-                return self._take()
-            except IndexError:
-                if was_closed:
-                    raise StopAsyncIteration from None
+        while (message := self.poll()) is None:
             await self._wait()
+        return message
 
     async def _wait(self) -> None:
         reader = asyncio.get_running_loop().create_future()

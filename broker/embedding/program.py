@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, count
 
 from broker.core.state import Core
-from broker.embedding.arguments import check_text, wrong_type
+from broker.embedding.arguments import check_qos, check_text, wrong_type
 from broker.embedding.local import LocalSubscription
 from broker.errors import ProtocolError
 from broker.packet.message import Message, as_message, travelling
@@ -32,17 +32,24 @@ def build_message(
     check_text("topic_name", topic_name)
     if qos not in (0, 1, 2):
         raise ProtocolError(f"qos is 0, 1 or 2, not {qos!r}")
-    forwarded = _forwarded_properties(properties) if properties else NO_PROPERTIES
+    forwarded = forwarded_properties(properties) if properties else NO_PROPERTIES
     if not isinstance(payload, PAYLOAD_TYPES):
         raise TypeError(f"payload is bytes or str, not {type(payload).__name__}")
     data = payload.encode() if isinstance(payload, str) else bytes(payload)
     return Message(topic_name, data, qos, retain, forwarded)
 
 
-def _forwarded_properties(properties: Properties) -> Properties:
+def forwarded_properties(properties: Properties) -> Properties:
+    """Return the properties that subscribers get. Raise TypeError or ProtocolError."""
     if not hasattr(properties, "items"):
         raise wrong_type("properties", 'a mapping such as {"content_type": "text/plain"}', properties)
     forwarded = travelling(properties)
+    pairs = forwarded.get("user_property")
+    if isinstance(pairs, Mapping | Iterator):
+        forwarded = {
+            **forwarded,
+            "user_property": list(pairs.items() if isinstance(pairs, Mapping) else pairs),
+        }
     try:
         property_block(forwarded, Place.PUBLISH)
     except (ValueError, TypeError, AttributeError, KeyError) as error:
@@ -62,8 +69,7 @@ class LocalSubscriptions:
     def open(self, topic_filter: str, qos: int, retained: bool, maximum: int) -> LocalSubscription:
         """Implement `Broker.subscribe`."""
         check_text("topic_filter", topic_filter)
-        if qos not in (0, 1, 2):
-            raise ProtocolError(f"qos must be 0, 1 or 2, got {qos!r}")
+        check_qos(qos)
         if not isinstance(maximum, int | float):
             raise wrong_type("maximum", "a number of messages", maximum)
         check_topic_filter(topic_filter)

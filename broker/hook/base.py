@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, ParamSpec, Protocol
 
-from broker.errors import MqttError, NotAuthorized, StoreError
+from broker.errors import MqttError, NotAuthorized, ReasonCode, StoreError
 from broker.hook.context import ContextOwner
 from broker.hook.eager import await_fully
 from broker.hook.login import Login
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, Properties, SubscribeRequest
+
+P = ParamSpec("P")
+
+Refusal = ReasonCode | Exception | type[Exception]  # results that refuse a request, besides False
 
 
 @dataclass(slots=True, eq=False)
@@ -43,6 +47,7 @@ class ClientInfo(ContextOwner):
     dropped: int = 0  # messages to or from this connection that have been dropped so far
     protocol: str = "mqtt"  # the front end that the client uses
     restored: bool = False  # rebuilt for a will after a restart; only the names and version are known
+    asgi_scope: Mapping[str, Any] | None = field(default=None, repr=False)  # through `Broker.asgi_app`
     login: Login | None = field(default=None, init=False, repr=False)  # set by built-in authentication
     _user_properties: list[tuple[str, str]] | None = field(default=None, init=False, repr=False)
     _attributes: dict[str, Any] | None = field(default=None, init=False, repr=False)
@@ -145,8 +150,39 @@ class BrokerApi(Protocol):
     ) -> bool:
         """Close a client's connection. See `Broker.disconnect`."""
 
+    async def delete_session(self, client_id: str) -> bool:
+        """Close a client's connection and end its session. See `Broker.delete_session`."""
+
+    async def send(
+        self,
+        client_id: str,
+        topic_name: str,
+        payload: bytes | str = b"",
+        *,
+        qos: int = 0,
+        properties: Properties | None = None,
+    ) -> bool:
+        """Send a message to one client. See `Broker.send`."""
+
+    async def subscribe_client(self, client_id: str, topic_filter: str, *, qos: int = 0) -> bool:
+        """Add a subscription to a client's session. See `Broker.subscribe_client`."""
+
+    async def unsubscribe_client(self, client_id: str, topic_filter: str) -> bool:
+        """Remove a subscription from a client's session. See `Broker.unsubscribe_client`."""
+
+    def request_stop(self) -> None:
+        """Make the broker stop. See `Broker.request_stop`."""
+
     def ask_again(self, client_id: str | None = None) -> None:
         """Apply changed permissions to one client, or to all clients, including their queued messages."""
+
+
+def _plain_or_async(method: Callable[P, object]) -> Callable[P, Any]:
+    """Make type checkers accept both `def` and `async def` for *method*, with a result or a refusal.
+
+    A union would do that too, but would reject `await super().method(...)`.
+    """
+    return method
 
 
 class HookBase:
@@ -167,9 +203,11 @@ class HookBase:
     holds: bool = True
     checks_restored_wills: bool = False
 
+    @_plain_or_async
     async def init(self, broker: BrokerApi) -> None:
         """Set up the hook before the first connection. An exception prevents the broker from starting."""
 
+    @_plain_or_async
     async def stop(self) -> None:
         """Release resources after the last connection has closed."""
 
@@ -179,6 +217,7 @@ class HookBase:
         mine = type(self)
         return frozenset(name for name in EVENTS if getattr(mine, name) is not getattr(HookBase, name))
 
+    @_plain_or_async
     async def on_connect(self, client: ClientInfo, packet: Connect) -> bool | None:
         """Return None or True to admit a client, or False to refuse it [MQTT5 3.1.4].
 
@@ -186,26 +225,31 @@ class HookBase:
         different ClientID.
         """
 
+    @_plain_or_async
     async def on_auth(self, client: ClientInfo, method: str, data: bytes | None) -> AuthStep | None:
         """Return the next step of enhanced authentication, or None for an unknown *method* [MQTT5 4.12].
 
         `client.authenticated` is true during re-authentication.
         """
 
+    @_plain_or_async
     async def on_connected(self, client: ClientInfo) -> None:
         """Called after a successful CONNACK."""
 
+    @_plain_or_async
     async def on_disconnect(self, client: ClientInfo, reason: int, text: str) -> None:
         """Called after an accepted connection ends. *reason* is a Reason Code, and *text* is for logs."""
 
+    @_plain_or_async
     async def on_subscribe(self, client: ClientInfo, request: SubscribeRequest) -> SubscribeRequest:
         """Return the request to grant for one filter of a SUBSCRIBE, or refuse that filter."""
         return request
 
+    @_plain_or_async
     async def on_unsubscribe(self, client: ClientInfo, topic_filter: str) -> bool | None:
         """Allow or refuse one filter of an UNSUBSCRIBE. Only MQTT 5 clients can be refused."""
 
-    def may_publish(self, client: ClientInfo, topic_name: str) -> bool:
+    def may_publish(self, client: ClientInfo, topic_name: str) -> bool | Refusal:
         """Return True if the client may publish to this topic, otherwise False.
 
         True is cached until the client disconnects or `BrokerApi.ask_again` is called, which makes this much
@@ -213,14 +257,16 @@ class HookBase:
         """
         return True
 
+    @_plain_or_async
     async def on_publish(self, client: ClientInfo, message: Message) -> bool | None:
         """Allow or refuse a message. Use `on_publish_received` to change it."""
 
+    @_plain_or_async
     async def on_publish_received(self, client: ClientInfo, message: Message) -> Message:
         """Return the message to publish: *message* itself, or a copy from `message.with_`."""
         return message
 
-    def on_accepted(self, client: ClientInfo, message: Message) -> bool | None:
+    def on_accepted(self, client: ClientInfo, message: Message) -> bool | Refusal | None:
         """Make the final decision on a message, just before it is held, retained or routed.
 
         Raise AcknowledgeOnly to acknowledge the message and discard it.
@@ -300,21 +346,26 @@ class HookBase:
         """Return values to publish, keyed by their topic under `$SYS/broker/`."""
         return {}
 
+    @_plain_or_async
     async def on_session_created(self, client_id: str) -> None:
         """Called after a client starts a new session."""
 
+    @_plain_or_async
     async def on_session_resumed(self, client_id: str) -> None:
         """Called after a client reconnects to its session."""
 
+    @_plain_or_async
     async def on_session_ended(self, client_id: str) -> None:
         """Called after a session is deleted."""
 
+    @_plain_or_async
     async def store_retained(self, message: Message) -> None:
         """Store a retained message, or delete it if the payload is empty. Raise a MqttError to refuse.
 
         Only the first hook with this method is used.
         """
 
+    @_plain_or_async
     async def get_retained(self, topic_filter: str) -> Iterable[Message]:
         """Return the matching retained messages. Only the first hook with this method is used."""
         return ()

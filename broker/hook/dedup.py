@@ -145,7 +145,7 @@ class Dedup(HookBase):
         """Producers that are remembered."""
         return self._count
 
-    def init(self, broker: BrokerApi) -> None:  # type: ignore[override]  # (does not wait)
+    def init(self, broker: BrokerApi) -> None:  # (does not wait)
         """Load the marks from the store."""
         self._users.clear()
         self._count = self._turn = 0

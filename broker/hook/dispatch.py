@@ -20,6 +20,7 @@ from broker.hook.cancellation import wait_for_hook
 from broker.hook.context import HookContext, HookContexts
 from broker.hook.eager import StartedCoroutine, as_coroutine, await_fully
 from broker.hook.validation import (
+    FailureObserver,
     HookMethod,
     check_denial,
     check_notification_result,
@@ -48,6 +49,7 @@ class HookCaller:
         self.hooks = tuple(hooks)
         self._timeout_seconds = timeout_seconds
         self.contexts = HookContexts()
+        self.failure_observers: list[FailureObserver] = []
         self.outside_task = False  # true while the broker runs in an I/O callback instead of a task
 
     def call_now(self, method: HookMethod, args: tuple[Any, ...] = ()) -> Any:
@@ -141,7 +143,7 @@ class Event(Generic[*Args]):
         self._caller = caller
         self._contexts = caller.contexts
         self.handlers = tuple(
-            HookMethod(hook, name, position)
+            HookMethod(hook, name, position, caller.failure_observers)
             for position, hook in enumerate(caller.hooks)
             if name in hook.provides
         )

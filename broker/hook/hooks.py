@@ -130,7 +130,7 @@ class Hooks:
 
     async def _stop(self, hooks: Sequence[HookBase]) -> None:
         for hook in reversed(hooks):
-            await self.caller.notify(HookMethod(hook, "stop"))
+            await self.caller.notify(HookMethod(hook, "stop", 0, self.caller.failure_observers))
 
     def notify_taken(self, client: ClientInfo | None, message: Message, origin: Origin) -> None:
         """Like `on_taken`, for a message that cannot be refused. A refusal is only logged."""

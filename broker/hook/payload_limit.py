@@ -11,7 +11,7 @@ class PayloadLimit(HookBase):
     def __init__(self, maximum: int) -> None:
         self._maximum = maximum
 
-    def on_publish_received(self, client: ClientInfo, message: Message) -> Message:  # type: ignore[override]
+    def on_publish_received(self, client: ClientInfo, message: Message) -> Message:
         if len(message.payload) > self._maximum:
             # PUBACK has no code for size, and a quota error would make the client try again.
             raise NotAuthorized(

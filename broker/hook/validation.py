@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
 from math import isfinite
 from typing import Any, TypeVar
 
@@ -20,17 +21,21 @@ log = logging.getLogger("broker.hook")
 
 T = TypeVar("T")
 Future = asyncio.Future[None]
+FailureObserver = Callable[[str, BaseException], None]  # gets the hook's method by name, and its error
 
 
 class HookMethod:
     """One hook's handler for one event."""
 
     __slots__ = (
-        "call", "event", "hook", "position", "returned_none", "returned_verdict", "transforms",
-        "usual_verdict", "warned",
+        "call", "event", "hook", "observers", "position", "returned_none", "returned_verdict",
+        "transforms", "usual_verdict", "warned",
     )  # fmt: skip
 
-    def __init__(self, hook: HookBase, event: str, position: int = 0) -> None:
+    def __init__(
+        self, hook: HookBase, event: str, position: int = 0, observers: Sequence[FailureObserver] = ()
+    ) -> None:
+        self.observers = observers
         self.hook: str = hook.id or type(hook).__name__
         self.position = position  # of the hook, among all hooks
         self.event = event
@@ -44,6 +49,10 @@ class HookMethod:
 
 def log_hook_failure(method: HookMethod) -> None:
     log.exception("hook %s failed in %s", method.hook, method.event)
+    error = sys.exception()
+    for observer in method.observers:
+        if error is not None:
+            observer(f"{method.hook}.{method.event}", error)
 
 
 def hook_failure_error(method: HookMethod) -> ImplementationSpecificError:
@@ -52,9 +61,11 @@ def hook_failure_error(method: HookMethod) -> ImplementationSpecificError:
     return ImplementationSpecificError(f"hook {method.hook} failed in {method.event}")
 
 
-def invalid_result_error(method: HookMethod, value: Any, wanted: str) -> ImplementationSpecificError:
+def invalid_result_error(
+    method: HookMethod, value: Any, wanted: str, cause: str = ""
+) -> ImplementationSpecificError:
     """Log an invalid result and return the error that refuses the request."""
-    log.error("%s.%s returned %.200r; expected a valid %s", method.hook, method.event, value, wanted)
+    log.error("%s.%s returned %.200r; expected a valid %s%s", method.hook, method.event, value, wanted, cause)
     return ImplementationSpecificError(f"{method.hook}.{method.event} did not return a valid {wanted}")
 
 
@@ -175,7 +186,7 @@ def validate_message(method: HookMethod, value: Any) -> Message:
         property_block(message.properties, Place.PUBLISH)
         check_topic_name(message.topic_name)
     except (AttributeError, TypeError, ValueError, KeyError, OverflowError) as error:
-        raise invalid_result_error(method, value, "Message") from error
+        raise invalid_result_error(method, value, "Message", f" ({error})") from error
     if not sound:
         raise invalid_result_error(method, value, "Message")
     message.changed()

@@ -104,7 +104,7 @@ class MessageLog(HookBase):
         self._redact = redact
         self._wall = wall
         self._disk = disk
-        self._root = Path(path.path)
+        self._root = Path(path.path).absolute()  # the program may change its working directory
         self._logs_all_topics = path.topics == ("#",) and not path.topics_out
         self._logged_topics: dict[str, bool] = {}
         for topic_filter in (*path.topics, *path.topics_out):
@@ -461,7 +461,7 @@ class MessageLog(HookBase):
         )
         self._log_event("connect", connection, fields)
 
-    def on_disconnect(self, client: ClientInfo, reason: int, text: str) -> None:  # type: ignore[override]
+    def on_disconnect(self, client: ClientInfo, reason: int, text: str) -> None:
         connection = self._connection(client)
         self._last = None, NO_PUBLISHER
         if self._live.get(client.client_id) is connection:

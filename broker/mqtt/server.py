@@ -24,7 +24,7 @@ from broker.mqtt.handlers.dispatch import make_dispatcher
 from broker.mqtt.handlers.publish import handle_publish, reject_unstored_publish
 from broker.mqtt.output import Flusher
 from broker.mqtt.pacing import paced
-from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_tasks
+from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_tasks, finish_departure
 from broker.mqtt.state import MqttState
 from broker.mqtt.sweep_schedule import SweepSchedule
 from broker.packet.reader import Readers, TopicNames
@@ -56,6 +56,7 @@ class MqttServer(Service):
         self._refusal_log = LogLimiter(log, core.clock)
         self.backlogs = BacklogSurvey(core.sessions)
         self.accepting = False
+        self.failure_observers: list[Callable[[BaseException], None]] = []  # for errors that end a task
         self.interrupted_sessions: list[Session] = []  # connected at the last crash; detached by `start`
         self.loop_iteration = core.loop_iteration
 
@@ -69,6 +70,7 @@ class MqttServer(Service):
     def start_accepting(self) -> None:
         """Accept clients. The Flusher is replaced, because the old one may belong to a closed event loop."""
         self.accepting = True
+        self._core.departures.clear()
         self._context.flusher = Flusher(self.loop_iteration)
 
     async def start(self) -> None:
@@ -131,8 +133,14 @@ class MqttServer(Service):
     async def wait_for_cleanup(self, client: Client) -> None:
         """Wait until a closed client has left its session, unless the caller is one of its own hooks."""
         task = self.task_for(client)
-        if task is not None and asyncio.current_task() not in (task, client.optional.connect_hooks_task):
+        if task is not None and not self._is_hook_of(client):
             await asyncio.wait([task], timeout=self._core.config.capacity.grace_time)
+
+    def _is_hook_of(self, client: Client) -> bool:
+        """Return True if the caller is a hook that the client's cleanup has to wait for."""
+        caller = asyncio.current_task()
+        connections = [client, *self._core.departures.get(client.client_id, ())]
+        return any(caller in (self.task_for(each), each.optional.connect_hooks_task) for each in connections)
 
     def task_for(self, client: Client) -> asyncio.Task[bool] | None:
         """Return the task that is serving the client, if any."""
@@ -256,10 +264,14 @@ class MqttServer(Service):
 
     def _on_task_failed(self, client: Client, error: BaseException) -> None:
         log.error("client %s: unexpected error", quote(client.client_id), exc_info=error)
+        for observer in self.failure_observers:
+            observer(error)
         self._forget(client)
 
     def _forget(self, client: Client) -> None:
         del self._tasks[client]
+        if self._core.departures:
+            finish_departure(self._core, client)
         self._schedule.remove(client)
         self._core.flow.connection_closed(client)
         self._count_connection(client, -1)

@@ -60,7 +60,8 @@ def clean_up_connection(core: MqttState, client: Client) -> Awaitable[None] | No
 
 async def _clean_up_with_lock(core: MqttState, client: Client, session: Session) -> None:
     if core.clients.get(session.client_id) is client and client.optional.detach_task is None:
-        async with core.turns.lock(session.client_id):
+        # Go before new connections: they may hold the lock while they wait for this `on_disconnect`.
+        async with core.turns.lock(session.client_id, first=True):
             await detach_session(core, client)
     else:  # a takeover has started the detach and holds the lock
         await detach_session(core, client)
@@ -69,6 +70,22 @@ async def _clean_up_with_lock(core: MqttState, client: Client, session: Session)
     cause = _report_end(core, client)
     if core.hooks.on_disconnect.is_handled:
         await core.hooks.on_disconnect(client.info, cause.reason, str(cause))
+
+
+def finish_departure(core: MqttState, client: Client) -> None:
+    """Let later connections with the client's ClientID go on, because its cleanup is over."""
+    if client.session is None or client not in (
+        departures := core.departures.get(client.session.client_id, {})
+    ):
+        return
+    departures.pop(client).set_result(None)
+    if not departures:
+        del core.departures[client.session.client_id]
+
+
+def earlier_hooks(core: MqttState, client_id: str) -> list[asyncio.Future[None]]:
+    """Return futures for the hooks of closed connections, which must finish before those of a new one."""
+    return list(core.departures.get(client_id, {}).values())
 
 
 def _report_end(core: MqttState, client: Client) -> MqttError:
@@ -134,6 +151,9 @@ def _detach(core: MqttState, client: Client, session: Session) -> Awaitable[None
     """Detach, unless a newer connection owns the session. The result is None unless `_detach_may_wait`."""
     if core.clients.get(session.client_id) is client:
         del core.clients[session.client_id]
+        if core.hooks.on_disconnect.is_handled:
+            departures = core.departures.setdefault(session.client_id, {})
+            departures[client] = asyncio.get_running_loop().create_future()
     if client.quota_user_name is not None:
         core.access.count_user(client, None)
     closed_at = core.clock()
@@ -219,6 +239,24 @@ def end_session(core: MqttState, session: Session, state: SessionState = "ended"
         session.will_due = NEVER
         return None
     return _finish_ended_session(core, session)
+
+
+def delete_session(core: MqttState, session: Session) -> asyncio.Task[None]:
+    """Make a session end with its connection. Return a task that ends it if it is offline."""
+    session.expiry_interval = 0
+    if not session.connected:
+        session.expires_at = core.clock()  # a client that gets the lock first cannot resume it
+    session.save()
+    task = asyncio.create_task(_end_offline_session(core, session))
+    core.leaving.add(task)
+    task.add_done_callback(core.leaving.discard)
+    return task
+
+
+async def _end_offline_session(core: MqttState, session: Session) -> None:
+    async with core.turns.lock(session.client_id):
+        if not session.connected:
+            await maybe_await(end_session(core, session))
 
 
 async def _finish_ended_session(core: MqttState, session: Session) -> None:

@@ -19,3 +19,5 @@ class MqttState(Core):
     takeovers: TakeoverLimiter
     turns: ClientIdLocks = field(default_factory=ClientIdLocks)  # held while a session changes hands or ends
     leaving: set[asyncio.Task[None]] = field(default_factory=set)  # tasks that detach closed connections
+    # By ClientID, the connections that have left their session but not finished `on_disconnect`.
+    departures: dict[str, dict[Client, asyncio.Future[None]]] = field(default_factory=dict)

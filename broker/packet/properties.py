@@ -201,12 +201,21 @@ def property_block(properties: Properties, where: Place) -> bytes:
         row = rows.get(name)
         if row is None:
             raise ValueError(f"{name} is not a property of {where.name}")
+        if name == "user_property":
+            _check_pairs(value)
         for item in value if where in row.repeats else (value,):
             if not row.valid(item):
                 raise ValueError(f"{name} out of range: {item!r}")
             block.append(row.identifier)
             row.type.write(block, item)
     return bytes(block)
+
+
+def _check_pairs(pairs: Any) -> None:
+    """Refuse a dict and a single pair, whose strings would otherwise be unpacked as if they were pairs."""
+    for pair in pairs:
+        if not isinstance(pair, (tuple, list)) or len(pair) != 2:
+            raise ValueError('user_property must be a list of pairs, such as [("name", "value")]')
 
 
 # ---- the block of a PUBLISH ------------------------------------------------------------------

@@ -108,6 +108,11 @@ def decode_text(raw: bytes, strict: bool) -> str:
     return text
 
 
+def is_portable_text(text: str) -> bool:
+    """Return False for a string that receivers may reject [MQTT5 1.5.4]. paho-mqtt also rejects U+FEFF."""
+    return "\ufeff" not in text and not _DISALLOWED.search(text)
+
+
 class Seen:
     """An 8 KiB Bloom filter of recent names, with occasional false positives.
 

@@ -20,18 +20,19 @@ class ClientIdLocks:
         """Return True if the lock is not held. Code that never suspends can then go ahead without it."""
         return client_id not in self._waiting
 
-    def lock(self, client_id: str) -> ClientIdLock:
-        """Return the lock for use with `async with`. Waiters acquire it in order of arrival."""
-        return ClientIdLock(self._waiting, client_id)
+    def lock(self, client_id: str, *, first: bool = False) -> ClientIdLock:
+        """Return the lock for use with `async with`. Waiters get it in order of arrival, unless *first*."""
+        return ClientIdLock(self._waiting, client_id, first)
 
 
 class ClientIdLock:
     """The lock of one client ID. Acquiring a free lock is cheap and does not suspend."""
 
-    __slots__ = ("_client_id", "_waiting")
+    __slots__ = ("_client_id", "_first", "_waiting")
 
-    def __init__(self, waiting: dict[str, deque[asyncio.Future[None]]], client_id: str) -> None:
+    def __init__(self, waiting: dict[str, deque[asyncio.Future[None]]], client_id: str, first: bool) -> None:
         self._waiting = waiting
+        self._first = first
         self._client_id = client_id
 
     async def __aenter__(self) -> None:
@@ -40,7 +41,7 @@ class ClientIdLock:
             self._waiting[self._client_id] = deque()
             return
         acquired = asyncio.get_running_loop().create_future()
-        waiters.append(acquired)
+        waiters.insert(0 if self._first else len(waiters), acquired)
         try:
             await acquired
         except BaseException:

@@ -45,7 +45,8 @@ class OptionalSessionState:
 
     __slots__ = (
         "disconnect_slow", "disk_queue", "extra_run_messages", "grant", "qos_0_span", "queue_expires_at",
-        "queued_qos_0", "recheck", "shared_filters", "source", "will", "will_client_info", "will_due",
+        "queued_qos_0", "recheck", "rewritten_filters", "shared_filters", "source", "will",
+        "will_client_info", "will_due",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -59,6 +60,7 @@ class OptionalSessionState:
         self.disconnect_slow = False
         self.recheck = Recheck.NONE
         self.grant: object = None  # the topic rules of the latest connection, if clients have different ones
+        self.rewritten_filters: dict[str, str] | None = None  # granted filters, by those that were requested
         self.will: PendingWill | None = None
         self.will_due = NEVER
         self.will_client_info: object = None
@@ -70,7 +72,7 @@ class OptionalSessionState:
             return False
         if self.queue_expires_at != NEVER or self.disconnect_slow or self.source is not None:
             return False
-        if self.disk_queue is not None or self.grant is not None:
+        if self.disk_queue is not None or self.grant is not None or self.rewritten_filters:
             return False
         return self.will is None and self.will_due == NEVER and self.will_client_info is None
 

@@ -373,6 +373,8 @@ def session_row(record: SessionRecord) -> Row:
 
 def subscription_row(source: tuple[int, Subscription]) -> Row:
     session_id, subscription = source
+    requested = subscription.requested_filter
+    suffix = "" if requested == subscription.topic_filter else f"/{requested}"  # a ShareName has no slash
     values = (
         session_id,
         subscription.topic_filter,
@@ -381,7 +383,7 @@ def subscription_row(source: tuple[int, Subscription]) -> Row:
         int(subscription.retain_as_published),
         subscription.retain_handling,
         subscription.identifiers[0] if subscription.identifiers else 0,
-        subscription.share_name,
+        subscription.share_name + suffix,
     )
     return Row(values)
 

@@ -197,9 +197,10 @@ class Restore:
         if topic_filter in session.subscriptions:
             raise ValueError(f"duplicate subscription to {topic_filter!r:.100}")
         identifiers = (identifier,) if identifier else ()
+        share_name, _, requested_filter = share_name.partition("/")
         subscription = Subscription(
             topic_filter, qos, bool(no_local), bool(as_published), handling, identifiers, share_name
-        )
+        ).as_requested(requested_filter)
         record.restore_subscription(row_id, topic_filter)
         session.state_recorder = None  # do not write the row again
         try:

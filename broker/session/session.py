@@ -524,6 +524,9 @@ class Session(SessionQueue):
         existing = self.subscriptions
         if topic_filter not in existing:
             self.reserve_fixed_bytes(footprint(topic_filter, self.context.overhead))
+        else:
+            self._forget_rewrite(existing[topic_filter])
+        self._remember_rewrite(subscription)
         if isinstance(self._subscriptions, dict):
             self._subscriptions[topic_filter] = subscription
         else:
@@ -536,6 +539,7 @@ class Session(SessionQueue):
         """Remove a subscription. Return False if it does not exist."""
         if topic_filter not in self.subscriptions:
             return False
+        self._forget_rewrite(self.subscriptions[topic_filter])
         if isinstance(self._subscriptions, dict):
             del self._subscriptions[topic_filter]
         else:
@@ -544,6 +548,28 @@ class Session(SessionQueue):
         if self.state_recorder is not None:
             self.state_recorder.delete_subscription(topic_filter)
         return True
+
+    def granted_filter(self, requested_filter: str) -> str:
+        """Return the filter that the client got when it asked for *requested_filter*."""
+        rewritten = self.optional.rewritten_filters
+        return rewritten.get(requested_filter, requested_filter) if rewritten else requested_filter
+
+    def _remember_rewrite(self, subscription: Subscription) -> None:
+        requested = subscription.requested_filter
+        if requested != subscription.topic_filter:
+            optional = self.ensure_optional()
+            if optional.rewritten_filters is None:
+                optional.rewritten_filters = {}
+            optional.rewritten_filters[requested] = subscription.topic_filter
+            self.reserve_fixed_bytes(len(requested) + self.context.overhead)
+
+    def _forget_rewrite(self, subscription: Subscription) -> None:
+        requested = subscription.requested_filter
+        rewritten = self.optional.rewritten_filters
+        if requested != subscription.topic_filter and rewritten is not None:
+            if rewritten.get(requested) == subscription.topic_filter:
+                del rewritten[requested]
+            self.reserve_fixed_bytes(-len(requested) - self.context.overhead)
 
     # ---- shared subscriptions
 

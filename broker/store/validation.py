@@ -111,7 +111,7 @@ def _check_note(row: Row) -> None:
 def _check_subscription(row: Row) -> None:
     _, topic_filter, *_, share_name = row.values
     check_topic_filter(topic_filter)
-    if split_share(topic_filter)[0] != share_name:
+    if split_share(topic_filter)[0] != share_name.partition("/")[0]:
         raise ValueError("share_name does not match topic_filter")
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
+import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from json import dumps
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from broker.broker import Broker
 from broker.embedding.arguments import check_callable, check_text, wrong_type
@@ -24,6 +25,7 @@ from broker.testing.driver import Driver, describe_client
 from broker.testing.faults import Fault
 from broker.testing.history import ConnectionEvent, RecordedMessage, Records, shorten
 from broker.testing.matching import Expectation, PayloadPattern
+from broker.testing.results import ClientResult, EventResult, MessageResult
 from broker.testing.settings import Settings, build_config
 from broker.threads import acquire_in_thread
 from broker.timing import monotonic, sleep_blocking
@@ -54,10 +56,12 @@ class MqttBroker:
             a file sets `listen`.
         timeout: The number of seconds to wait when a call does not pass `within`.
         real_time: Whether the clock also runs by itself. By default only `clock.advance` moves it.
+        allow_hook_errors: Whether the test may pass although a hook has raised an unexpected exception.
 
     Attributes:
         clock: The broker's `Clock`.
         timeout: The default for `within`, in seconds.
+        allow_hook_errors: The argument of that name. A test may change it.
 
     Raises:
         ConfigError: If a setting is unknown or invalid.
@@ -71,12 +75,14 @@ class MqttBroker:
         listen: str | Sequence[str] | None = None,
         timeout: float = 5.0,
         real_time: bool = False,
+        allow_hook_errors: bool = False,
     ) -> None:
         hook_list = list(hooks) if isinstance(hooks, Iterable) else [hooks]
         self._make_driver = partial(Driver, build_config(settings, listen), hook_list, real_time)
         self._latest_driver: Driver | None = None
         self._calls = Calls()
         self.timeout = _to_seconds("timeout", timeout)
+        self.allow_hook_errors = allow_hook_errors
         self.clock = Clock(self)
 
     def __repr__(self) -> str:
@@ -113,7 +119,7 @@ class MqttBroker:
         """Close all connections and end the broker's thread. Do nothing if it is not running.
 
         Raises:
-            AssertionError: If a call made in an asyncio task was never awaited.
+            AssertionError: If a call made in an asyncio task was never awaited, or a hook has failed.
         """
         if self._calls.thread is None or self._calls.thread.is_forked_copy:
             return
@@ -121,7 +127,26 @@ class MqttBroker:
             self._calls.block(self._driver.close)
         finally:
             self._close_thread()
+        self._check()
+
+    def _check(self) -> None:
+        """Raise AssertionError for the forgotten awaits and failed hooks since the previous check."""
         self._calls.check_awaited()
+        if self._latest_driver is None or not self._latest_driver.has_own_hooks:
+            return
+        self._settle()
+        history = self._latest_driver.history
+        errors, history.hook_errors = history.hook_errors, []
+        if errors and not self.allow_hook_errors:
+            method, error = errors[0]
+            others = f", and hooks failed {len(errors) - 1} more times" if len(errors) > 1 else ""
+            advice = "If the test expects that, pass allow_hook_errors=True."
+            raise AssertionError(f"{method} raised {error!r}{others}.\n{advice}") from error
+
+    def _settle(self) -> None:
+        """Let a running broker handle the packets that have arrived, unless one of its hooks is asking."""
+        if self._calls.thread not in (None, threading.current_thread()):
+            self._calls.block(self._driver.settle)
 
     def _close_thread(self) -> None:
         thread, self._calls.thread = self._calls.thread, None
@@ -142,10 +167,14 @@ class MqttBroker:
     async def __aexit__(self, *exc_info: object) -> None:
         await asyncio.to_thread(self.stop)
 
+    def _forget_hook_errors(self) -> None:
+        self._driver.history.hook_errors = []
+
     def _begin_test(self) -> None:
         """Remove the faults and the history that an earlier test left in a shared broker."""
         with suppress(AssertionError):  # forgotten awaits belong to a test that has failed already
             self._calls.check_awaited()
+        self._forget_hook_errors()
         if self._calls.thread is not None:
             self._calls.block(self._driver.begin_test)
 
@@ -179,7 +208,11 @@ class MqttBroker:
 
     @property
     def messages(self) -> list[RecordedMessage]:
-        """The messages accepted so far, oldest first, except those from `publish` and `$SYS` updates."""
+        """The messages accepted so far, oldest first, except those from `publish` and `$SYS` updates.
+
+        The broker first handles the packets that have arrived.
+        """
+        self._settle()
         return self._driver.history.messages.items.copy()
 
     def clear(self) -> Any:
@@ -230,7 +263,7 @@ class MqttBroker:
         client_id: str | None = None,
         properties: Mapping[str, Any] | None = None,
         within: float | None = None,
-    ) -> Any:
+    ) -> MessageResult:
         """Wait for a message that meets all the given conditions.
 
         Messages that arrived before the call count too. Each message satisfies only one call.
@@ -268,7 +301,7 @@ class MqttBroker:
                 )
             return message
 
-        return self._calls.run("expect", wait)
+        return cast(MessageResult, self._calls.run("expect", wait))
 
     def expect_none(
         self,
@@ -303,7 +336,9 @@ class MqttBroker:
 
     # ---- waiting
 
-    def wait_for_connection(self, client_id: str | None = None, *, within: float | None = None) -> Any:
+    def wait_for_connection(
+        self, client_id: str | None = None, *, within: float | None = None
+    ) -> ClientResult:
         """Wait until a client is connected. Return at once if it already is.
 
         Args:
@@ -317,11 +352,14 @@ class MqttBroker:
             AssertionError: If the time runs out.
         """
         find = partial(self._driver.find_client, client_id)
-        return self._wait_for("wait_for_connection", lambda: find, client_id, "was connected", within)
+        return cast(
+            ClientResult,
+            self._wait_for("wait_for_connection", lambda: find, client_id, "was connected", within),
+        )
 
     def wait_for_subscription(
         self, topic: str, *, client_id: str | None = None, within: float | None = None
-    ) -> Any:
+    ) -> ClientResult:
         """Wait until a connected client has a subscription. Return at once if it already has.
 
         Args:
@@ -339,9 +377,13 @@ class MqttBroker:
         check_topic_filter(topic)
         find = partial(self._driver.find_client, client_id, topic)
         action = f"was subscribed to {shorten(topic)}"
-        return self._wait_for("wait_for_subscription", lambda: find, client_id, action, within)
+        return cast(
+            ClientResult, self._wait_for("wait_for_subscription", lambda: find, client_id, action, within)
+        )
 
-    def wait_for_disconnection(self, client_id: str | None = None, *, within: float | None = None) -> Any:
+    def wait_for_disconnection(
+        self, client_id: str | None = None, *, within: float | None = None
+    ) -> EventResult:
         """Wait for a connection to end. As with `expect`, earlier events count, and each counts once.
 
         Args:
@@ -355,9 +397,11 @@ class MqttBroker:
             AssertionError: If the time runs out.
         """
         finder = partial(_event_claimer, self._driver.history.disconnections, client_id)
-        return self._wait_for("wait_for_disconnection", finder, client_id, "disconnected", within)
+        return cast(
+            EventResult, self._wait_for("wait_for_disconnection", finder, client_id, "disconnected", within)
+        )
 
-    def wait_for_refusal(self, client_id: str | None = None, *, within: float | None = None) -> Any:
+    def wait_for_refusal(self, client_id: str | None = None, *, within: float | None = None) -> EventResult:
         """Wait for a CONNECT to be refused. As with `expect`, earlier events count, and each counts once.
 
         Args:
@@ -371,7 +415,7 @@ class MqttBroker:
             AssertionError: If the time runs out.
         """
         finder = partial(_event_claimer, self._driver.history.refusals, client_id)
-        return self._wait_for("wait_for_refusal", finder, client_id, "was refused", within)
+        return cast(EventResult, self._wait_for("wait_for_refusal", finder, client_id, "was refused", within))
 
     def wait_until(self, condition: Callable[[], object], *, within: float | None = None) -> Any:
         """Wait for a condition in your own code, such as a message having been handled.

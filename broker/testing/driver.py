@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
+from typing import Any
 
 from broker.broker import Broker
 from broker.config import Config
@@ -36,9 +37,10 @@ class Driver:
 
     def __init__(self, config: Config, hooks: Sequence[HookBase], real_time: bool) -> None:
         self.config = config
-        self.history = History()
+        self.history = History(config)
         self.injector = FaultInjector()
         self._hooks = [*hooks, self.history, self.injector]
+        self.has_own_hooks = bool(hooks or config.hooks)
         self._real_time = real_time
         self._advanced = 0.0
         self._started_at = monotonic()
@@ -49,6 +51,7 @@ class Driver:
     # ---- starting and stopping
 
     async def open(self) -> None:
+        asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
         with ExitStack() as reservations:
             self.config = await choose_ports(self.config, reservations)
             self._create_broker()
@@ -62,6 +65,20 @@ class Driver:
     def _create_broker(self) -> None:
         self.broker = Broker(self.config, hooks=self._hooks, clock=self._monotonic, wall=self.wall)
         self.injector.install(self.broker._mqtt_server._context)
+        core = self.broker._core
+        core.hooks.caller.failure_observers.append(self.history.record_hook_error)
+        core.publishing._drop_reporter.refusal_observers.append(self.history.record_refusal)
+        self.broker._mqtt_server.failure_observers.append(self._record_outcome)
+
+    def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        self._record_outcome(context.get("exception"))
+        loop.default_exception_handler(context)
+
+    def _record_outcome(self, error: BaseException | None) -> None:
+        """Record the error of `pytest.fail`, which is no Exception and so escapes from a hook's caller."""
+        is_recorded = any(error is each for _, each in self.history.hook_errors)
+        if not (isinstance(error, Exception | asyncio.CancelledError | None) or is_recorded):
+            self.history.record_hook_error("a hook", error)
 
     async def _stop_broker(self) -> None:
         """Cut the connections first: a graceful stop would wait for clients that do not read."""

@@ -9,7 +9,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from broker.errors import ReasonCode
+from broker.config import Config
+from broker.drop_reporter import REFUSAL_REASONS, drop_explanations
+from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo, HookBase, Origin
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
@@ -130,7 +132,9 @@ class Records(Generic[T]):
 class History(HookBase):
     """The hook that records. It makes no decisions, so authentication and permissions are unchanged."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: Config) -> None:
+        self._explanations = drop_explanations(config)
+        self.hook_errors: list[tuple[str, BaseException]] = []  # with the name of each method
         self.changed = asyncio.Event()
         self.from_test: set[int] = set()  # the id() of each message that the test is publishing
         self.clear()
@@ -217,5 +221,17 @@ class History(HookBase):
             self.note(f"{shorten(client.client_id)} unsubscribed from {shorten(topic_filter)}")
 
     def on_dropped(self, client_id: str, message: Message | None, reason: str) -> None:
+        if reason in REFUSAL_REASONS:  # `record_refusal` has noted it with its cause
+            return
         topic = "" if message is None else f" on {shorten(message.topic_name)}"
-        self.note(f"a message{topic} to or from {shorten(client_id)} was dropped: {reason}")
+        cause = f": {self._explanations[reason]}" if reason in self._explanations else ""
+        self.note(f"a message{topic} to or from {shorten(client_id)} was dropped: {reason}{cause}")
+
+    def record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
+        self.note(
+            f"a message on {shorten(message.topic_name)} from {shorten(client_id)} was refused: {error}"
+        )
+
+    def record_hook_error(self, method: str, error: BaseException) -> None:
+        self.hook_errors.append((method, error))
+        self.note(f"{method} raised {shorten(error)}")

@@ -11,12 +11,18 @@ from itertools import islice
 from typing import Any
 
 from broker.embedding.arguments import check_text, wrong_type
+from broker.embedding.program import forwarded_properties
+from broker.errors import ProtocolError
+from broker.packet.properties import PROPERTIES, STAYS_BEHIND, Place
 from broker.testing.history import MAX_SHOWN_CHARACTERS, RecordedMessage, Records, shorten
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 
 PayloadPattern = bytes | str | re.Pattern[str] | re.Pattern[bytes] | Callable[[bytes], object]
 
+RECORDED_PROPERTIES = [
+    each.name for each in PROPERTIES if Place.PUBLISH in each.where and each.name not in STAYS_BEHIND
+]
 MAX_DIFFERENCES = 10
 MAX_COMPARED_BY_SPELLING = 100
 CONTEXT_BYTES = 20
@@ -47,6 +53,10 @@ class Expectation:
             raise ValueError(f"qos must be 0, 1 or 2, got {self.qos!r}")
         if self.client_id is not None:
             check_text("client_id", self.client_id)
+        if self.retain not in (None, False, True):
+            raise wrong_type("retain", "True or False", self.retain)
+        if self.properties:
+            object.__setattr__(self, "properties", _expected_properties(self.properties))
 
     def __str__(self) -> str:
         conditions = ", ".join(
@@ -109,8 +119,28 @@ class Expectation:
                 yield from _json_differences("json", self.json, document)
 
 
+def _expected_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
+    """Raise as `publish` does for a property that no message can have, since `expect_none` would pass."""
+    if not hasattr(properties, "items"):
+        raise wrong_type("properties", 'a mapping such as {"content_type": "text/plain"}', properties)
+    for name in properties:
+        if name not in RECORDED_PROPERTIES:
+            raise ProtocolError(f"{name} is not a property of PUBLISH; use {', '.join(RECORDED_PROPERTIES)}")
+    # Other values, such as None for an absent property or mock.ANY, are left to the comparison.
+    literal = {name: value for name, value in properties.items() if _is_literal(value)}
+    return {**properties, **forwarded_properties(literal)}
+
+
+def _is_literal(value: object) -> bool:
+    if isinstance(value, dict):
+        value = list(value.items())
+    if isinstance(value, list | tuple):
+        return all(map(_is_literal, value))
+    return isinstance(value, str | bytes | int)
+
+
 def _as_list(value: object) -> object:
-    return list(value) if isinstance(value, tuple) else value
+    return [_as_list(each) for each in value] if isinstance(value, list | tuple) else value
 
 
 def _difference(name: str, expected: object, actual: object) -> str:
@@ -148,3 +178,5 @@ def _json_differences(path: str, expected: Any, actual: Any) -> Iterator[str]:
             yield from _json_differences(f"{path}[{index}]", item, actual[index])
     elif expected != actual:
         yield _difference(path, expected, actual)
+    elif isinstance(expected, int | float) and isinstance(expected, bool) != isinstance(actual, bool):
+        yield _difference(path, expected, actual)  # True == 1 in Python, but not in JSON

@@ -87,9 +87,35 @@ class Subscription:
         return self.options.share_name
 
     @property
+    def requested_filter(self) -> str:
+        """The filter in the client's SUBSCRIBE."""
+        return self.topic_filter
+
+    def as_requested(self, requested_filter: str) -> Subscription:
+        """Return this subscription, or a copy that remembers a *requested_filter* that a hook changed."""
+        if requested_filter in ("", self.topic_filter):
+            return self
+        rewritten = RewrittenSubscription(self.topic_filter)
+        rewritten.options = self.options
+        rewritten.original_filter = requested_filter
+        return rewritten
+
+    @property
     def own(self) -> Subscription | None:
         """The subscription for the subscriber's own messages, or None if No Local excludes them."""
         return None if self.options.no_local else self
+
+
+class RewrittenSubscription(Subscription):
+    """A subscription whose filter `on_subscribe` has changed."""
+
+    __slots__ = ("original_filter",)
+
+    original_filter: str
+
+    @property
+    def requested_filter(self) -> str:
+        return self.original_filter
 
 
 class MergedSubscription(Subscription):

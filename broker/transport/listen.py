@@ -247,6 +247,7 @@ class SocketListener:
         self._acceptors: list[Acceptor] = []
         self._log = LogLimiter(log)
         self._admitting: set[asyncio.Task[None]] = set()
+        self._socket_path = ""  # absolute, because the program may change its working directory
         self._socket_file: tuple[int, int] | None = None  # device and inode, so that only our file is removed
 
     async def start(self) -> None:
@@ -288,6 +289,7 @@ class SocketListener:
         address = self._address
         if address.scheme == "unix":
             sock = bind_unix(address.path)
+            self._socket_path = os.path.abspath(address.path)
             self._socket_file = _inode(address.path)
             return [sock]
         sockets = await bind_tcp(address.host, address.port)
@@ -297,9 +299,9 @@ class SocketListener:
         return sockets
 
     def _unlink(self) -> None:
-        if self._socket_file is not None and self._socket_file == _inode(self._address.path):
+        if self._socket_file is not None and self._socket_file == _inode(self._socket_path):
             with contextlib.suppress(OSError):
-                os.unlink(self._address.path)
+                os.unlink(self._socket_path)
         self._socket_file = None
 
     def _on_accept(self, family: int, descriptor: int, name: str | tuple[Any, ...]) -> None:

@@ -265,7 +265,7 @@ async def test_expired_messages_of_one_who_is_away_leave_the_budget_to_others() 
         other = await offline(broker, "b", "to/b")
         while not broker.stats.dropped:
             await broker.publish("to/a", b"x" * 10_000, qos=1, properties=SHORT)
-        await broker.publish("to/b", b"y" * 40_000, qos=1)
+        await broker.publish("to/b", b"y" * 50_000, qos=1)
         assert broker.stats.dropped == {"memory": 2} and not other.queue
         clock.now += 4.9
         await broker.sweep()

@@ -8,7 +8,8 @@ import pytest
 import broker
 
 UNUSED_FEATURES = """
-    acl admin auth bridge broadcast cable channels cli cluster migration testing web
+    acl admin asgi auth background bridge broadcast cable channels cli cluster
+    management migration testing web
     config.reference hook.dedup hook.loading message_log queues.api queues.descriptions queues.local
     session.pager session.restore store.repair store.sqlite
     transport.frames transport.http11 transport.proxy transport.tls transport.websocket

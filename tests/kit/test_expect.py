@@ -105,7 +105,7 @@ def test_hook_messages_count_but_own_and_refused_messages_do_not(kit, connect):
     kit.publish("own", "x", qos=1, retain=True)
     kit.expect("hello", "app", properties={"user_property": [("a", "b")]})
     text = failure(kit.expect, "#")
-    assert "on 'secret' to or from 'app' was dropped: refused" in text
+    assert "on 'secret' from 'app' was refused: " in text
     assert "to 'own', which had no subscriber" in text
     assert "ignores the test's own publish() calls" in text
 

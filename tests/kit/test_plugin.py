@@ -174,3 +174,32 @@ def test_installed_wheel(tmp_path):
             )
     imported_first = "import broker, pytest; raise SystemExit(pytest.main(['test_example.py']))"
     run(tmp_path, tmp_path / "venv/bin/python", "-c", imported_first)
+
+
+FAILING_HOOK = """
+import pytest
+from paho.mqtt import publish
+from broker import HookBase
+
+class Check(HookBase):
+    def on_connected(self, client):
+        assert client.client_id == "expected"
+
+@pytest.mark.parametrize("allow", [False, True])
+@pytest.mark.mqtt_broker(hooks=Check())
+def test_hook(mqtt_broker, allow):
+    mqtt_broker.allow_hook_errors = allow
+    publish.single("a", qos=1, hostname=mqtt_broker.host, port=mqtt_broker.port)
+"""
+
+
+def test_failing_hook_fails_only_its_test(tmp_path):
+    write(tmp_path, hook=FAILING_HOOK)
+    output = run_from_source(tmp_path, status=1)
+    assert " 1 failed, 1 passed in" in output and "Check.on_connected raised AssertionError" in output, output
+
+
+def test_error_names_the_module_that_hides_the_package(tmp_path):
+    (tmp_path / "broker.py").touch()
+    write(tmp_path, hidden="def test_hidden(mqtt_broker): pass")
+    assert f"{tmp_path / 'broker.py'} hides pybroker" in run_from_source(tmp_path, status=1)

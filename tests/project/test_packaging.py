@@ -54,17 +54,18 @@ def test_version_is_consistent(project: dict[str, Any]) -> None:
 
 def test_types_are_published(project: dict[str, Any]) -> None:
     packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
-    assert packages == ["broker", "pytest_pybroker", "spark"]
+    assert packages == ["_pybroker", "broker", "pytest_pybroker", "spark"]
     assert (ROOT / "broker" / "py.typed").is_file()
 
 
 def test_the_command_is_the_entry_point(project: dict[str, Any]) -> None:
     module, _, name = project["project"]["scripts"]["pybroker"].partition(":")
-    assert (module, name) == ("broker.__main__", "main")
+    assert (module, name) == ("_pybroker", "main")
 
 
-def test_the_lock_file_of_the_end_to_end_tests_names_no_registry() -> None:
-    lock = (ROOT / "tests" / "end_to_end" / "js" / "package-lock.json").read_text()
+@pytest.mark.parametrize("folder", ["end_to_end/js", "types"])
+def test_npm_lock_files_name_no_registry(folder: str) -> None:
+    lock = (ROOT / "tests" / folder / "package-lock.json").read_text()
     assert '"resolved"' not in lock
 
 

@@ -147,9 +147,15 @@ def decode_delivery(data: bytes, progress: bytes | None, clock_offset: float) ->
 def encode_subscription(subscription: Subscription) -> bytes:
     options = subscription.options
     flags = [options.qos, options.no_local, options.retain_as_published, options.retain_handling]
-    return json.dumps([*flags, options.identifiers, options.share_name], separators=(",", ":")).encode()
+    values = [*flags, options.identifiers, options.share_name]
+    if subscription.requested_filter != subscription.topic_filter:
+        values.append(subscription.requested_filter)
+    return json.dumps(values, separators=(",", ":")).encode()
 
 
 def decode_subscription(topic_filter: str, data: bytes) -> Subscription:
-    qos, no_local, as_published, handling, identifiers, share_name = json.loads(data)
-    return Subscription(topic_filter, qos, no_local, as_published, handling, tuple(identifiers), share_name)
+    qos, no_local, as_published, handling, identifiers, share_name, *requested = json.loads(data)
+    granted = Subscription(
+        topic_filter, qos, no_local, as_published, handling, tuple(identifiers), share_name
+    )
+    return granted.as_requested(requested[0]) if requested else granted

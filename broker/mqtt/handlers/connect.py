@@ -31,6 +31,7 @@ from broker.mqtt.handlers.publish import check_user_properties
 from broker.mqtt.refusal import encodable_properties
 from broker.mqtt.session_lifecycle import (
     check_session_owner,
+    earlier_hooks,
     end_session,
     maybe_await,
     publish_will,
@@ -41,6 +42,7 @@ from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Properties, Will
 from broker.packet.properties import Place, property_block
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
+from broker.packet.wire import is_portable_text
 from broker.session.alias import OutboundAliases
 from broker.session.record import attach_recorder
 from broker.session.session import Session
@@ -48,6 +50,8 @@ from broker.session.will import PendingWill, will_from_connect
 from broker.topic.name import check_topic_name
 
 log = logging.getLogger("broker.client")
+
+MAX_ANNOUNCED_PACKET_BYTES = 268_435_455  # paho-mqtt rejects a CONNACK with a larger value
 
 
 def handle_connect(core: MqttState, client: Client, packet: Connect) -> Awaitable[None] | None:
@@ -233,17 +237,26 @@ def _start_connected_hooks(
     core: MqttState, client: Client, present: bool, previous_hooks: asyncio.Task[None] | None
 ) -> Awaitable[None]:
     """Run the hooks in their own task, so that they finish even if a takeover ends this connection."""
-    task = asyncio.create_task(_run_connected_hooks(core, client, present, previous_hooks))
+    disconnect_hooks = earlier_hooks(core, client.client_id)
+    task = asyncio.create_task(_run_connected_hooks(core, client, present, previous_hooks, disconnect_hooks))
     client.ensure_optional().connect_hooks_task = task
     return asyncio.shield(task)
 
 
 async def _run_connected_hooks(
-    core: MqttState, client: Client, present: bool, previous_hooks: asyncio.Task[None] | None
+    core: MqttState,
+    client: Client,
+    present: bool,
+    previous_hooks: asyncio.Task[None] | None,
+    disconnect_hooks: list[asyncio.Future[None]],
 ) -> None:
     """Call the session hooks and `on_connected`, after those of the previous connection."""
     if previous_hooks is not None:
         await previous_hooks
+    if disconnect_hooks:
+        # The extra period is for a read loop that is still in a hook or waits for a slow subscriber.
+        periods = len(core.hooks.on_disconnect.handlers) + 1
+        await asyncio.wait(disconnect_hooks, timeout=periods * core.config.capacity.hook_timeout)
     if present:
         await core.hooks.on_session_resumed(client.client_id)
     else:
@@ -436,7 +449,7 @@ def connack_limit_properties(limits: Limits) -> dict[str, Any]:
     if limits.maximum_qos < 2:
         properties["maximum_qos"] = limits.maximum_qos
     if limits.maximum_packet_size < MAXIMUM_PACKET_SIZE:
-        properties["maximum_packet_size"] = limits.maximum_packet_size
+        properties["maximum_packet_size"] = min(limits.maximum_packet_size, MAX_ANNOUNCED_PACKET_BYTES)
     if limits.topic_alias_maximum:
         properties["topic_alias_maximum"] = limits.topic_alias_maximum
     for feature in (
@@ -455,7 +468,7 @@ def _server_properties(core: MqttState, client: Client, packet: Connect, session
     properties = connack_limit_properties(core.config.limits)
     if core.sessions.directory is not None:
         storable = core.sessions.directory.maximum_packet_size
-        properties["maximum_packet_size"] = min(storable, core.config.limits.maximum_packet_size)
+        properties["maximum_packet_size"] = min(storable, properties.get("maximum_packet_size", storable))
     unchecked: dict[str, Any] = {}  # from hooks and settings, so possibly not encodable
     if session.expiry_interval != client.options.session_expiry_interval:
         properties["session_expiry_interval"] = session.expiry_interval
@@ -463,7 +476,15 @@ def _server_properties(core: MqttState, client: Client, packet: Connect, session
         properties["server_keep_alive"] = client.options.keep_alive
     template = core.config.protocol.response_information
     if template and packet.properties.get("request_response_information"):
-        unchecked["response_information"] = template.replace("{client_id}", client.client_id)
+        information = template.replace("{client_id}", client.client_id)
+        if is_portable_text(information):
+            unchecked["response_information"] = information
+        else:
+            log.warning(
+                "%s is left out of CONNACK, because clients reject control characters and U+FEFF "
+                "(protocol.response_information)",
+                quote(information),
+            )
     has_auth_hooks = core.hooks.authenticates or "authentication_method" in packet.properties
     if has_auth_hooks and client.info.user_properties:
         unchecked["user_property"] = list(client.info.user_properties)

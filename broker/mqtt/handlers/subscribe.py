@@ -72,7 +72,7 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     first_refusal = None
     for index, outcome in enumerate(outcomes):
         if isinstance(outcome, Grant):
-            outcome = outcomes[index] = _add(core, client, session, outcome)
+            outcome = outcomes[index] = _add(core, session, outcome)
         if isinstance(outcome, Grant):
             grants.append(outcome)
             codes.append(outcome.subscription.qos)
@@ -165,7 +165,9 @@ async def _decide(
                 if session.state_recorder is not None and not core.journal.try_grow():
                     raise core.journal.full_error()
                 size = subscriptions.check_quota(topic_filter, len(existing) + len(new_filters), new_bytes)
-            subscription = _build_subscription(core, client, packet, granted)
+            subscription = _build_subscription(core, client, packet, granted).as_requested(
+                request.topic_filter
+            )
             prepared = await subscriptions.prepare(client, subscription, packet.properties)
         except MqttError as refusal:
             if isinstance(refusal, ImplementationSpecificError) and client.version is not Version.MQTT_5:
@@ -207,14 +209,28 @@ def _build_subscription(
     )
 
 
-def _add(core: MqttState, client: Client, session: Session, grant: Grant) -> Grant | MqttError:
+def _add(core: MqttState, session: Session, grant: Grant) -> Grant | MqttError:
     """Add the subscription and return *grant*, or return its provider's refusal."""
     try:
-        grant.existed = core.subscriptions.add(session, grant.subscription, grant.prepared)
+        grant.existed = add_subscription(core, session, grant.subscription, grant.prepared)
     except MqttError as refusal:
         return refusal
-    client.output.cancel_retained_feed(grant.subscription.topic_filter)
     return grant
+
+
+def add_subscription(
+    core: MqttState, session: Session, subscription: Subscription, prepared: Prepared
+) -> bool:
+    """Add a subscription, and return True if it replaces one. Raise MqttError if its provider refuses it."""
+    requested = subscription.requested_filter
+    previous_filter = session.granted_filter(requested)
+    previous = session.subscriptions.get(previous_filter)
+    existed = core.subscriptions.add(session, subscription, prepared)
+    is_repeat = previous is not None and previous.requested_filter == requested
+    if is_repeat and previous_filter != subscription.topic_filter:  # a hook has rewritten it differently
+        _remove(core, session, previous_filter)  # [MQTT-3.8.4-3]
+    _cancel_retained_feed(session, subscription.topic_filter)
+    return existed
 
 
 def _refusal_code(core: MqttState, client: Client, request: SubscribeRequest, refusal: MqttError) -> int:
@@ -259,7 +275,7 @@ async def reauthorize_subscriptions(core: MqttState, client: Client) -> None:
             await core.subscriptions.authorize(client, _as_request(subscription))
         except MqttError as refusal:
             log.info("filter %s of %s removed: %s", quote(topic_filter), quote(client.client_id), refusal)
-            _remove(core, client, session, topic_filter)
+            _remove(core, session, topic_filter)
 
 
 async def handle_unsubscribe(core: MqttState, client: Client, packet: Unsubscribe) -> None:
@@ -280,7 +296,7 @@ async def handle_unsubscribe(core: MqttState, client: Client, packet: Unsubscrib
         if refusal is not None:
             first_refusal = first_refusal or refusal
             codes.append(_reason_code(refusal, UNSUBACK_FAILURE_CODES))
-        elif _remove(core, client, session, topic_filter):
+        elif remove_subscription(core, session, topic_filter):
             codes.append(ReasonCode.SUCCESS)
         else:
             codes.append(ReasonCode.NO_SUBSCRIPTION_EXISTED)
@@ -313,6 +329,16 @@ async def _unsubscribe_refusal(
     return None
 
 
-def _remove(core: MqttState, client: Client, session: Session, topic_filter: str) -> bool:
-    client.output.cancel_retained_feed(topic_filter)
+def remove_subscription(core: MqttState, session: Session, topic_filter: str) -> bool:
+    """Remove the subscription that was requested or granted as *topic_filter*. Return False if none was."""
+    return _remove(core, session, session.granted_filter(topic_filter))
+
+
+def _remove(core: MqttState, session: Session, topic_filter: str) -> bool:
+    _cancel_retained_feed(session, topic_filter)
     return core.subscriptions.remove(session, topic_filter)
+
+
+def _cancel_retained_feed(session: Session, topic_filter: str) -> None:
+    if isinstance(session.client, Client):
+        session.client.output.cancel_retained_feed(topic_filter)

@@ -1,0 +1,244 @@
+"""BackgroundBroker: a broker in a thread of its own, for programs that make blocking calls."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import concurrent.futures.thread  # noqa: F401  its exit handler must be older than ours; see `_stop_all`
+import inspect
+import os
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial, wraps
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+
+from broker.broker import Broker
+from broker.config import Config
+from broker.embedding.arguments import check_callable, make_config
+from broker.embedding.blocking import BlockingSubscription, CallbackThread
+from broker.embedding.program import DEFAULT_MAXIMUM
+from broker.embedding.thread import BrokerThread
+from broker.errors import BrokerError
+from broker.hook.base import HookBase
+from broker.packet.message import Message
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_running: set[BackgroundBroker] = set()
+
+
+def _blocking(
+    method: Callable[Concatenate[Broker, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[BackgroundBroker, P], T]:
+    """Return the blocking form of a coroutine method of Broker."""
+
+    @wraps(method)
+    def call(self: BackgroundBroker, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._call(partial(method, self.broker, *args, **kwargs))
+
+    return call
+
+
+class BackgroundBroker:
+    """A broker that runs in a thread of its own, for Flask, Django, Jupyter and desktop programs.
+
+    Use it in a `with` block, or call `start`. Any thread may call its methods, and they block until they are
+    done. It stops when the program's main thread ends.
+
+    The arguments are those of `Broker`. So are the methods `publish`, `send`, `disconnect`, `list_sessions`,
+    `delete_session`, `list_subscriptions`, `subscribe_client`, `unsubscribe_client`, `list_retained`,
+    `get_retained`, `delete_retained` and `reload`, except that they are not awaited. They raise BrokerError
+    unless the broker is running.
+
+    Attributes:
+        broker (Broker): The underlying broker, for its other features. Starting again replaces it.
+    """
+
+    def __init__(
+        self,
+        config: Config | str | os.PathLike[str] | None = None,
+        *,
+        hooks: Sequence[HookBase] | HookBase = (),
+        listen: str | Sequence[str] | None = None,
+        store: str | os.PathLike[str] | None = None,
+    ) -> None:
+        self._create_broker = partial(Broker, make_config(config, listen, store), hooks=hooks)
+        self.broker = self._create_broker()
+        self._is_used = False
+        self._thread: BrokerThread | None = None
+        self._serving: asyncio.Task[None] | None = None  # lets a hook call `request_stop`
+        self._callback_threads: list[CallbackThread] = []
+        self._changing = threading.Lock()  # held while starting or stopping
+
+    def __repr__(self) -> str:
+        return f"<BackgroundBroker {' '.join(self.addresses) if self.running else 'not running'}>"
+
+    @property
+    def running(self) -> bool:
+        """True from `start` until the broker has stopped."""
+        return self._serving is not None and not self._serving.done()
+
+    @property
+    def addresses(self) -> list[str]:
+        """The URLs that the broker listens on, with the bound ports."""
+        return self.broker.addresses
+
+    # ---- starting and stopping
+
+    def start(self) -> None:
+        """Start the broker, and return when it accepts connections.
+
+        Raise OSError, ConfigError, StoreError or the error of a hook's `init`, and leave nothing open.
+        Raise BrokerError if it is running already.
+        """
+        if (thread := self._thread) is not None:
+            thread.check_caller()
+        with self._changing:
+            if self.running:
+                raise BrokerError("the broker is started already")
+            self._close_thread()
+            if self._is_used:
+                self.broker = self._create_broker()
+            self._is_used = True
+            _running.add(self)
+            thread = self._thread = BrokerThread("pybroker")
+            thread.start()
+            try:
+                thread.call(self._start_serving)
+            except BaseException:
+                self._close_thread()
+                raise
+
+    async def _start_serving(self) -> None:
+        await self.broker.start()
+        self._serving = asyncio.create_task(self.broker.serve())
+
+    def stop(self) -> None:
+        """Stop as `Broker.stop` does, and end the thread. Do nothing unless it runs in this process.
+
+        Callbacks then have `capacity.grace_time` to handle the messages that are waiting for them.
+        """
+        self._stop(close_thread=True)
+
+    def _stop(self, close_thread: bool) -> None:
+        thread = self._thread
+        if thread is None or thread.is_forked_copy:
+            return
+        thread.check_caller()
+        with self._changing:
+            if self._thread is not thread:
+                return
+            try:
+                thread.call(self._stop_serving)
+            finally:
+                if close_thread:
+                    self._close_thread()
+            callback_threads, self._callback_threads = self._callback_threads, []
+        CallbackThread.join_all(callback_threads, self.broker.config.capacity.grace_time)
+
+    async def _stop_serving(self) -> None:
+        await self.broker.stop()
+        if self._serving is not None:
+            await self._serving
+
+    def _close_thread(self) -> None:
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            thread.close()
+        _running.discard(self)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.stop()
+
+    # ---- calls
+
+    def call(self, awaitable: Awaitable[T]) -> T:
+        """Await *awaitable* in the broker's thread and return its result, as in `call(broker.sweep())`."""
+
+        async def wait() -> T:
+            return await awaitable
+
+        try:
+            return self._call(wait)
+        except BrokerError:
+            if (
+                inspect.iscoroutine(awaitable)
+                and inspect.getcoroutinestate(awaitable) == inspect.CORO_CREATED
+            ):
+                awaitable.close()
+            raise
+
+    def _call(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self._running_thread().call(work)
+
+    def _running_thread(self) -> BrokerThread:
+        thread = self._thread
+        if thread is not None:
+            thread.check_caller()
+        if thread is None or not self.running:
+            raise BrokerError("the broker is not running; call start() or use `with BackgroundBroker()`")
+        return thread
+
+    publish = _blocking(Broker.publish)
+    send = _blocking(Broker.send)
+    disconnect = _blocking(Broker.disconnect)
+    list_sessions = _blocking(Broker.list_sessions)
+    delete_session = _blocking(Broker.delete_session)
+    list_subscriptions = _blocking(Broker.list_subscriptions)
+    subscribe_client = _blocking(Broker.subscribe_client)
+    unsubscribe_client = _blocking(Broker.unsubscribe_client)
+    list_retained = _blocking(Broker.list_retained)
+    get_retained = _blocking(Broker.get_retained)
+    delete_retained = _blocking(Broker.delete_retained)
+    reload = _blocking(Broker.reload)
+
+    def subscribe(
+        self,
+        topic_filter: str,
+        callback: Callable[[Message], object] | None = None,
+        *,
+        qos: int = 2,
+        retained: bool = True,
+        maximum: int = DEFAULT_MAXIMUM,
+    ) -> BlockingSubscription:
+        """Subscribe, and return an iterator over the messages. The options are those of `Broker.subscribe`.
+
+        With *callback*, a thread of the subscription reads them instead and calls `callback(message)` for
+        each, in order. The callback may block and may use the broker. Its errors are logged.
+        """
+        if callback is not None:
+            check_callable("callback", callback)
+            if inspect.iscoroutinefunction(callback):
+                raise TypeError("callback must be a plain function; in a coroutine, use Broker.subscribe")
+
+        async def open_subscription() -> BlockingSubscription:
+            if not self.broker._mqtt_server.accepting:  # nothing would ever end the subscription
+                raise BrokerError("the broker is stopping")
+            local = self.broker.subscribe(topic_filter, qos=qos, retained=retained, maximum=maximum)
+            subscription = BlockingSubscription(local, thread.check_caller)
+            if callback is not None:
+                reader = CallbackThread(subscription, topic_filter, callback)
+                reader.start()
+                self._callback_threads = [*filter(CallbackThread.is_alive, self._callback_threads), reader]
+            return subscription
+
+        thread = self._running_thread()
+        return thread.call(open_subscription)
+
+
+def _stop_all() -> None:
+    """Stop the brokers that the program has left running.
+
+    Stopping needs worker threads, which `concurrent.futures` refuses by the time that `atexit` runs. Closing
+    a loop starts a thread, which Python 3.12 refuses here, so the loops are left to end with the process.
+    """
+    for broker in tuple(_running):
+        broker._stop(close_thread=False)
+
+
+getattr(threading, "_register_atexit", atexit.register)(_stop_all)

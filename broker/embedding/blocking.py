@@ -1,0 +1,111 @@
+"""Subscriptions that are read with blocking calls, or by a callback."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Callable, Iterable
+from typing import Self
+
+from broker.diagnostics import quote
+from broker.embedding.local import LocalSubscription
+from broker.packet.message import Message
+from broker.timing import monotonic
+
+log = logging.getLogger("broker")
+
+WAIT_STEP_SECONDS = 0.5  # Ctrl-C does not interrupt a wait on Windows
+
+
+class BlockingSubscription:
+    """An iterator over the messages that match one filter. `BackgroundBroker.subscribe` returns it.
+
+    Iteration waits for each message, and ends when the subscription has ended and no message is left. The
+    subscription ends with `close`, at the end of a `with` block, or when the broker stops.
+    """
+
+    def __init__(self, local: LocalSubscription, check_caller: Callable[[], None]) -> None:
+        self._local = local
+        self._check_caller = check_caller
+        self.closed = False  # by the program
+
+    def get(self, timeout: float | None = None) -> Message | None:
+        """Return the next message, or None if none arrives in *timeout* seconds or none ever will.
+
+        A timeout of 0 only polls, and None waits without limit.
+        """
+        self._check_caller()
+        deadline = math.inf if timeout is None else monotonic() + timeout
+        while True:
+            try:
+                message = self._local.poll()
+            except StopAsyncIteration:
+                return None
+            remaining = deadline - monotonic()
+            if message is not None or remaining <= 0:
+                return message
+            self._local.wait_blocking(min(remaining, WAIT_STEP_SECONDS))
+
+    def close(self) -> None:
+        """End the subscription. Waiting messages can still be read, but are not passed to a callback."""
+        self.closed = True
+        self._local.close_and_wait()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Message:
+        message = self.get()
+        if message is None:
+            raise StopIteration
+        return message
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+
+class CallbackThread(threading.Thread):
+    """Passes the messages of one subscription to a callback, so that it cannot hold up the broker."""
+
+    def __init__(
+        self, subscription: BlockingSubscription, topic_filter: str, callback: Callable[[Message], object]
+    ) -> None:
+        super().__init__(name="pybroker-callback", daemon=True)
+        self._subscription = subscription
+        self._topic_filter = topic_filter
+        self._callback = callback
+
+    def run(self) -> None:
+        with self._subscription as messages:
+            for message in messages:
+                if messages.closed:
+                    return
+                try:
+                    self._callback(message)
+                except Exception:
+                    log.exception(
+                        "the callback for %s failed on %s",
+                        quote(self._topic_filter),
+                        quote(message.topic_name),
+                    )
+
+    @staticmethod
+    def join_all(threads: Iterable[CallbackThread], seconds: float) -> None:
+        """Wait for *threads* to finish. After *seconds*, discard the messages that they have not handled."""
+        deadline = monotonic() + seconds
+        for thread in threads:
+            if thread is threading.current_thread():
+                continue
+            thread.join(max(0.0, deadline - monotonic()))
+            if thread.is_alive():
+                thread._subscription.close()
+                log.warning(
+                    "the callback for %s was still busy %g s after the broker stopped (capacity.grace_time); "
+                    "its remaining messages are discarded",
+                    quote(thread._topic_filter),
+                    seconds,
+                )

@@ -1,0 +1,141 @@
+"""MQTT over a WebSocket that an ASGI server has opened [ASGI HTTP and WebSocket 2.4].
+
+The broker gets one end of a memory pipe, and two tasks copy between the other end and the server. Each waits
+while its destination is full, so a slow client or a busy broker fills no buffer here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, MutableMapping
+from contextlib import suppress
+from typing import Any
+from urllib.parse import urlsplit
+
+from broker.diagnostics import quote
+from broker.futures import cancel_and_wait
+from broker.transport.base import Accept, Peer, TransportOptions, host_port
+from broker.transport.http11 import HttpError, Request
+from broker.transport.memory import MemoryConnection, pipe
+from broker.transport.origin import is_allowed_origin
+from broker.transport.websocket import choose_subprotocol
+
+Scope = MutableMapping[str, Any]
+Event = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Event]]
+Send = Callable[[Event], Awaitable[None]]
+
+LISTENER = "asgi:"
+CONNECTION_BYTES = 16 * 1024  # the pipe, the tasks and the scope, without the server's own objects
+CREDENTIAL_HEADERS = ("cookie", "authorization")  # a browser adds these whichever page opens the WebSocket
+
+# Close codes [RFC 6455 7.4.1]
+NORMAL_CLOSURE = 1000
+UNSUPPORTED_DATA = 1003
+MESSAGE_TOO_BIG = 1009
+
+
+def peer_of(scope: Scope) -> Peer:
+    """Return the client of *scope*. It is never local, because web servers usually sit behind a proxy."""
+    client = scope.get("client")
+    return Peer(
+        address=host_port(client[0], client[1]) if client else "unknown",
+        transport="wss" if scope.get("scheme") in ("wss", "https") else "ws",
+        listener=LISTENER,
+        remote_reason="it came through the ASGI application",
+        asgi_scope=scope,
+    )
+
+
+def check_handshake(scope: Scope, options: TransportOptions) -> str | None:
+    """Return the subprotocol to accept the WebSocket with. Raise HttpError to refuse it."""
+    headers: dict[str, list[str]] = {}
+    for name, value in scope["headers"]:
+        headers.setdefault(name.decode("latin-1").lower(), []).append(value.decode("latin-1"))
+    headers["sec-websocket-protocol"] = list(scope.get("subprotocols") or ())
+    request = Request(method="GET", target=scope["path"], path=scope["path"], headers=headers)
+    origin = request.only("origin")
+    if origin is not None:
+        _check_origin(origin, request, options.websocket_origins)
+    return choose_subprotocol(request, options.websocket_require_subprotocol)
+
+
+def _check_origin(origin: str, request: Request, origins: tuple[str, ...]) -> None:
+    """Apply `websocket.origins`. Without it, keep other sites from using the application's login."""
+    text = "Pages from this origin may not connect."
+    if not is_allowed_origin(origin, origins):
+        raise HttpError(403, text, detail=f"{quote(origin)} is not in websocket.origins")
+    if origins or not any(name in request.headers for name in CREDENTIAL_HEADERS):
+        return
+    host = request.only("host") or ""
+    with suppress(ValueError):
+        if urlsplit(origin).hostname == (urlsplit(f"//{host}").hostname or ""):  # cookies ignore the port
+            return
+    detail = f"{quote(origin)} sent credentials to {quote(host)}; name it in websocket.origins to allow that"
+    raise HttpError(403, text, detail=detail)
+
+
+async def refuse(scope: Scope, send: Send, error: HttpError) -> None:
+    """Answer a request or a handshake with *error*, or with 403 if the server allows nothing else."""
+    prefix = "http.response" if scope["type"] == "http" else "websocket.http.response"
+    if scope["type"] != "http" and prefix not in (scope.get("extensions") or {}):
+        await send({"type": "websocket.close"})
+        return
+    headers = [(name.lower().encode(), value.encode()) for name, value in error.headers]
+    headers.append((b"content-type", b"text/plain; charset=utf-8"))
+    await send({"type": f"{prefix}.start", "status": error.status, "headers": headers})
+    await send({"type": f"{prefix}.body", "body": f"{error}\n".encode()})
+
+
+class AsgiWebSocket:
+    """An accepted WebSocket. Afterwards, `violation` describes a message for which it was closed."""
+
+    def __init__(self, receive: Receive, send: Send, options: TransportOptions) -> None:
+        self._receive = receive
+        self._send = send
+        self._options = options
+        self._close_code = NORMAL_CLOSURE
+        self.violation = ""
+
+    async def serve(self, peer: Peer, accept: Accept) -> None:
+        """Pass the connection to *accept*, and return when either side has closed it."""
+        linger = self._options.linger
+        outer, inner = pipe(linger=linger)
+        inner.peer = peer
+        inner.cost = CONNECTION_BYTES
+        receiving = asyncio.create_task(self._copy_input(outer))
+        sending = asyncio.create_task(self._copy_output(outer))
+        try:
+            accept(inner)
+            await inner.wait_closed()
+            await asyncio.wait([sending], timeout=linger)  # the client may have stopped reading
+        finally:
+            outer.close()
+            await cancel_and_wait([receiving, sending])
+
+    async def _copy_input(self, outer: MemoryConnection) -> None:
+        maximum = self._options.websocket_maximum_message_size
+        try:
+            while (event := await self._receive())["type"] == "websocket.receive":
+                data = event.get("bytes")
+                if data is None:
+                    self._close_code = UNSUPPORTED_DATA
+                    self.violation = "it sent a text message, and MQTT needs binary ones"
+                    return
+                if len(data) > maximum:
+                    self._close_code = MESSAGE_TOO_BIG
+                    self.violation = f"it sent a message of {len(data)} bytes (limits.maximum_packet_size)"
+                    return
+                outer.write(data)
+                if outer.pending():
+                    await outer.drain()
+        finally:
+            outer.close()
+
+    async def _copy_output(self, outer: MemoryConnection) -> None:
+        # Servers raise various errors once the client has gone. `_copy_input` then ends the connection.
+        with suppress(Exception):
+            with suppress(ConnectionResetError):  # the broker has aborted the connection
+                while data := await outer.read():
+                    await self._send({"type": "websocket.send", "bytes": data})
+            await self._send({"type": "websocket.close", "code": self._close_code})
