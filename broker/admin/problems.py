@@ -10,6 +10,7 @@ from broker.core.service import Problem
 from broker.core.state import Core
 from broker.diagnostics import quote
 from broker.drop_reporter import EXPECTED_REASONS
+from broker.packet.message import Message
 
 RECENT_SECONDS = 60  # a drop or a refusal is a current problem for this long
 
@@ -20,27 +21,25 @@ class ProblemFinder:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._drop_causes = drop_causes(core.config)
-        self._drop_counts: dict[str, int] = {}  # by reason, at the last sweep
-        self._dropped_at: dict[str, float] = {}
+        self._last_drops: dict[str, tuple[float, str]] = {}  # the time and the ClientID, by reason
+        core.drop_observers.append(self._record_drop)
 
-    def sweep(self, now: float) -> None:
-        for reason, count in self._core.stats.dropped.items():
-            if count != self._drop_counts.get(reason) and reason not in EXPECTED_REASONS:
-                self._drop_counts[reason] = count
-                self._dropped_at[reason] = now
+    def _record_drop(self, client_id: str, message: Message | None, reason: str) -> None:
+        if reason not in EXPECTED_REASONS:
+            self._last_drops[reason] = (self._core.clock(), client_id)
 
     def find(self) -> Iterator[Problem]:
         core = self._core
         now = core.clock()
-        self.sweep(now)
         for service in core.services:
             yield from service.problems()
         if core.hooks.sys_values().get("log/state", "ok") != "ok":
             yield Problem("the message log cannot be written (message_log.path)")
-        for reason, dropped_at in self._dropped_at.items():
+        for reason, (dropped_at, client_id) in self._last_drops.items():
             if now - dropped_at < RECENT_SECONDS:
                 cause = self._drop_causes.get(reason, reason)
-                yield Problem(f"messages were dropped in the last minute [{reason}]: {cause}")
+                text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
+                yield Problem(f"messages were dropped in the last minute, {text}")
         if waiting := core.flow.waiting():
             publisher_id, subscriber_id = min(waiting)
             text = f"{quote(publisher_id)} waits for {quote(subscriber_id)}"

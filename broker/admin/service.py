@@ -24,7 +24,9 @@ from broker.admin.queues import QueueRoutes
 from broker.admin.routing import API, Json, RouteTable, error_status, method_not_allowed, route
 from broker.admin.status import StatusRoutes
 from broker.admin.streams import StreamRoutes
+from broker.admin.trace import TraceRoutes
 from broker.admin.traffic import TrafficSampler
+from broker.admin.tree import TreeRoutes
 from broker.config import Config
 from broker.config.http import parse_http_address
 from broker.core.service import Service
@@ -67,6 +69,7 @@ class AdminService(Service):
         self._pager = Pager(core.clock)
         self._sampler = TrafficSampler(core)
         self._drops = DropHistory(core.clock)
+        self._traces = TraceRoutes(core)
         self._files = _load_dashboard()
         self._refusal_log = LogLimiter(log, core.clock)
         self._listener: SocketListener | None = None
@@ -98,6 +101,8 @@ class AdminService(Service):
                 QueueRoutes(queues, self._pager),
                 StreamRoutes(queues, self._pager),
                 Explainer(core, queues, self._drops),
+                TreeRoutes(core, self._broker),
+                self._traces,
                 self._sampler,
                 self,
             ]
@@ -123,8 +128,7 @@ class AdminService(Service):
         self._listener = None
         if listener is not None:
             await listener.stop()
-        self._pager.sweep(inf)
-        self._sampler.sweep(inf)
+        self.sweep(inf)
 
     def prepare_reload(self) -> Callable[[], None]:
         context = load_certificate(self._core.config)
@@ -137,7 +141,7 @@ class AdminService(Service):
     def sweep(self, now: float) -> tuple[()]:
         self._pager.sweep(now)
         self._sampler.sweep(now)
-        self._status.problem_finder.sweep(now)
+        self._traces.sweep(now)
         return ()
 
     @route("GET", f"{API}/openapi.json", {"type": "object"}, public=True)
@@ -167,7 +171,9 @@ class AdminService(Service):
             reply = await self._dispatch(call)
         except BrokerError as error:
             reply = _error_response(error)
-            if reply.status in (401, 403):
+            if reply.status == 401 and "authorization" in call.request.headers:
+                self._core.access.login_log.failed(call.peer.address, "http", str(error))
+            elif reply.status in (401, 403):
                 host = call.peer.address.rpartition(":")[0]
                 self._refusal_log.log(
                     logging.INFO, reply.status, host, "refused an HTTP request from %s: %s", host, error

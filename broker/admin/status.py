@@ -59,7 +59,7 @@ class StatusRoutes:
         self._logs = logs
         self._capacity = capacity
         self._drop_causes = drop_causes(core.config)
-        self.problem_finder = ProblemFinder(core)
+        self._problem_finder = ProblemFinder(core)
 
     @route("GET", "/health", record(status=STRING), public=True)
     async def get_health(self) -> Json:
@@ -166,7 +166,7 @@ class StatusRoutes:
         live_names = {node["name"] for node in nodes if node["state"] == "live"}
         dead_names = {node["name"] for node in nodes if node["state"] == "dead"} - live_names
         problems += [Problem(f"the node {name!r} does not answer") for name in sorted(dead_names)]
-        return [*problems, *self.problem_finder.find()]
+        return [*problems, *self._problem_finder.find()]
 
     def _values(self) -> dict[str, float | str]:
         self._mqtt_server.backlogs.refresh()

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from broker.admin.messages import MESSAGE, PREVIEW_BYTES, describe_payload
 from broker.admin.openapi import BOOLEAN, INTEGER, NUMBER, STRING, array, record
-from broker.admin.routing import API, Field, Json, route
+from broker.admin.routing import API, Field, Json, not_found, route
 from broker.core.receipt import UNMATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import Source
@@ -26,6 +26,7 @@ MESSAGES_PER_REQUEST = 3000
 MAX_TOPICS = 2000  # per watch
 MAX_TAIL_MESSAGES = 100
 MAX_NAME_CHARACTERS = 256
+MAX_WHOLE_BYTES = 16 << 20  # of the payloads that are longer than their samples, for all watches
 
 SAMPLE = record(**MESSAGE["properties"], sequence=INTEGER, time=NUMBER, client_id=STRING, retain=BOOLEAN)
 
@@ -72,6 +73,8 @@ class TrafficSampler(TopicSink):
         self._watches: dict[str, Watch] = {}  # by filter
         self._active: dict[str, Watch] = {}  # those with some allowance left
         self._sequence = 0
+        self._whole: OrderedDict[str, tuple[int, bytes]] = OrderedDict()  # QoS and payload by topic
+        self._whole_bytes = 0
         self.watches_ordinary_topics = False
         core.sinks.add(self)
 
@@ -105,11 +108,31 @@ class TrafficSampler(TopicSink):
             "sampled": sampled,
         }
 
+    @route("GET", API + "/topics/{topic}", MESSAGE)
+    async def get_live_message(self, topic: str) -> Json:
+        """Return the whole payload of a watched topic's last message, if it was recent and cut short."""
+        if topic not in self._whole:
+            raise not_found("long recent message on", topic)
+        qos, payload = self._whole[topic]
+        return {"topic": topic, "qos": qos, **describe_payload(payload, len(payload))}
+
+    def _keep_whole(self, sample: Sample, payload: bytes) -> None:
+        self._whole_bytes -= len(self._whole.pop(sample.topic, (0, b""))[1])
+        if len(sample.payload) < len(payload) <= MAX_WHOLE_BYTES:
+            self._whole[sample.topic] = (sample.qos, payload)
+            self._whole_bytes += len(payload)
+        while self._whole_bytes > MAX_WHOLE_BYTES:
+            _, (_, oldest) = self._whole.popitem(last=False)
+            self._whole_bytes -= len(oldest)
+
     def sweep(self, now: float) -> None:
         for topic_filter, watch in tuple(self._watches.items()):
             if watch.ends_at <= now:
                 del self._watches[topic_filter]
                 self._update_routes()
+        if not self._watches:
+            self._whole.clear()
+            self._whole_bytes = 0
 
     def _update_routes(self) -> None:
         self._active = {each: watch for each, watch in self._watches.items() if watch.allowance}
@@ -134,6 +157,7 @@ class TrafficSampler(TopicSink):
             message.payload[:PREVIEW_BYTES],
             len(message.payload),
         )
+        self._keep_whole(sample, message.payload)
         for topic_filter, watch in self._active.items():
             if match(topic_filter, message.topic_name):
                 watch.add(sample)

@@ -366,7 +366,6 @@ class Client:
         """
         context = self._context
         stats = context.stats
-        dispatch = context.dispatch
         reader = self.ensure_reader()
         fast_lane = None if context.fast_lane is no_fast_lane else self._offer_to_fast_lane
         while not self.is_closing:
@@ -392,7 +391,7 @@ class Client:
                 if self.optional.partial_reserved_bytes:
                     self._reserve_partial(0)  # the session or store that keeps the message reserves it now
                 for packet in packets:
-                    pending = dispatch(self, packet)
+                    pending = context.dispatch(self, packet)  # a trace can replace it at any time
                     if pending is not None:
                         await pending
                     if self.close_reason is not None:

@@ -175,6 +175,7 @@ class OutputContext:
     budget: ByteBudget
     journal: Journal
     watch_client: Callable[[Any], None] = ignore  # see `SweepSchedule.watch`
+    on_write: Callable[[Any, Octets], None] | None = None  # receives the client and its bytes during a trace
     flusher: Flusher = field(default_factory=lambda: Flusher(LoopIteration()))
 
 
@@ -549,6 +550,8 @@ class OutputQueue:
         info = self.owner.cached_info
         if info is not None:
             info.bytes_sent += len(data)
+        if context.on_write is not None:
+            context.on_write(self.owner, data)
         self._connection.write(data)
         if self.backpressure is NO_BACKPRESSURE and not self._connection.pending():
             return

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from functools import partial
-from typing import Any
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
 
 from broker.core.rate_limits import limits_input
 from broker.core.service import Service
@@ -31,6 +31,9 @@ from broker.packet.reader import Readers, TopicNames
 from broker.session.session import Session
 from broker.session.survey import BacklogSurvey
 from broker.transport.base import Connection, Peer
+
+if TYPE_CHECKING:
+    from broker.mqtt.tracing import Tracer
 
 log = logging.getLogger("broker")
 
@@ -66,6 +69,12 @@ class MqttServer(Service):
     def __iter__(self) -> Iterator[Client]:
         """Iterate over a snapshot, so that the caller may close clients."""
         return iter(tuple(self._tasks))
+
+    @cached_property
+    def tracer(self) -> Tracer:
+        from broker.mqtt.tracing import Tracer
+
+        return Tracer(self._context, self._core.sinks)
 
     def start_accepting(self) -> None:
         """Accept clients. The Flusher is replaced, because the old one may belong to a closed event loop."""

@@ -79,6 +79,10 @@ class OutboundAliases:
             return len(self._aliases) + 1, True
         return next(iter(self._aliases.values())), True
 
+    def name_of(self, alias: int) -> str:
+        """Return the topic name for which an alias stands, or an empty string."""
+        return next((name for name, each in reversed(self._aliases.items()) if each == alias), "")
+
     def commit(self, topic_name: str, alias: int) -> None:
         """Record that a packet with this alias is being sent."""
         if topic_name not in self._aliases and len(self._aliases) >= self._maximum:

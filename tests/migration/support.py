@@ -1,0 +1,108 @@
+"""Runs one configuration on mosquitto and on pybroker, with a client that sends exactly what it is told."""
+
+import getpass
+import os
+import socket
+import subprocess
+import time
+from contextlib import contextmanager
+
+from broker.packet.codec import encode
+from broker.packet.enums import Version
+from broker.packet.packets import Connect, Pingreq, Pingresp, Puback, Publish, Subscribe, SubscribeRequest
+from broker.packet.reader import PacketReader
+from tests.support.tools import require_tool
+
+WAIT = 30
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + WAIT
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def write_config(folder, *lines):
+    (folder / "m.conf").write_text("\n".join([f"user {getpass.getuser()}", *lines, ""]))
+
+
+@contextmanager
+def mosquitto(folder):
+    """Run the folder's m.conf, and stop so that mosquitto saves its data. $MOSQUITTO names another build."""
+    program = os.environ.get("MOSQUITTO") or require_tool("mosquitto")
+    log = folder / "stderr.log"
+    with (
+        log.open("w") as file,
+        subprocess.Popen([program, "-c", "m.conf"], cwd=folder, stderr=file) as server,
+    ):
+        try:
+            wait_until(lambda: "running" in log.read_text() or server.poll() is not None)
+            assert server.poll() is None, log.read_text()
+            yield server
+            server.terminate()
+            server.wait(WAIT)
+        finally:
+            server.kill()
+
+
+class Wire:
+    """A blocking MQTT client that acknowledges nothing by itself."""
+
+    def __init__(self, port, client_id="", version=Version.MQTT_5, expiry=0, **options):
+        self.socket = socket.create_connection(("127.0.0.1", port), WAIT)
+        self.version = version
+        self.reader = PacketReader(from_client=False)
+        self.reader.version = version
+        self.unread = []
+        if expiry and version is Version.MQTT_5:
+            options["properties"] = {"session_expiry_interval": expiry}
+        self.connack = self.ask(Connect(client_id, version, not expiry, **options))
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self.close()
+
+    def close(self):
+        """Return once the broker has noticed."""
+        self.socket.shutdown(socket.SHUT_WR)
+        while self.socket.recv(65536):
+            pass
+        self.socket.close()
+
+    def send(self, *packets):
+        self.socket.sendall(b"".join(encode(packet, self.version) for packet in packets))
+
+    def read(self):
+        while not self.unread:
+            data = self.socket.recv(65536)
+            assert data, "the broker closed the connection"
+            self.unread += self.reader.feed(data)
+        return self.unread.pop(0)
+
+    def ask(self, packet):
+        self.send(packet)
+        return self.read()
+
+    def subscribe(self, topic_filter, qos=1, properties=None, **options):
+        request = SubscribeRequest(topic_filter, qos, **options)
+        return self.ask(Subscribe(1, [request], properties or {})).reason_codes[0]
+
+    def publish(self, topic_name, payload=b"x", retain=False, **properties):
+        """Publish at QoS 1, and return the Reason Code."""
+        self.send(Publish(topic_name, payload, 1, retain, packet_id=1, properties=properties))
+        while not isinstance(packet := self.read(), Puback):
+            pass
+        return packet.reason_code
+
+    def read_until(self, topic_name):
+        """Return the packets before the next message on this topic."""
+        packets = []
+        while getattr(packet := self.read(), "topic_name", None) != topic_name:
+            packets.append(packet)
+        return packets
+
+    def ping(self):
+        assert self.ask(Pingreq()) == Pingresp()
