@@ -39,13 +39,15 @@ class RemoteBroker:
     def close(self) -> None:
         self._connection.close()
 
-    def call(self, method: str, path: str, **query: object) -> Any:
+    def call(self, method: str, path: str, body: object = None, **query: object) -> Any:
         """Return the JSON response of a route below /api/v1, or None if it has none. Raise BrokerError."""
         target = self._prefix + path + (f"?{urlencode(query, errors='surrogateescape')}" if query else "")
         try:
-            self._connection.request(method, target, headers=self._headers)
+            self._connection.request(
+                method, target, None if body is None else json.dumps(body), self._headers
+            )
             response = self._connection.getresponse()
-            body = response.read()
+            content = response.read()
         except ssl.SSLCertVerificationError as error:
             raise BrokerError(f"cannot verify {self._url}: {error.verify_message}; see --cafile") from None
         except (OSError, HTTPException, UnicodeError) as error:
@@ -54,7 +56,7 @@ class RemoteBroker:
         if response.status == 204:
             return None
         try:
-            value = json.loads(body)
+            value = json.loads(content)
             if response.status == 200:
                 return value
             reason = value["error"]

@@ -8,6 +8,7 @@ examples:
   pybroker ctl retained 'plant/#' --json
   pybroker ctl trim queue orders --keep 1000
   pybroker ctl explain --client display-1 --topic plant/line1/temperature
+  pybroker ctl trace --client display-1
   pybroker ctl --url https://broker.example:9883 reload
 """
 
@@ -25,7 +26,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from broker.cli import ctl_capacity
+from broker.cli import ctl_capacity, ctl_trace
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
 from broker.errors import ConfigError
@@ -90,6 +91,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--topic", required=True, help="the topic name")
     add("--qos", type=int, choices=(0, 1, 2), default=1, help="the publisher's QoS (default: 1)")
     add("--size", metavar="BYTES", type=_count, default=0, help="the size of the payload")
+    ctl_trace.add_arguments(add_action("trace", ctl_trace.SUMMARY, None))
     add_action("reload", "read passwords, access rules and certificates again", _reload)
 
     for each in (parser, *actions.choices.values()):  # accept these before and after the action
@@ -113,6 +115,9 @@ def run(args: argparse.Namespace) -> int:
     settings = load(args.config).http
     url = args.url if "://" in args.url else _url_of(args.url or settings.listen or str(DEFAULT_HTTP_PORT))
     with closing(RemoteBroker(url, settings.token, args.cafile)) as broker:
+        if args.action == "trace":
+            ctl_trace.follow(_escape, broker, args)
+            return 0
         value, lines = args.perform(broker, args)
     print(json.dumps(value, indent=2) if args.json else "\n".join(map(_escape, lines)))
     for name in broker.unreachable:
