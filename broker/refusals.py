@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from typing import Final, NamedTuple
 
 from broker.errors import MqttError, ReasonCode
 
 MAX_RECENT: Final = 50
+MAX_CLIENTS: Final = 10_000  # whose last refusal is remembered
 MAX_TEXT_CHARACTERS: Final = 300
 # All of these refuse with Quota Exceeded. The error's text ends with the setting.
 CAUSES_BY_SETTING: Final = {
@@ -36,6 +37,10 @@ class Refusals:
         self.counts: Counter[str] = Counter()
         self.last_at: dict[str, float] = {}  # by cause
         self.recent: deque[Refusal] = deque(maxlen=MAX_RECENT)
+        self._by_client: OrderedDict[str, Refusal] = OrderedDict()  # least recent first
+
+    def last_of(self, client_id: str) -> Refusal | None:
+        return self._by_client.get(client_id[:MAX_TEXT_CHARACTERS])
 
     def record(self, now: float, address: str, client_id: str, error: MqttError) -> None:
         text = str(error)
@@ -45,4 +50,9 @@ class Refusals:
         self.counts[cause] += 1
         self.last_at[cause] = now
         client_id = client_id[:MAX_TEXT_CHARACTERS]
-        self.recent.append(Refusal(now, address, client_id, cause, text[:MAX_TEXT_CHARACTERS]))
+        refusal = Refusal(now, address, client_id, cause, text[:MAX_TEXT_CHARACTERS])
+        self.recent.append(refusal)
+        self._by_client[client_id] = refusal
+        self._by_client.move_to_end(client_id)
+        if len(self._by_client) > MAX_CLIENTS:
+            self._by_client.popitem(last=False)

@@ -40,9 +40,11 @@ class Stats:
         "feeding",
         "messages_received",
         "messages_sent",
+        "probes",
         "publish_received",
         "publish_sent",
         "refusals",
+        "sessions_expired",
         "started_at",
     )
 
@@ -50,6 +52,8 @@ class Stats:
         self.started_at = started_at
         self.connections = 0
         self.connections_refused = 0
+        self.probes = 0  # connections that ended without sending anything
+        self.sessions_expired = 0
         self.refusals = Refusals()
         self.bytes_received = 0
         self.bytes_sent = 0

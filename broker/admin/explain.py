@@ -85,7 +85,7 @@ class Explainer:
         """Explain whether an MQTT client would receive a message on a topic. Nothing is published."""
         check_topic_name(topic)
         drops = list(self._recent_drops(client, topic))
-        findings = [*self._examine(client, topic, qos, size), *drops]
+        findings = [*self._examine(client, topic, qos, size), *self._last_refusal(client), *drops]
         levels = {finding.level for finding in findings}
         verdict = "no" if "problem" in levels else "later" if "delay" in levels else "yes"
         summary = SUMMARIES[verdict]
@@ -102,8 +102,8 @@ class Explainer:
                 "problem",
                 "no_session",
                 f"{quote(client_id)} is not connected and has no stored session.",
-                "Check the client ID, and look for a refused connection in the log. To keep a session while "
-                "offline, connect without Clean Start and, in MQTT 5, with a Session Expiry Interval.",
+                "Check the client ID. To keep a session while offline, connect without Clean Start and, in "
+                "MQTT 5, with a Session Expiry Interval.",
             )
             return
         matching = [each for each in session.subscriptions.values() if self._selects(each, topic_name)]
@@ -202,6 +202,17 @@ class Explainer:
                 yield _problem("packet_too_large", f"{text}, and this has {packet_size}.")
             else:
                 yield Finding("ok", "size_limit", f"{text}.")
+
+    def _last_refusal(self, client_id: str) -> Iterator[Finding]:
+        refusal = self._core.stats.refusals.last_of(client_id)
+        if refusal is not None:
+            age = f"{self._core.clock() - refusal.time:.0f} s ago"
+            text = (
+                f"A connection with this client ID was refused {age}, from {refusal.address}: {refusal.text}."
+            )
+            is_connected = self._core.access.find(client_id) is not None
+            advice = "" if is_connected else "Remove that cause, and connect the client again."
+            yield Finding("warning", "connection_refused", text, advice)
 
     def _recent_drops(self, client_id: str, topic_name: str) -> Iterator[Finding]:
         for reason, drops in self._history.find(client_id, topic_name).items():

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from broker.config import Config
 from broker.core.grants import Grants
 from broker.core.listener_policy import ListenerPolicy
+from broker.core.login_log import LOGIN_REASONS, LoginLog
 from broker.core.permissions import PermissionCache
 from broker.core.rate_limits import RateLimiter
 from broker.core.source import Source
@@ -127,6 +128,7 @@ class Access:
         self.protects_client_ids = verifies_users and config.protocol.takeover == "same_user"
         self._connect_rate = RateLimiter(config.capacity.maximum_connect_rate)
         self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
+        self.login_log = LoginLog(clock)
         self.users: Counter[str] = Counter()  # connections by User Name
         self.addresses: Counter[str] = Counter()  # open sockets by host, counted by each front end
         self.grants = next((hook for hook in hooks.all if isinstance(hook, Grants)), None)
@@ -325,6 +327,9 @@ class Access:
 
     def log_refusal(self, peer: Peer, client_id: str, reason: int, cause: str) -> None:
         """Write a rate-limited log line for a connection that ended before it was accepted."""
+        if reason in LOGIN_REASONS:
+            self.login_log.failed(peer.address, client_id, cause)
+            return
         quoted_id = quote(client_id)
         subject = (peer.address.rpartition(":")[0], quoted_id, cause)
         self._refusal_log.log(

@@ -91,17 +91,15 @@ def earlier_hooks(core: MqttState, client_id: str) -> list[asyncio.Future[None]]
 def _report_end(core: MqttState, client: Client) -> MqttError:
     """Log why the connection ended, record it for the hooks, and return it."""
     cause = client.close_reason or MqttError("connection ended", ReasonCode.NORMAL_DISCONNECTION)
-    if log.isEnabledFor(logging.INFO):
+    if isinstance(cause, ProbeEnded):
+        core.stats.probes += 1
+        log.debug("%s closed the connection without sending anything", client.peer.address)
+    elif client.session is None:
+        core.access.log_refusal(client.peer, client.client_id, cause.reason, describe(cause))
+    elif log.isEnabledFor(logging.INFO):
+        client_id = quote(client.client_id)
         address = client.peer.address
-        if isinstance(cause, ProbeEnded):
-            log.debug("%s closed the connection without sending anything", address)
-        elif client.session is None:
-            core.access.log_refusal(client.peer, client.client_id, cause.reason, describe(cause))
-        else:
-            client_id = quote(client.client_id)
-            log.info(
-                "disconnected %s from %s: %s (0x%02X)", client_id, address, describe(cause), cause.reason
-            )
+        log.info("disconnected %s from %s: %s (0x%02X)", client_id, address, describe(cause), cause.reason)
     if core.hooks.has_hooks:
         client.info.ended_by = _ended_by(cause)
         if client.session is None and (client.info.ended_by != "network" or client.client_id):
@@ -320,6 +318,7 @@ async def _publish_due_will(core: MqttState, session: Session, now: float) -> No
 async def _end_expired_session(core: MqttState, session: Session, now: float) -> None:
     async with core.turns.lock(session.client_id):
         if session.expires_at <= now:
+            core.stats.sessions_expired += 1
             await maybe_await(end_session(core, session, "expired"))
 
 

@@ -2,6 +2,7 @@ import pytest
 
 from broker import HookBase
 from broker.packet.packets import Publish
+from tests.support.peer import Peer
 
 
 def explain(site, topic, **query):
@@ -93,3 +94,15 @@ def test_acl_and_reload(start, tmp_path):
     acl.write_text("topic read a\n")
     assert site.request("POST", "reload")[0] == 200
     assert explain(site, "a")[0] == "yes"
+
+
+def test_last_refusal_is_explained(start):
+    site = start("auth.anonymous=never")
+
+    async def connect():
+        for client_id in ("display", *map(str, range(60))):
+            await Peer(site.broker).connect(client_id)
+
+    site.run(connect())
+    _, refusal = site.get("explain", client="display", topic="t")["findings"]
+    assert refusal["code"] == "connection_refused" and 'auth.anonymous = "never"' in refusal["text"]

@@ -33,4 +33,5 @@ def test_server_checks_logins_and_stops_quietly():
             assert "not authorised" in run_clients("wrong").stderr
         finally:
             server.send_signal(signal.SIGINT)
-        assert (server.communicate()[1], server.returncode) == ("", 0)
+        [line] = server.communicate()[1].splitlines()
+        assert line.endswith("(failed login)") and server.returncode == 0

@@ -402,7 +402,9 @@ def log_connected(client: Client, present: bool) -> None:
     if log.isEnabledFor(logging.INFO):
         address = client.peer.address
         kind = "resumed" if present else "new session"
-        log.info("connected %s from %s (%s, %s)", quote(client.client_id), address, client.version.name, kind)
+        client_id = quote(client.client_id)
+        user = "" if client.user_name is None else f" as user {quote(client.user_name)}"
+        log.info("connected %s from %s (%s, %s)%s", client_id, address, client.version.name, kind, user)
 
 
 def _enable_outbound_aliases(core: MqttState, client: Client, properties: Properties) -> None:
