@@ -80,6 +80,10 @@ def build_services(core: MqttState) -> list[Service]:
     else:
         queues = QueueService(core)
     mqtt_server = MqttServer(core)
+    if config.log.packets:
+        from broker.mqtt.activity_log import PacketLog
+
+        mqtt_server.tracer.add(PacketLog())
     services += [queues, BroadcastService(core, queues)]
     if config.bridges:
         from broker.bridge.service import BridgeService
@@ -102,7 +106,8 @@ def build_services(core: MqttState) -> list[Service]:
         from broker.channels.service import ChannelService
 
         services.append(ChannelService(core))
-    return [*services, SysTopics(core), Housekeeping(core), Listeners(core, mqtt_server)]
+    services += [SysTopics(core, mqtt_server.backlogs), Housekeeping(core)]
+    return [*services, Listeners(core, mqtt_server)]
 
 
 def build_core(
@@ -240,6 +245,10 @@ def configured_hooks(config: Config) -> list[HookBase]:
     hooks: list[HookBase] = []
     if config.limits.maximum_payload_size:
         hooks.append(PayloadLimit(config.limits.maximum_payload_size))
+    if config.log.subscriptions:
+        from broker.mqtt.activity_log import SubscriptionLog
+
+        hooks.append(SubscriptionLog())
     if config.dedup.enabled:
         from broker.hook.dedup import Dedup
 
@@ -280,6 +289,10 @@ async def open_store(core: Core) -> list[Session]:
 
     if journal.started:
         raise BrokerError("a broker with a store starts once; make another one for the same file")
+    if core.config.store.import_from:
+        from broker.migration.stored_data import import_once
+
+        await acquire_in_thread(partial(import_once, core.config), lambda: None)
     stored_clock = await acquire_in_thread(journal.store.open, journal.store.close)
     journal.on_status_change = lambda failure: (
         hooks.on_store_failed(failure) if failure else hooks.on_store_recovered()

@@ -7,7 +7,9 @@ from broker.core.service import Service
 from broker.core.source import SYS
 from broker.core.state import Core
 from broker.core.subscriptions import FilterProvider
+from broker.mosquitto_sys import MosquittoValues
 from broker.packet.message import Message
+from broker.session.survey import BacklogSurvey
 from broker.stats import sys_values
 from broker.topic.match import match
 
@@ -24,9 +26,10 @@ def current_values(core: Core) -> dict[str, str]:
 class SysTopics(Service, FilterProvider):
     """Sends the current values to each new subscriber, and to all every `capacity.sys_interval` seconds."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, backlogs: BacklogSurvey) -> None:
         self._core = core
         self._published_at = core.clock()
+        self._mosquitto_values = MosquittoValues(core, backlogs)
         core.subscriptions.add_provider("$SYS", self)
 
     def gauges(self) -> dict[str, int | str]:
@@ -45,10 +48,11 @@ class SysTopics(Service, FilterProvider):
         return values
 
     def initial_messages(self, topic_filter: str) -> list[Message]:
-        values = current_values(self._core)
+        values = self._mosquitto_values.extend(current_values(self._core))
         return [Message(name, value.encode()) for name, value in values.items() if match(topic_filter, name)]
 
     def sweep(self, now: float) -> tuple[()]:
+        self._mosquitto_values.sample(now)
         interval = self._core.config.capacity.sys_interval
         if interval and now - self._published_at >= interval:
             self._published_at = now

@@ -16,10 +16,11 @@ import argparse
 import asyncio
 import os
 
+from broker.cli import privileges
 from broker.cli.audit import describe_bridges, describe_permissions, log_warnings
 from broker.cli.banner import describe_front_ends, describe_http, describe_listener, describe_store
 from broker.cli.options import add_config_options, default_store_path, load_config
-from broker.cli.preflight import check_environment
+from broker.cli.preflight import check_environment, describe_import
 from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
@@ -37,6 +38,7 @@ def run(args: argparse.Namespace) -> int:
         raise ConfigError(f"give one configuration file, not both {args.config} and {args.file}")
     args.config = args.file or args.config
     config = load_config(args)
+    privileges.change_user(config.user)
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         broker = runner.run(create_broker(config))
     check_environment(config)
@@ -51,6 +53,8 @@ def run(args: argparse.Namespace) -> int:
     if config.http.listen:
         print(describe_http(config.http.listen, config))
     print(describe_store(config))
+    if planned_import := describe_import(config):
+        print(planned_import)
     for key, value in changed_settings(config).items():
         setting = every_setting()[key]
         if key in ("listeners", "bridges") or (key == "store.path" and value == default_store_path()):

@@ -3,6 +3,7 @@
 Each line that is not translated is reported on standard error. If leaving one
 out could grant more access, or the file is invalid, the exit status is 1 and
 the printed configuration admits nobody. The output includes bridge passwords.
+The broker imports the data of mosquitto.db when it first starts.
 
 examples:
   pybroker import-mosquitto /etc/mosquitto/mosquitto.conf > broker.toml

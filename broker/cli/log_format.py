@@ -1,11 +1,17 @@
-"""The daemon's log formats."""
+"""The daemon's log formats, and its log file."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
+import os
+import sys
 from datetime import UTC, datetime
 from functools import lru_cache
+
+from broker import system
+from broker.errors import ConfigError
 
 # Any other attribute of a record was passed with `extra=`.
 STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
@@ -60,6 +66,59 @@ def timestamp(record: logging.LogRecord) -> str:
 @lru_cache(maxsize=1)
 def _format_second(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+
+
+class LogFile(logging.Handler):
+    """Appends to whichever file has the name now, so that a rotation needs no signal.
+
+    A file that cannot be written is reported once on standard error, and tried again for each record.
+    """
+
+    def __init__(self, path: str) -> None:
+        """Raise OSError if the file cannot be opened."""
+        super().__init__()
+        self._path = os.path.abspath(path)
+        self._descriptor = self._open()
+        self._is_failing = False
+
+    def _open(self) -> int:
+        return system.open_file(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o640)
+
+    def _was_rotated(self) -> bool:
+        try:
+            return not os.path.samestat(os.stat(self._path), os.fstat(self._descriptor))
+        except OSError:
+            return True
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+            try:
+                if self._was_rotated():
+                    previous = self._descriptor
+                    self._descriptor = self._open()
+                    os.close(previous)
+            finally:
+                os.write(self._descriptor, line)  # to the rotated file, if no new one can be created
+        except OSError as error:
+            if not self._is_failing:
+                with contextlib.suppress(OSError):
+                    print(f"pybroker: cannot write to {self._path}: {error.strerror}", file=sys.stderr)
+            self._is_failing = True
+        except Exception:
+            self.handleError(record)
+        else:
+            self._is_failing = False
+
+
+def add_file(path: str, form: str) -> None:
+    """Send all logging of this process to a file as well. Raise ConfigError."""
+    try:
+        handler = LogFile(path)
+    except OSError as error:
+        raise ConfigError(f"log.file: cannot write to {path}: {error.strerror}") from None
+    handler.setFormatter(FORMATTERS[form]())
+    logging.getLogger().addHandler(handler)
 
 
 def configure(level: str, form: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 from pathlib import Path
@@ -32,11 +33,45 @@ def check_environment(config: Config) -> None:
         _check_store(config.store.path)
     if config.message_log.path and (problem := _folder_problem(config.message_log.path)):
         raise ConfigError(f"message_log.path: {problem}")
+    if config.log.file and (problem := _log_file_problem(config.log.file)):
+        raise ConfigError(f"log.file: {problem}")
     for rule in config.store.fsync_for:
         try:
             check_topic_filter(rule.rpartition("=")[0])
         except MqttError as error:
             raise ConfigError(f"store.fsync_for: {rule!r}: {error}") from None
+
+
+def describe_import(config: Config) -> str | None:
+    """Return what the next start would import from mosquitto, if anything. Raise StoreError."""
+    from broker.migration.stored_data import is_pending, read_source
+
+    found = read_source(config) if is_pending(config) else None
+    return found and f"would import {config.store.import_from} ({found[0].summary()})"
+
+
+def find_used_address(config: Config) -> str | None:
+    """Return an address in *config* on which another program listens. It is bound for a moment."""
+    for url in config.addresses:
+        address = parse_address(url)
+        if address.port:
+            family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+            try:
+                with socket.socket(family) as probe:
+                    system.allow_rebind(probe)
+                    probe.bind((address.host, address.port))
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    return url
+    return None
+
+
+def _log_file_problem(path: str) -> str | None:
+    if os.path.exists(path):
+        is_writable = os.access(path, os.W_OK) and not os.path.isdir(path)
+        return None if is_writable else f"this user cannot write to {path}"
+    folder = os.path.dirname(os.path.abspath(path))
+    return _folder_problem(folder) if os.path.exists(folder) else f"the folder {folder} does not exist"
 
 
 def _check_listeners(addresses: list[tuple[str, Address]]) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from functools import partial
 
 from broker import Broker, Config, system
-from broker.cli import systemd
+from broker.cli import log_format, privileges, systemd
 from broker.cli.audit import log_warnings
 from broker.cli.banner import (
     describe_front_ends,
@@ -53,12 +53,29 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     config = load_config(args)
     system.raise_descriptor_limit()
+    privileges.change_user(config.user)
+    if config.log.file:
+        log_format.add_file(config.log.file, config.log.format)
+    if config.store.import_from:
+        _check_mosquitto_has_stopped(config)
     gc.freeze()  # modules stay for good, and scanning them would lengthen every full collection
     gc.set_threshold(GC_THRESHOLD_OBJECTS)
     system.grow_descriptor_table()
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
         runner.run(_serve(config, args.config))
     return 0
+
+
+def _check_mosquitto_has_stopped(config: Config) -> None:
+    """mosquitto saves its data when it stops, and the import happens only once. Raise BrokerError."""
+    from broker.cli.preflight import find_used_address
+    from broker.migration.stored_data import is_pending
+
+    if is_pending(config) and os.path.exists(config.store.import_from) and (url := find_used_address(config)):
+        raise BrokerError(
+            f"cannot listen on {url}: the address is in use; stop mosquitto first, so that it saves "
+            f"{config.store.import_from} before the import"
+        )
 
 
 def loop_factory(config: Config) -> Callable[[], asyncio.AbstractEventLoop]:
@@ -95,6 +112,7 @@ async def _serve(config: Config, config_file: str | None) -> None:
         raise BrokerError(f"{error.strerror or error}{advice}") from error
     _stop_on_signal(broker)
     log_warnings(broker, config_file)
+    privileges.warn_if_root(config)
     listeners = dict(zip(broker.addresses, config.listener_settings, strict=True))
     for url, settings in listeners.items():
         print("listening on", describe_listener(url, broker, settings))

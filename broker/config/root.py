@@ -74,6 +74,8 @@ class Config(Section):
     """Hooks to load, in the order in which they are called. See [hooks.md](hooks.md)."""
     uvloop: bool = False
     """Run the daemon on uvloop, which must be installed."""
+    user: str = ""
+    """If root starts the daemon, it changes to this user before it opens any port or file."""
 
     limits: Limits = field(default_factory=Limits)
     capacity: Capacity = field(default_factory=Capacity)
@@ -139,6 +141,8 @@ class Config(Section):
     def validate(self) -> None:
         if self.cluster.enabled and self.store.path not in ("", IN_MEMORY):
             raise BadSetting("store.path", self.store.path, 'empty when cluster.engine is "nats"')
+        if self.cluster.enabled and self.store.import_from:
+            raise BadSetting("store.import_from", self.store.import_from, "empty on a cluster node")
         if self.cluster.enabled and self.bridges:
             allowed = "empty on a cluster node; run bridges in a separate broker that also bridges to a node"
             raise BadSetting("bridges", [bridge.name for bridge in self.bridges], allowed)

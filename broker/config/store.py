@@ -25,3 +25,8 @@ class Store(Section):
     file."""
     fsync_for: FilterLevels = ()
     """Overrides `fsync` for messages whose topic matches a filter. The first match applies."""
+    import_from: FilePath = ""
+    """A `mosquitto.db` whose data fills the store when it is first created. The file is not changed. See
+    [migration.md](migration.md#stored-data)."""
+    import_bridges: Annotated[tuple[str, ...], Like("[^=]+=.+", 'entries like "BRIDGE=CLIENT_ID"')] = ()
+    """The sessions in that file that belong to bridges with a `local_clientid`, as `BRIDGE=CLIENT_ID`."""

@@ -20,16 +20,17 @@ ALIASES = {
 SECURITY = _names("allow_anonymous password_file acl_file allow_zero_length_clientid")
 LISTENER = _names(
     """protocol socket_domain max_connections max_qos max_topic_alias cafile capath certfile keyfile crlfile
-    ciphers tls_version require_certificate use_identity_as_username"""
+    ciphers tls_version require_certificate use_identity_as_username bind_interface listener_allow_anonymous
+    max_topic_alias_broker http_dir"""
 )
 BRIDGE = _names(
     """address topic cleansession keepalive_interval remote_clientid remote_username remote_password
     restart_timeout try_private notifications notifications_local_only notification_topic bridge_alpn
     bridge_cafile bridge_capath bridge_certfile bridge_keyfile bridge_insecure bridge_protocol_version
-    bridge_max_packet_size bridge_outgoing_retain"""
+    bridge_max_packet_size bridge_outgoing_retain local_clientid"""
 )
 # Ignoring one of these could expose a listener that was meant to be protected.
-PROTECTING = _names("password_file acl_file require_certificate certfile crlfile")
+PROTECTING = _names("password_file acl_file require_certificate certfile crlfile bind_interface")
 
 # Values that pybroker's behaviour matches without a setting.
 EQUIVALENT = {
@@ -38,7 +39,6 @@ EQUIVALENT = {
     "bridge_tls_version": "tlsv1.2",
     "check_retain_source": "false",
     "local_cleansession": "false",
-    "log_dest": "stderr",
     "round_robin": "false",
     "set_tcp_nodelay": "true",
     "start_type": "automatic",
@@ -50,21 +50,22 @@ EQUIVALENT = {
 _UNTRANSLATED = {
     "note": {
         "retry_interval store_clean_interval": "obsolete; mosquitto ignores it too",
-        "autosave_interval autosave_on_changes persistence_file": "pybroker saves each change in its store",
+        "autosave_interval autosave_on_changes": "pybroker saves each change in its store",
         "pid_file": "pybroker stays in the foreground and writes no PID file",
-        "log_dest log_facility log_timestamp log_timestamp_format connection_messages websockets_log_level": (
-            "pybroker logs to standard error; see the [log] settings"
+        "log_facility log_timestamp log_timestamp_format connection_messages websockets_log_level": (
+            "pybroker's log has its own format; see the [log] settings"
         ),
+        "packet_buffer_size retain_expiry_interval": "pybroker needs no such setting",
         "dhparamfile": "not needed for elliptic-curve key exchange",
         "set_tcp_nodelay": "pybroker always sets TCP_NODELAY",
-        "auto_id_prefix": "pybroker chooses its own client IDs",
+        "auto_id_prefix listener_auto_id_prefix": "pybroker chooses its own client IDs",
         "cafile capath crlfile": "not used without require_certificate",
         "local_clientid local_username local_password": "a bridge needs no local login",
         "bridge_attempt_unsubscribe": "a bridge unsubscribes from the filters that you remove",
-        "persistence_location notification_topic ciphers tls_version socket_domain": "has no effect here",
+        "persistence_location persistence_file": "not used without persistence true",
+        "notification_topic ciphers tls_version socket_domain": "has no effect here",
     },
     "warning": {
-        "user": "pybroker does not change its user; start it as that user",
         "http_dir": "pybroker serves no files",
         "start_type idle_timeout threshold": "a bridge is always connected",
         "round_robin": "a bridge tries its addresses in order",
@@ -74,11 +75,11 @@ _UNTRANSLATED = {
         ciphers_tls1.3""": "pybroker has no such setting",
     },
     "error": {
-        "plugin auth_plugin global_plugin auth_plugin_deny_special_chars": (
+        "plugin auth_plugin global_plugin plugin_load plugin_use auth_plugin_deny_special_chars": (
             "plugins cannot be translated; use a password file and an ACL file, or write a hook"
         ),
         "psk_file psk_hint bridge_psk bridge_identity": "pre-shared keys are not supported; use certificates",
-        "bind_interface": "give the interface's address on the listener line instead",
+        "enable_proxy_protocol": "set proxy.protocol, and name your proxies in proxy.networks",
         "mount_point clientid_prefixes use_username_as_clientid use_subject_as_username": (
             "this restriction needs a hook"
         ),

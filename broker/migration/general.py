@@ -1,14 +1,12 @@
-"""Translate limits, persistence and logging."""
+"""Translate limits and protocol settings."""
 
 from __future__ import annotations
 
-import os
 import re
 from collections import defaultdict
 from typing import Any
 
 from broker.config import DAY, every_setting
-from broker.config.paths import IN_MEMORY
 from broker.errors import ConfigError
 from broker.migration.parser import MosquittoConfig
 from broker.migration.scope import Scope, Table
@@ -20,6 +18,8 @@ SECONDS_PER_UNIT = {"h": 3600, "d": DAY, "w": 7 * DAY, "m": 30 * DAY, "y": 365 *
 
 # The setting for each numeric directive, and the value that 0 stands for. With None, the default stays.
 NUMBERS = {
+    "global_max_clients": ("capacity.maximum_sessions", None),
+    "global_max_connections": ("capacity.maximum_connections", None),
     "max_inflight_messages": ("limits.outbound_receive_maximum", 65535),
     "max_keepalive": ("limits.server_keep_alive", 0),
     "max_packet_size": ("limits.maximum_packet_size", MAXIMUM_PACKET_SIZE),
@@ -31,12 +31,10 @@ NUMBERS = {
     "websockets_headers_size": ("websocket.maximum_header_size", None),
 }
 FLAGS = {"queue_qos0_messages": "limits.queue_qos_0", "retain_available": "limits.retain_available"}
-LISTENER_NUMBERS = {"max_qos": "limits.maximum_qos", "max_topic_alias": "limits.topic_alias_maximum"}
-LOG_TYPES = {
-    "debug": {"all", "debug"},
-    "info": {"information", "notice", "subscribe", "unsubscribe", "websockets"},
-    "warning": {"warning"},
-    "error": {"error", "none"},
+LISTENER_NUMBERS = {
+    "max_qos": "limits.maximum_qos",
+    "max_topic_alias": "limits.topic_alias_maximum",
+    "max_topic_alias_broker": "limits.outbound_topic_alias_maximum",
 }
 
 
@@ -63,7 +61,10 @@ def translate_general(config: MosquittoConfig) -> Table:
             limits.setdefault("maximum_packet_size", min(needed, MAXIMUM_PACKET_SIZE))
     limits["session_expiry_interval"] = limits["session_expiry_interval_3x"] = _session_expiry(general)
     _add_listener_limits(table, config)
-    return {**table, "store": {"path": _store_path(general)}, "log": {"level": _log_level(general)}}
+    table["protocol"]["sys_format"] = "mosquitto"
+    # mosquitto lets any user take a ClientID over, and its saved sessions do not reliably name their users.
+    table["protocol"]["takeover"] = "any"
+    return dict(table)
 
 
 def _put(table: Table, key: str, value: Any, scope: Scope, name: str) -> None:
@@ -90,7 +91,10 @@ def _add_listener_limits(table: Table, config: MosquittoConfig) -> None:
     counts = {each: count for each in listeners if (count := each.number("max_connections"))}
     outcome = "not applied, since another listener has no limit"
     if len(counts) == len(listeners):
-        table["capacity"]["maximum_connections"] = sum(counts.values())
+        total = sum(counts.values())
+        table["capacity"]["maximum_connections"] = min(
+            total, table["capacity"].get("maximum_connections", total)
+        )
         outcome = "the listeners share the sum of their limits"
     if len(listeners) > 1:
         for listener in counts:
@@ -104,19 +108,3 @@ def _session_expiry(general: Scope) -> int:
             return min(int(found[1]) * SECONDS_PER_UNIT[found[2]], NEVER_EXPIRES_INTERVAL)
         general.report.add("error", directive, "expected a number followed by h, d, w, m or y")
     return NEVER_EXPIRES_INTERVAL
-
-
-def _store_path(general: Scope) -> str:
-    if not general.flag("persistence"):
-        return IN_MEMORY
-    general.say("note", "persistence", "the new store starts empty; mosquitto's database is left alone")
-    return os.path.join(general.path("persistence_location") or general.folder, "pybroker.db")
-
-
-def _log_level(general: Scope) -> str | None:
-    types = set()
-    for directive in general.all("log_type"):
-        types.add(directive.word)
-        if not any(directive.word in names for names in LOG_TYPES.values()):
-            general.report.add("warning", directive, "unknown log type")
-    return next((level for level, names in LOG_TYPES.items() if names & types), None)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
+import socket
+import struct
 from collections.abc import Callable
 
 from broker.acl.file import read_rules
@@ -14,13 +17,16 @@ from broker.migration.parser import MosquittoConfig
 from broker.migration.scope import Scope, Table, without_empty
 
 TLS_VERSIONS = {"tlsv1": "1.2", "tlsv1.1": "1.2", "tlsv1.2": "1.2", "tlsv1.3": "1.3"}
+SIOCGIFADDR = 0x8915  # asks Linux for the IPv4 address of an interface
 
 
 def translate_listeners(config: MosquittoConfig) -> Table:
     """Return the top-level settings for all listeners, in the short form if they share their settings."""
     scopes = dict.fromkeys(map(config.security_of, config.listeners))
     passwords = {scope: _checked_file(scope, "password_file", read_passwords) for scope in scopes}
-    acl = {"file": _shared_acl({scope: _checked_file(scope, "acl_file", read_rules) for scope in scopes})}
+    acls = {scope: _checked_file(scope, "acl_file", read_rules) for scope in scopes}
+    shares_acl = len(set(acls.values())) == 1
+    shared = {"acl": {"file": next(iter(acls.values())) if shares_acl else None}, "http": _http(config)}
     if "check_retain_source" not in config.general.directives:  # mosquitto's default is true
         level, text = explain("check_retain_source")
         for scope in scopes:
@@ -30,12 +36,31 @@ def translate_listeners(config: MosquittoConfig) -> Table:
     for listener in config.listeners:
         security = config.security_of(listener)
         tables.append(_listener(listener, security, passwords[security]))
+        if acls[security] and not shares_acl:
+            tables[-1]["acl"] = {"file": acls[security]}
     auth = tables[0]["auth"]
     tls: Table = next((each["tls"] for each in tables if "tls" in each), {})
     plain = {} if "client_certificates" in tls else tls  # server certificates do not affect plain listeners
-    if all(each["auth"] == auth and each.get("tls", plain) == tls for each in tables):
-        return {"listen": [each["address"] for each in tables], "auth": auth, "tls": tls, "acl": acl}
-    return {"listeners": tables, "auth": {"anonymous": "never"}, "acl": acl}
+    if shares_acl and all(each["auth"] == auth and each.get("tls", plain) == tls for each in tables):
+        return {"listen": [each["address"] for each in tables], "auth": auth, "tls": tls, **shared}
+    return {"listeners": tables, "auth": {"anonymous": "never"}, **shared}
+
+
+def _http(config: MosquittoConfig) -> Table:
+    """mosquitto's API only reads. The admin API gives full control, so it gets a token."""
+    if not config.http_listeners:
+        return {}
+    listener, *others = config.http_listeners
+    for each in others:
+        each.say("warning", "protocol", "left out, because pybroker has one HTTP listener")
+    text = "pybroker serves its own dashboard and API here; sign in with the generated http.token"
+    listener.say("warning", "protocol", text)
+    host, port = _host_and_port(listener, "", names_interface=False)
+    if listener.text("certfile") or listener.text("keyfile"):
+        listener.say("warning", "certfile", "the dashboard is on loopback without TLS; see http.listen")
+        host = "127.0.0.1"
+    address = _url("http", listener, host, port)
+    return {"listen": address, "token": secrets.token_hex(24), "trust_loopback": False}
 
 
 def _checked_file(scope: Scope, name: str, read: Callable[[str], object]) -> str | None:
@@ -49,22 +74,12 @@ def _checked_file(scope: Scope, name: str, read: Callable[[str], object]) -> str
     return path
 
 
-def _shared_acl(files: dict[Scope, str | None]) -> str | None:
-    paths = [path for path in files.values() if path]
-    for scope, path in files.items():
-        if paths and path is None:
-            scope.say(
-                "warning", "acl_file", f"pybroker has one ACL, so {paths[0]} restricts this listener too"
-            )
-        elif path and os.path.realpath(path) != os.path.realpath(paths[0]):
-            scope.say("error", "acl_file", f"pybroker has one ACL; merge this file with {paths[0]}")
-    return paths[0] if paths else None
-
-
 def _listener(listener: Scope, security: Scope, password_file: str | None) -> Table:
     tls = _tls(listener)
     is_implicit = listener.heading.name == "default listener"
     allows_anonymous = security.flag("allow_anonymous")
+    if (own_choice := listener.flag("listener_allow_anonymous")) is not None:
+        allows_anonymous = own_choice
     anonymous = "everywhere" if allows_anonymous else "never"
     if is_implicit and allows_anonymous is None and not (password_file or listener.directives):
         anonymous = "loopback"
@@ -81,14 +96,48 @@ def _listener(listener: Scope, security: Scope, password_file: str | None) -> Ta
 def _address(listener: Scope, uses_tls: bool, default_host: str) -> str:
     is_websocket = listener.choice("protocol", {"mqtt": False, "websockets": True})
     scheme = ("wss" if uses_tls else "ws") if is_websocket else ("tls" if uses_tls else "tcp")
+    host, port = _host_and_port(listener, default_host, names_interface=bool(is_websocket))
+    if port == "0" and host and scheme == "tcp":
+        return "unix:" + os.path.join(listener.folder, host)
+    return _url(scheme, listener, host, port)
+
+
+def _host_and_port(listener: Scope, default_host: str, names_interface: bool) -> tuple[str, str]:
+    """With *names_interface*, the host can be the name of a network interface."""
     if listener.heading.name == "listener":
         port, _, host = listener.heading.word.partition(" ")
     else:
         number = listener.number("port")
         port = "1883" if number is None else str(number)
         host = listener.text("bind_address") or default_host
-    if port == "0" and host and scheme == "tcp":
-        return "unix:" + os.path.join(listener.folder, host)
+    if interface := listener.text("bind_interface"):
+        return _interface_address(listener, "bind_interface", interface), port
+    if names_interface and re.fullmatch(r"[a-z][\w-]*(\.[0-9]+)?", host) and not _is_own_host_name(host):
+        host = _interface_address(listener, "listener", host)
+    return host, port
+
+
+def _is_own_host_name(name: str) -> bool:
+    return name in ("localhost", socket.gethostname().partition(".")[0])
+
+
+def _interface_address(listener: Scope, directive: str, interface: str) -> str:
+    if interface in ("lo", "lo0"):
+        return "127.0.0.1"
+    try:
+        import fcntl
+
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            reply = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
+    except (ImportError, OSError, UnicodeError):
+        listener.say("error", directive, f"cannot find the address of the interface {interface}; give that")
+        return "127.0.0.1"
+    address = socket.inet_ntoa(reply[20:24])
+    listener.say("warning", directive, f"pybroker listens on {address}, the present address of {interface}")
+    return address
+
+
+def _url(scheme: str, listener: Scope, host: str, port: str) -> str:
     if not re.fullmatch(r"[0-9]{1,5} [\w.:%-]*", f"{port} {host}") or not 0 < int(port) < 65536:
         listener.say("error", "listener", "expected a port from 1 to 65535 and an optional address")
     host = host or listener.choice("socket_domain", {"ipv4": "0.0.0.0", "ipv6": "::"}) or "*"
@@ -109,11 +158,13 @@ def _tls(listener: Scope) -> Table:
         listener.say("warning", "tls_version", "pybroker needs TLS 1.2 or later")
     if requires_certificate:
         tls["client_certificates"] = "required"
-        tls["client_ca"] = listener.path("cafile")
+        tls["client_ca"] = listener.path("cafile") or listener.path("capath")
         tls["crl"] = listener.path("crlfile")
         tls["user_name"] = "common_name" if uses_identity else None
-        if listener.text("capath") or not tls["client_ca"]:
-            listener.say("error", "capath", "put the authorities for client certificates into one cafile")
+        if not tls["client_ca"]:
+            listener.say("error", "require_certificate", "needs cafile or capath")
+        elif listener.text("cafile") and listener.text("capath"):
+            listener.say("warning", "capath", "only cafile is used; add these authorities to it")
     elif uses_identity:
         listener.say("error", "use_identity_as_username", "needs require_certificate true")
     return without_empty(tls)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from broker.config import Config, from_table, to_toml
 from broker.errors import ConfigError
 from broker.migration.bridges import translate_bridge
+from broker.migration.daemon import translate_daemon
 from broker.migration.general import translate_general
 from broker.migration.listeners import translate_listeners
 from broker.migration.parser import MosquittoConfig
@@ -26,8 +27,9 @@ def translate_file(path: str, folder: str) -> tuple[str, Report]:
     config = MosquittoConfig(path, folder)
     report = config.report
     bridges = [translate_bridge(scope) for scope in config.bridges]
-    table = without_empty({**translate_listeners(config), **translate_general(config), "bridges": bridges})
-    for scope in (config.general, *config.listeners, *config.bridges):
+    parts = translate_listeners(config) | translate_general(config) | translate_daemon(config)
+    table = without_empty({**parts, "bridges": bridges})
+    for scope in (config.general, *config.listeners, *config.http_listeners, *config.bridges):
         scope.report_untranslated()
     if not report.has_errors:
         try:

@@ -28,6 +28,11 @@ class MosquittoConfig:
         self._has_security = False
         self._read(path, is_main=True)
         self._finish_default_listener()
+        self.http_listeners = [each for each in self.listeners if _serves_http_api(each)]
+        self.listeners = [each for each in self.listeners if not _serves_http_api(each)]
+        if not self.listeners:
+            self.report.add("error", self.http_listeners[0].heading, "there is no listener for MQTT")
+            self.listeners.append(self._default_listener)
 
     def security_of(self, listener: Scope) -> Scope:
         """Return the scope with the listener's password file, ACL file and anonymous access."""
@@ -95,6 +100,10 @@ class MosquittoConfig:
             for directive in directives:
                 level = "error" if name in PROTECTING else "warning"
                 self.report.add(level, directive, "belongs to no listener; move it below a listener line")
+
+
+def _serves_http_api(listener: Scope) -> bool:
+    return [each.word for each in listener.directives.get("protocol", ())][-1:] == ["http_api"]
 
 
 def _read_directives(path: str, report: Report) -> Iterator[Directive]:

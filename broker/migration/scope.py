@@ -85,11 +85,14 @@ class Scope:
         directive = self.last(name)
         return directive.value if directive else None
 
+    def resolve(self, path: str) -> str:
+        return path if re.match(r"[A-Za-z]:[\\/]", path) else os.path.join(self.folder, path)
+
     def path(self, name: str) -> str | None:
         text = self.text(name)
         if text is None:
             return None
-        path = text if re.match(r"[A-Za-z]:[\\/]", text) else os.path.join(self.folder, text)
+        path = self.resolve(text)
         if not os.access(path, os.R_OK):
             self.say("warning", name, f"{path} is missing or unreadable")
         return path

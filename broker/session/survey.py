@@ -24,6 +24,8 @@ class BacklogTotals:
 
     count: int = 0
     total_bytes: int = 0
+    queued_messages: int = 0
+    in_flight_messages: int = 0
     largest: list[tuple[int, str]] = field(default_factory=list)  # bytes and client ID, in descending order
 
     @property
@@ -63,8 +65,11 @@ class BacklogSurvey:
             self._remaining = iter(self._sessions)
             self._partial = BacklogTotals()
         sessions = list(islice(self._remaining, SESSIONS_PER_STEP))
-        backlogs = [(size, session.client_id) for session in sessions if (size := session.backlog_bytes)]
+        behind = [session for session in sessions if session.backlog_bytes]
+        backlogs = [(session.backlog_bytes, session.client_id) for session in behind]
         partial = self._partial
+        partial.queued_messages += sum(session.queued_count for session in behind)
+        partial.in_flight_messages += sum(session.inflight.used_slots for session in behind)
         partial.count += len(backlogs)
         partial.total_bytes += sum(size for size, _ in backlogs)
         partial.largest = heapq.nlargest(MAX_LARGEST, partial.largest + backlogs, key=itemgetter(0))

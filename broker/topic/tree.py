@@ -61,6 +61,7 @@ class SubscriptionTree(Generic[S]):
         self.routes: dict[str, Route[S]] = {}
         self.generation = 0
         self.count = 0  # subscriptions
+        self.shared_count = 0  # those of them that are shared
         self._lock = Lock()
         self._merges = overlap == "merge"
         self._max_cached_routes = max_cached_routes
@@ -88,6 +89,7 @@ class SubscriptionTree(Generic[S]):
                 subscription.order = self.generation
             if share_name:
                 existed = self._expand(topic_filter).join(share_name, topic_filter, subscriber, subscription)
+                self.shared_count += not existed
             else:
                 existed = self._add(topic_filter, subscription)
             self.count += not existed
@@ -101,6 +103,7 @@ class SubscriptionTree(Generic[S]):
             if not self._remove(topic_filter, share_name, subscriber):
                 return False
             self.count -= 1
+            self.shared_count -= bool(share_name)
             self._invalidate(topic_filter)
         return True
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -98,11 +99,26 @@ def _request_client_certificates(context: ssl.SSLContext, client_ca: str | Path 
     context.verify_mode = _CLIENT_CERTIFICATES[mode]
     if client_ca is None:
         return
-    _check_pem(Path(client_ca), "client_ca", b"CERTIFICATE-----")
+    for path in _authority_files(Path(client_ca)):
+        _check_pem(path, "client_ca", b"CERTIFICATE-----")
+        try:
+            context.load_verify_locations(path)
+        except ssl.SSLError as error:
+            raise ConfigError(f"TLS: client_ca {path} cannot be loaded: {error.reason or error}") from error
+
+
+def _authority_files(path: Path) -> list[Path]:
+    """Return the file itself, or those of a folder that OpenSSL would trust: the ones named by a hash."""
     try:
-        context.load_verify_locations(client_ca)
-    except ssl.SSLError as error:
-        raise ConfigError(f"TLS: client_ca {client_ca} cannot be loaded: {error.reason or error}") from error
+        if not path.is_dir():
+            return [path]
+        named = [each for each in path.iterdir() if re.fullmatch(r"[0-9a-f]{8}\.[0-9]+", each.name)]
+        files = [each for each in named if each.exists()]  # a link can outlast its certificate
+    except OSError as error:
+        raise ConfigError(f"TLS: client_ca {path} cannot be read: {error.strerror}") from error
+    if not files:
+        raise ConfigError(f"TLS: client_ca {path} has no hashed certificates; run `openssl rehash {path}`")
+    return files
 
 
 async def handshake(raw: RawConnection, context: ssl.SSLContext, seconds: float) -> TlsConnection:

@@ -217,8 +217,12 @@ async def test_sys_on_demand() -> None:
         await peer.connect("c")
         await broker.publish("kept", b"x", retain=True)
         await peer.subscribe("$SYS/broker/clients/+", "kept")
-        got = {(packet := await peer.expect(Publish)).topic_name: packet for _ in range(4)}
+        got = {(packet := await peer.expect(Publish)).topic_name: packet for _ in range(8)}
         assert {name: packet.payload for name, packet in got.items()} == {
+            "$SYS/broker/clients/active": b"1",
+            "$SYS/broker/clients/inactive": b"0",
+            "$SYS/broker/clients/expired": b"0",
+            "$SYS/broker/clients/maximum": b"1",
             "$SYS/broker/clients/connected": b"1",
             "$SYS/broker/clients/disconnected": b"0",
             "$SYS/broker/clients/total": b"1",
@@ -312,7 +316,8 @@ def test_one_line_for_each_connect_and_each_disconnect(name: str, caplog: pytest
 
     asyncio.run(run())
     count = 2 if name == "is_taken_over" else 1
-    assert lines(caplog, "connected") == ["connected 'c' from memory (MQTT_5, new session)"] * count
+    connected = "connected 'c' from memory (MQTT_5, new session) as user 'ada'"
+    assert lines(caplog, "connected") == [connected] * count
     gone = lines(caplog, "disconnected")
     assert len(gone) == count
     assert f"disconnected 'c' from memory: {ENDINGS[name]}" in gone

@@ -8,29 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli.main import main
 from broker.config import load
-from tests.bridge.conftest import free_port
 from tests.end_to_end.paho import Paho
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
-
-
-@pytest.fixture
-def convert(tmp_path, capsys):
-    """Import a sample file or some lines. Return the configuration and the report."""
-    shutil.copytree(Path(__file__).parent / "files", tmp_path, dirs_exist_ok=True)
-
-    def run(source, status=0, encoding="utf-8"):
-        if not source.endswith(".conf"):
-            (tmp_path / "m.conf").write_bytes(source.encode(encoding))
-            source = "m.conf"
-        result = main(["import-mosquitto", str(tmp_path / source)])
-        out, err = capsys.readouterr()
-        assert result == status, err
-        (tmp_path / "broker.toml").write_text(out, encoding="ascii")
-        return load(tmp_path / "broker.toml", {}), err
-
-    return run
 
 
 def test_container(convert):
@@ -40,7 +21,8 @@ def test_container(convert):
     assert config.acl.file == "/mosquitto/config/home.acl"
     assert config.store.path == "/mosquitto/data/pybroker.db"
     assert config.limits.maximum_queued_messages == config.limits.maximum_payload_size == 0
-    assert "container.conf:3: note: log_dest" in report
+    assert config.store.import_from == "/mosquitto/data/mosquitto.db"
+    assert config.log.file == "/mosquitto/log/mosquitto.log"
     assert "warning: acl_file: retained messages stay" in report
 
 
@@ -87,6 +69,17 @@ def test_bridge(convert, site, tmp_path):
         ('password_file /a "b"\\ü😀 # c ', "auth.password_file", '/a "b"\\ü😀 # c'),
         ("listener 1\n# off\rallow_anonymous true\n", "auth.anonymous", "never"),
         ("use_username_as_clientid false\nlog_type error\nlog_type warning", "log.level", "warning"),
+        ("log_type subscribe", "log.subscriptions", True),
+        ("log_type subscribe", "log.packets", False),
+        ("log_type all", "log.packets", True),
+        ("log_type all\nlog_dest none", "log.packets", False),
+        ("log_dest file /var/log/a b.log\nlog_dest stdout", "log.file", "/var/log/a b.log"),
+        ("user mqtt", "user", "mqtt"),
+        ("listener 1 lo\nprotocol websockets", "addresses", ("ws://127.0.0.1:1",)),
+        ("listener 1 localhost\nprotocol websockets", "addresses", ("ws://localhost:1",)),
+        ("listener 1\nbind_interface lo", "addresses", ("tcp://127.0.0.1:1",)),
+        ("allow_anonymous true\nlistener 1\nlistener_allow_anonymous false", "auth.anonymous", "never"),
+        ("persistence true\npersistence_location /a\npersistence_file b", "store.import_from", "/a/b"),
     ],
 )
 def test_values(convert, text, key, value):
@@ -107,7 +100,9 @@ OPEN = "listener 1883\nallow_anonymous true\n"
     [
         ("plugin.conf", "plugin.conf:3: error: plugin"),
         (OPEN + "mount_point a/", ":3: error: mount_point"),
-        (OPEN + "bind_interface lo", ":3: error"),
+        (OPEN + "bind_interface missing0", ":3: error"),
+        ("listener 1 missing0\nprotocol websockets", "the interface missing0"),
+        ("listener 9883\nprotocol http_api", "no listener for MQTT"),
         (OPEN + "use_username_as_clientid true", ":3: error"),
         (OPEN + "acl_fiel a", ":3: error: acl_fiel: unknown"),
         (OPEN + "acl_file", ":3: error"),
@@ -122,7 +117,6 @@ OPEN = "listener 1883\nallow_anonymous true\n"
         (OPEN + "connection c\nremote_password secret\ntopic #", "address is required"),
         (OPEN + "connection c\naddress 127.0.0.1\ntopic # sideways", ":5: error"),
         ("per_listener_settings true\nacl_file a\n" + OPEN, ":2: error"),
-        ("per_listener_settings true\nlistener 1\nacl_file a\nlistener 2\nacl_file b", ":5: error"),
         ("listener 1\ncertfile c\nkeyfile k\ncafile a\nrequire_certificate true", ":5: error"),
     ],
 )
@@ -131,6 +125,22 @@ def test_an_error_admits_nobody(convert, tmp_path, source, error):
     config, report = convert(source, status=1)
     assert error in report and "secret" not in report
     assert config == load(environ={}, sets=["auth.anonymous=never"])
+
+
+def test_http_api_becomes_the_dashboard_with_a_token(convert):
+    config, report = convert(
+        OPEN + "listener 9883\nprotocol http_api\nhttp_dir /usr/share/mosquitto/dashboard"
+    )
+    assert (config.addresses, config.http.listen) == (("tcp://*:1883",), "http://*:9883")
+    assert len(config.http.token) >= 32 and not config.http.trust_loopback
+    assert ":4: warning: protocol" in report and config.http.token not in report
+
+
+@pytest.mark.parametrize(("owner", "user"), [("mosquitto", "mosquitto"), ("ann", "")])
+def test_default_user_is_chosen_if_it_owns_the_data(convert, monkeypatch, owner, user):
+    monkeypatch.setattr(Path, "owner", lambda path: owner)
+    config, report = convert("persistence true")
+    assert (config.user, "pybroker stays root" in report) == (user, not user)
 
 
 TLS = "certfile {0.server}\nkeyfile {0.server}\ncafile {0.ca}\n"
@@ -144,6 +154,7 @@ LISTENERS = [
     TLS + "require_certificate true\npassword_file passwd",
     TLS + "require_certificate true\nallow_anonymous true",
     TLS + "require_certificate true\nuse_identity_as_username true",
+    TLS.replace("cafile {0.ca}", "capath trusted") + "require_certificate true\nallow_anonymous true",
 ]
 
 
@@ -156,6 +167,10 @@ def test_the_same_clients_are_admitted_as_by_mosquitto(convert, site, certificat
         while (port := free_port()) in ports:
             pass
         ports[port] = lines
+    (tmp_path / "trusted").mkdir()
+    shutil.copy(certificates.ca, tmp_path / "trusted" / "ca.pem")
+    subprocess.run([require_tool("openssl"), "rehash", tmp_path / "trusted"], check=True)
+    shutil.copy(certificates.stranger, tmp_path / "trusted" / "not-hashed.pem")
     (tmp_path / "more").mkdir()
     (tmp_path / "more" / "open.conf").write_text("allow_anonymous true\n")
     blocks = [f"listener {port} 127.0.0.1\n{lines.format(certificates)}\n" for port, lines in ports.items()]
@@ -165,13 +180,14 @@ def test_the_same_clients_are_admitted_as_by_mosquitto(convert, site, certificat
 
     def admitted():
         ca = ("--cafile", certificates.ca)
-        identities = (ca, (*ca, "--cert", certificates.client, "--key", certificates.client))
+        holders = (certificates.client, certificates.stranger)
+        identities = (ca, *((*ca, "--cert", each, "--key", each) for each in holders))
         for port, lines in ports.items():
-            for tls in identities if lines.startswith(TLS) else [()]:
+            for tls in identities if "certfile" in lines else [()]:
                 for login in ((), ("-u", "ann", "-P", "right"), ("-u", "ann", "-P", "wrong")):
                     command = [pub, "-h", "127.0.0.1", "-p", str(port), "-t", "t", "-n", *tls, *login]
                     if subprocess.run(command, capture_output=True, timeout=30).returncode == 0:
-                        yield lines, "--cert" in tls, login
+                        yield lines, tls, login
 
     with (
         site.log.open("w") as log,
