@@ -1,6 +1,6 @@
 # make run           start a broker on tcp://127.0.0.1:1883; pass flags with ARGS="--listen ..."
 #                    its dashboard is on port 9883; HTTP=PORT moves it, and HTTP= leaves it to your settings
-# make check         run ruff, mypy and the import contracts
+# make check         run ruff, mypy, the import contracts, and pyright and mypy on the manual's examples
 # make test          run the checks and the short tests of every feature, installing what they need
 # make test-full     run everything; docs/testing.md lists its parts
 # make docs          build the manual in build/site
@@ -39,6 +39,7 @@ check: $(VENV)/.test
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache --no-logo
+	$(BIN)/python tests/types/check_examples.py
 
 test: test-env check
 	$(BIN)/python $(PYTEST)

@@ -251,7 +251,10 @@ class Broker:
         Signals are handled only in the main thread, and only those that the program does not handle itself.
         """
         if running_loop() is not None:
-            raise BrokerError("run() would block the running event loop; use `await broker.serve()` here")
+            raise BrokerError(
+                "run() would block the running event loop; use `await broker.serve()` here, or a "
+                "BackgroundBroker if other code blocks this loop, as the cells of a notebook do"
+            )
         try:
             with contextlib.suppress(KeyboardInterrupt):  # asyncio.run has cancelled serve() by then
                 asyncio.run(self._serve_until_signal())

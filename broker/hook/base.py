@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, ParamSpec, Protocol
 
@@ -47,7 +47,7 @@ class ClientInfo(ContextOwner):
     dropped: int = 0  # messages to or from this connection that have been dropped so far
     protocol: str = "mqtt"  # the front end that the client uses
     restored: bool = False  # rebuilt for a will after a restart; only the names and version are known
-    asgi_scope: Mapping[str, Any] | None = field(default=None, repr=False)  # through `Broker.asgi_app`
+    asgi_scope: MutableMapping[str, Any] | None = field(default=None, repr=False)  # through `Broker.asgi_app`
     login: Login | None = field(default=None, init=False, repr=False)  # set by built-in authentication
     _user_properties: list[tuple[str, str]] | None = field(default=None, init=False, repr=False)
     _attributes: dict[str, Any] | None = field(default=None, init=False, repr=False)

@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 from array import array
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
@@ -165,7 +165,7 @@ class Peer(NamedTuple):
     listener: str = ""
     certificate: dict[str, Any] | None = None
     remote_reason: str = ""
-    asgi_scope: Mapping[str, Any] | None = None
+    asgi_scope: MutableMapping[str, Any] | None = None
 
 
 class PeerCache:

@@ -122,3 +122,10 @@ def test_the_generator_sees_a_server_that_speaks_something_else() -> None:
         [sys.executable, "-c", SPEAKS_PLAIN, str(BENCHMARKS)], capture_output=True, text=True, timeout=30
     )
     assert "the upgrade was refused" in done.stdout, done
+
+
+@pytest.mark.full
+def test_asgi_prints_a_ratio_for_each_load() -> None:
+    printed = run("asgi", "--turns", "1", "--mebibytes", "8")
+    assert [float(row[3]) > 0 for row in rows(printed)[2:]] == [True] * 3
+    assert "stalled subscriber" in printed
