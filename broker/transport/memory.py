@@ -105,6 +105,9 @@ class _Flow:
         room = INBOX_BYTES
         while self.chunks and room:
             chunk = self.chunks.popleft()
+            if parts and room < len(chunk) <= INBOX_BYTES:  # a whole write is cheaper for its reader
+                self.chunks.appendleft(chunk)
+                break
             if len(chunk) > room:
                 self.chunks.appendleft(memoryview(chunk)[room:])
                 chunk = chunk[:room]
