@@ -7,7 +7,6 @@ A cursor is a position in that copy. Values are looked up when their page is rea
 
 from __future__ import annotations
 
-import asyncio
 import re
 import secrets
 from collections.abc import Callable, Iterable
@@ -16,6 +15,7 @@ from typing import TypeVar
 
 from broker.admin.openapi import STRING, array, nullable, record
 from broker.admin.routing import Field, Json
+from broker.timing import sleep
 from broker.transport.http11 import HttpError
 
 T = TypeVar("T")
@@ -94,7 +94,7 @@ class Pager:
             skip = 0
             position += 1
             if position % KEYS_PER_STEP == 0:
-                await asyncio.sleep(0)
+                await sleep(0)
 
     def _open(self, table: str, cursor: str) -> tuple[Listing, int, int]:
         parts = re.fullmatch(r"([0-9a-f]{16})\.([0-9]{1,9})\.([0-9]{1,9})", cursor)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 
 from broker.admin.openapi import BOOLEAN, DATE_TIME, INTEGER, STRING, array, nullable, record
@@ -14,6 +13,7 @@ from broker.queues.api import Queues
 from broker.queues.descriptions import describe_client
 from broker.queues.names import QUEUE
 from broker.queues.service import QueueService
+from broker.timing import sleep
 
 QUEUE_SCHEMA = record(**LOG_FIELDS, consumers=INTEGER, lag=INTEGER)
 CURSOR = record(
@@ -43,7 +43,7 @@ async def lags_by_queue(logs: Logs) -> dict[str, list[int]]:
             if not cursor.log.deleted:
                 lags.setdefault(log_name.removeprefix(QUEUE), []).append(cursor_lag(cursor))
         if count % KEYS_PER_STEP == 0:
-            await asyncio.sleep(0)
+            await sleep(0)
     return lags
 
 

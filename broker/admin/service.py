@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import ssl
 from collections.abc import Callable
@@ -35,6 +34,7 @@ from broker.diagnostics import LogLimiter, quote
 from broker.errors import BrokerError
 from broker.mqtt.server import MqttServer
 from broker.queues.service import QueueService
+from broker.timing import sleep
 from broker.transport import tls
 from broker.transport.base import RawConnection, TransportOptions
 from broker.transport.http11 import HttpError, response
@@ -164,7 +164,7 @@ class AdminService(Service):
             if keep_alive is None:
                 return
             rest = keep_alive.rest
-            await asyncio.sleep(0)  # pipelined requests must not monopolise the loop
+            await sleep(0)  # pipelined requests must not monopolise the loop
 
     async def _respond(self, call: HttpCall) -> Response:
         try:

@@ -13,6 +13,7 @@ from typing import Literal, TypeVar
 from broker.broadcast.backend import Backlog, BrokerStopped, Feed, LockLost, ReceiverActive, Start
 from broker.broadcast.retry import backoff_delays, retry
 from broker.threads import wait_despite_cancellation
+from broker.timing import sleep
 
 T = TypeVar("T")
 OnError = Literal["skip", "retry", "stop"]
@@ -60,7 +61,7 @@ class Receiver:
             except ReceiverActive:
                 if time.monotonic() >= deadline:
                     raise
-            await asyncio.sleep(LOCK_POLL_SECONDS)
+            await sleep(LOCK_POLL_SECONDS)
 
     async def _receive(self, backlog: Backlog) -> None:
         """Process *backlog*, returning early if it turns out to be outdated."""
@@ -105,7 +106,7 @@ class Receiver:
                     self.on_skip()
                 else:
                     log.warning("the handler of node %r failed on message %d: %r", self.node, number, error)
-                    await asyncio.sleep(next(delays))
+                    await sleep(next(delays))
         return True
 
     async def _write_mark(self, number: int) -> bool:

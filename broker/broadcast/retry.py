@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
 from broker.broadcast.backend import QueueUnavailable
+from broker.timing import sleep
 
 T = TypeVar("T")
 log = logging.getLogger("broker.broadcast")
@@ -35,4 +35,4 @@ async def retry(operation: Callable[[], Awaitable[T]]) -> T:
         except QueueUnavailable as error:
             log.log(level, "%s; retrying", error)
             level = logging.DEBUG
-        await asyncio.sleep(next(delays))
+        await sleep(next(delays))

@@ -12,6 +12,7 @@ from broker.errors import AcknowledgeOnly, MqttError, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.packet.message import Message
 from broker.queues.sink import StreamPublisher
+from broker.timing import sleep
 
 PUBLICATIONS_PER_STEP = 100  # a longer array lets other clients run in between
 # A node that has lost its cluster refuses with these. The publication itself is not at fault.
@@ -152,4 +153,4 @@ async def publish(streams: Streams, publications: Sequence[Publication], info: C
 
 async def _pace(count: int) -> None:
     if count % PUBLICATIONS_PER_STEP == 0:
-        await asyncio.sleep(0)
+        await sleep(0)

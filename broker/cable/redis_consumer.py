@@ -17,6 +17,7 @@ from broker.cable.publications import RemoteDisconnect, parse_body
 from broker.errors import ConfigError, MqttError, QuotaExceeded, StoreUnavailable
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
+from broker.timing import sleep
 
 try:
     from redis.asyncio import ConnectionPool, Redis
@@ -106,7 +107,7 @@ class RedisConsumer:
             except Exception:
                 logger.exception("unexpected error while reading from Redis")
             tried.set()
-            await asyncio.sleep(self._delay)
+            await sleep(self._delay)
             self._delay = min(2 * self._delay, MAX_RETRY_SECONDS)
 
     async def _create_group(self) -> None:

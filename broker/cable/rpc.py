@@ -14,6 +14,7 @@ from broker.cable.publications import optional
 from broker.cable.signing import derive_key
 from broker.config import Config
 from broker.diagnostics import quote
+from broker.timing import sleep
 from broker.web.json_text import dump, is_json, parse
 
 try:
@@ -145,7 +146,7 @@ class RpcController(Controller):
                         return Reply(await self._post_once(name, sid, body))
                     except aiohttp.ClientConnectorError as error:  # nothing was sent
                         cause = f": {error}"
-                    await asyncio.sleep(delay)
+                    await sleep(delay)
                     delay *= 2
         except TimeoutError:
             raise ControllerError(f"no answer within {seconds:g} s (cable.rpc_timeout){cause}") from None

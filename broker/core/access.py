@@ -33,6 +33,7 @@ from broker.hook.login import CertificateLogin
 from broker.packet.packets import Connect
 from broker.packet.wire import string_bytes
 from broker.stats import Stats
+from broker.timing import sleep
 from broker.transport.base import Peer
 
 
@@ -112,6 +113,7 @@ class Access:
         self._clock = clock
         self._mqtt_clients = mqtt_clients  # maintained by the MQTT front end
         self._gateway_clients: dict[str, GatewayClient] = {}
+        self._departures: dict[str, asyncio.Event] = {}  # gateway clients that are in `on_disconnect`
         self.reserved_client_ids: set[str] = set()  # services publish under these
         self._wall = wall
         self._next_expiry = inf  # no connected client's login expires earlier
@@ -192,6 +194,8 @@ class Access:
         self.count_user(client, client.user_name)
         self._hooks.on_connack(client.info, ReasonCode.SUCCESS, False)
         try:
+            if departure := self._departures.get(client.client_id):
+                await departure.wait()
             await self._hooks.on_connected(client.info)
         except BaseException:
             self._forget(client)
@@ -203,7 +207,13 @@ class Access:
         if self._gateway_clients.get(client.client_id) is client:
             self._forget(client)
             client.info.ended_by = client.info.ended_by or "client"
-            await self._hooks.on_disconnect(client.info, reason, text)
+            departure = self._departures[client.client_id] = asyncio.Event()
+            try:
+                await self._hooks.on_disconnect(client.info, reason, text)
+            finally:
+                departure.set()
+                if self._departures.get(client.client_id) is departure:
+                    del self._departures[client.client_id]
 
     def _forget(self, client: GatewayClient) -> None:
         del self._gateway_clients[client.client_id]
@@ -253,7 +263,7 @@ class Access:
     ) -> None:
         if policy.authenticator:
             if self._hooks.caller.outside_task:
-                await asyncio.sleep(0)  # makes the caller create a task, which timeouts need
+                await sleep(0)  # makes the caller create a task, which timeouts need
             await policy.authenticator.on_connect(client.info, connect)
         await self._hooks.on_connect(client.info, connect)
         self._check_identity(client, connect, policy)

@@ -35,6 +35,7 @@ from broker.hook.validation import (
     validate_message,
 )
 from broker.packet.message import Message
+from broker.timing import sleep
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -97,7 +98,7 @@ class HookCaller:
         """Await *started* with the timeout. Outside a task, yield first so that the broker creates one."""
         if self.outside_task:
             try:
-                await asyncio.sleep(0)
+                await sleep(0)
             except BaseException:
                 started.close()
                 raise

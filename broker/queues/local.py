@@ -16,6 +16,7 @@ from broker.queues.feed import Feed
 from broker.queues.names import QUEUE, ReadOptions, Target, parse_start, queue_log_name
 from broker.queues.service import QueueService
 from broker.threads import call_in_loop
+from broker.timing import sleep
 
 MESSAGES_PER_TURN = 100  # a program that never waits still lets the broker run after this many
 
@@ -185,7 +186,7 @@ class LocalFeed(Feed):
         """Wait until `taken` has a message or the feed is closed."""
         self._reads += 1
         if self._reads % MESSAGES_PER_TURN == 0:
-            await asyncio.sleep(0)
+            await sleep(0)
         while not self.taken and not self.is_closed:
             assignment = self.take()
             if assignment is None:

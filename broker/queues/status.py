@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterator
 
@@ -13,6 +12,7 @@ from broker.packet.message import Message
 from broker.queue_storage import Log, Logs, QueueClient
 from broker.queues.names import QUEUE
 from broker.session.session import Session
+from broker.timing import sleep
 from broker.topic.match import match
 from broker.topic.name import MAXIMUM_LENGTH, has_wildcard, split_share
 from broker.topic.subscription import Subscriber, Subscription
@@ -70,7 +70,7 @@ class StatusTopics(FilterProvider):
                 if hash(document) != previous:
                     self._core.publishing.commit(SYS, Message(topic_name, document))
             if count % DOCUMENTS_PER_STEP == 0:
-                await asyncio.sleep(STEP_PAUSE_SECONDS)
+                await sleep(STEP_PAUSE_SECONDS)
 
     def _topics(self) -> list[str]:
         """Return every topic with a document. Names that do not fit into a Topic Name have none."""

@@ -7,6 +7,7 @@ import pytest
 
 from broker import Capacity, Config, HookBase
 from broker.packet.packets import Connect, Disconnect, Publish, Unsuback, Unsubscribe
+from broker.transport.memory import MEMORY
 from tests.support.peer import Peer, memory_broker, run_async, settle
 
 PERSISTENT = {"clean_start": False, "properties": {"session_expiry_interval": 3600}}
@@ -39,6 +40,17 @@ async def test_on_disconnect_finishes_before_the_next_on_connected(leave, option
         await peer.connect("device", **options)
         await peer.expect_nothing()
         assert presence.record == ["on", "off"] * 4 + ["on"]
+
+
+@run_async
+async def test_other_front_ends_keep_the_same_order():
+    presence = Presence()
+    async with memory_broker(hooks=presence) as broker:
+        access = broker._core.access
+        first = await access.connect(MEMORY, Connect("page"), print, protocol="cable")
+        second = access.connect(MEMORY, Connect("page"), print, protocol="cable")
+        await asyncio.gather(access.disconnect(first), second)
+        assert presence.record == ["on", "off", "on"]
 
 
 @pytest.mark.parametrize("event", ["on_connected", "on_publish", "on_subscribe", "on_disconnect"])

@@ -11,6 +11,7 @@ from broker.broadcast.backend import Backlog, LockLost, QueueUnavailable, Receiv
 from broker.broadcast.consul.client import ConsulClient, Entry, SessionExpired, TransactionFailed, operation
 from broker.broadcast.consul.keys import Keys
 from broker.errors import BrokerError
+from broker.timing import sleep
 
 log = logging.getLogger("broker.broadcast")
 
@@ -70,7 +71,7 @@ class ConsulFeed:
 
     async def _renew(self) -> None:
         while True:
-            await asyncio.sleep(RENEW_SECONDS)
+            await sleep(RENEW_SECONDS)
             try:
                 await self._client.put(f"session/renew/{self._session}")
             except BrokerError as error:

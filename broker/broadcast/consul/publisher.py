@@ -18,6 +18,7 @@ from broker.broadcast.consul.client import (
 from broker.broadcast.consul.keys import Keys
 from broker.broadcast.retry import retry
 from broker.errors import PacketTooLarge
+from broker.timing import sleep
 
 MAX_MESSAGE_BYTES = 380 * 1024  # fits a transaction after base64 encoding
 MAX_CONFLICT_DELAY_SECONDS = 0.05
@@ -58,7 +59,7 @@ class Publisher:
         """Store *batch* exactly once and return its numbers. Keep trying until cancelled."""
         async with self._lock:
             while not (numbers := await self._try_store(batch)):
-                await asyncio.sleep(random.uniform(0, MAX_CONFLICT_DELAY_SECONDS))
+                await sleep(random.uniform(0, MAX_CONFLICT_DELAY_SECONDS))
             self._last_number = numbers[-1]
             return numbers
 
