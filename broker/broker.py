@@ -467,7 +467,7 @@ class Broker:
 
     def notes(self, owner: str) -> Notes:
         """Return the key-value table named *owner*. Raise BrokerError if the store is not open."""
-        self._current_loop()
+        self._current_loop()  # raises in a forked child
         self._core.journal.check_open()
         return ScopedNotes(self._core.notes, owner)
 

@@ -9,10 +9,8 @@ If a whole node falls behind the log, all nodes delay their appends.
 
 from __future__ import annotations
 
-import asyncio
 import json
 from dataclasses import dataclass, field
-from time import monotonic
 from typing import Any
 
 from broker.cluster.commands import Commands
@@ -20,6 +18,7 @@ from broker.cluster.lease import Lease
 from broker.core.state import Core
 from broker.packet.message import Message
 from broker.session.flow_control import Backlog
+from broker.timing import monotonic, sleep
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 
@@ -98,7 +97,7 @@ class Congestion:
             for key, backlog in tuple(self.reported.items()):
                 if backlog.expires_at < monotonic():
                     self._remove(key)
-            await asyncio.sleep(REPORT_INTERVAL_SECONDS)
+            await sleep(REPORT_INTERVAL_SECONDS)
         self._is_reporting = False
 
     def _count_nodes(self) -> None:
@@ -137,7 +136,7 @@ class Congestion:
     async def wait_for_memory(self) -> None:
         """Leave messages in the log while a consuming subscriber would drop them for lack of memory."""
         while self._core.budget.is_exhausted and any(not each.waits_for_broker for each in self._local):
-            await asyncio.sleep(REPORT_INTERVAL_SECONDS / 10)
+            await sleep(REPORT_INTERVAL_SECONDS / 10)
 
     def report_lag(self) -> None:
         self._commands.emit("lagging", b"")
@@ -199,6 +198,6 @@ class Congestion:
         """Delay one append. Appends never stop, because the lagging node may be waiting for one."""
         delay = self._delay_until - monotonic()
         if delay > 0:
-            await asyncio.sleep(
+            await sleep(
                 min(delay, entries / SLOWED_ENTRIES_PER_SECOND + size / SLOWED_BYTES_PER_SECOND)
             )

@@ -18,7 +18,6 @@ import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable, Container
 from math import inf
-from time import monotonic
 from typing import Any, NamedTuple
 
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
@@ -27,6 +26,7 @@ from broker.config.cluster import Cluster
 from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError, QuotaExceeded
 from broker.futures import fail, resolve
+from broker.timing import monotonic, sleep
 
 try:
     from nats.aio.client import Client, RawCredentials
@@ -113,12 +113,12 @@ class Connection:
     async def open(self) -> None:
         """Wait for a connection, and keep it up. Raise ClusterError if waiting cannot help."""
         while not await self._connect_to_next():
-            await asyncio.sleep(2 * RETRY_SECONDS)
+            await sleep(2 * RETRY_SECONDS)
         self.lease.spawn(self._reconnect_forever(), is_vital=True)
 
     async def _reconnect_forever(self) -> None:
         while True:
-            await asyncio.sleep(RETRY_SECONDS)
+            await sleep(RETRY_SECONDS)
             patience = CHANGE_SERVER_AFTER_SECONDS + self._transfer_seconds()
             if not self.is_connected or monotonic() - self._failing_since > patience:
                 self.disconnect()
@@ -127,7 +127,7 @@ class Connection:
                         log.info("reconnected to NATS at %s", self.url)
                 except ClusterError as error:
                     self.report(str(error))
-                    await asyncio.sleep(1)
+                    await sleep(1)
 
     async def _connect_to_next(self) -> bool:
         self._urls.rotate()
@@ -228,7 +228,7 @@ class Connection:
     async def send_live(self, data: bytes) -> bool:
         """Send QoS 0 messages to the other nodes once the socket has room. Return False if they are lost."""
         while self._sockets is not None and self._sockets.traffic.pending_data_size > MAX_UNSENT_BYTES:
-            await asyncio.sleep(0.005)
+            await sleep(0.005)
         if self._sockets is not None:
             with contextlib.suppress(NatsError, OSError):
                 await self._sockets.traffic.publish(f"{self._prefix}.all.live", data)
@@ -302,7 +302,7 @@ class Connection:
                 self._stuck_calls[number] = problem
             self.retries += 1
             self._failing_since = min(self._failing_since, monotonic())
-            await asyncio.sleep(RETRY_SECONDS * min(1 + attempt, 3))
+            await sleep(RETRY_SECONDS * min(1 + attempt, 3))
             self.lease.check(node_id)
         return answer
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Awaitable, Callable
-from time import monotonic
 
 from broker.cluster.connection import Stored
 from broker.cluster.errors import Fenced
 from broker.cluster.streams import Bounds, Stream
 from broker.futures import resolve
+from broker.timing import monotonic, sleep
 
 MAX_BUFFERED_BYTES = 16 << 20  # further records are read from the stream when their turn comes
 RECORD_OVERHEAD_BYTES = 300
@@ -104,7 +104,7 @@ class Follower:
             if monotonic() > deadline:
                 self._lease.fence(f"NATS has lost the end of stream {self._stream.name}")
                 raise Fenced()
-            await asyncio.sleep(REPUBLISH_WAIT_SECONDS)
+            await sleep(REPUBLISH_WAIT_SECONDS)
         return bounds
 
     # ---- following

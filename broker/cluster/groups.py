@@ -29,6 +29,7 @@ from broker.mqtt.client import Client
 from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish
 from broker.session.session import Session
+from broker.timing import sleep
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscriber, Subscription
 from broker.topic.tree import SubscriptionTree
@@ -223,7 +224,7 @@ class Groups:
             resolve(recorded)
             if synced is not None:
                 self._lease.spawn(self._finish_changes(keys, synced), is_vital=True)
-            await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+            await sleep(WRITE_INTERVAL_SECONDS)
         self._is_writing = False
 
     async def _write_record(self, key: Key) -> None:
@@ -279,7 +280,7 @@ class Groups:
         """Delete the records that no node has claimed for a whole lease."""
         while True:
             orphans = [(each, each.sequence) for each in self.members.values() if self._is_orphan(each)]
-            await asyncio.sleep(self._lease.seconds)
+            await sleep(self._lease.seconds)
             await self._departures.recover()  # in case the nodes that saw a death have died too
             for member, sequence in orphans:
                 if member.sequence == sequence and self._is_orphan(member):

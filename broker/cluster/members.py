@@ -7,12 +7,12 @@ import json
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from time import monotonic
 from typing import Any
 
 from broker.cluster.errors import ClusterError, WriteConflict
 from broker.cluster.lease import Lease
 from broker.cluster.records import Record, SharedRecords
+from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -123,7 +123,7 @@ class Members:
 
     async def _renew_forever(self) -> None:
         while True:
-            await asyncio.sleep(self._lease.renewed_at + self.renewal_seconds - monotonic())
+            await sleep(self._lease.renewed_at + self.renewal_seconds - monotonic())
             if self._has_left:
                 return
             await self._renew()
@@ -171,7 +171,7 @@ class Members:
                     log.warning("node %s is dead: it has not renewed its lease", self.name_of(node_id))
                 if peer.state != "live":
                     self._report(node_id, peer)
-            await asyncio.sleep(self.renewal_seconds)
+            await sleep(self.renewal_seconds)
 
     def _report(self, node_id: str, peer: Peer) -> None:
         if self._is_watching and not (peer.is_reported or self._has_left or node_id == self._lease.node_id):

@@ -14,7 +14,6 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
-from time import monotonic
 from typing import Any, TypeVar
 
 from broker.cluster.commands import Commands, EventCallback
@@ -33,6 +32,7 @@ from broker.cluster.streams import Streams
 from broker.core.cluster import ClusterNode, CommandHandler
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.state import MqttState
+from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -174,7 +174,7 @@ class Node(ClusterNode):
 
     async def _supervise(self) -> None:
         while self.state != "stopped":
-            await asyncio.sleep(RETRY_SECONDS)
+            await sleep(RETRY_SECONDS)
             if not self._lease.is_held():
                 await self._rejoin()
                 continue
@@ -198,7 +198,7 @@ class Node(ClusterNode):
                 log.exception("unexpected error while joining the cluster")
             self.nats.report(f"cannot join the cluster again: {error}")
             self._fence(str(error))
-            await asyncio.sleep(1)
+            await sleep(1)
         else:
             self._set_state("ready")
             self.members.start_watching()
@@ -303,7 +303,7 @@ class Node(ClusterNode):
                     await self.ask(node_id, "sync", timeout=timeout)
                     return
                 timeout = min(2 * timeout, self.settings.lease / 2)
-                await asyncio.sleep(RETRY_SECONDS)
+                await sleep(RETRY_SECONDS)
 
         await self.shared.catch_up()
         await asyncio.gather(*map(sync_with, self.members.live()))
@@ -349,6 +349,6 @@ class Node(ClusterNode):
     async def _poll_log_records(self) -> None:
         while True:
             last = (await self.streams.logs.bounds()).last
-            await asyncio.sleep(RETRY_SECONDS)  # its copy may be on the way
+            await sleep(RETRY_SECONDS)  # its copy may be on the way
             self._report_missed_log_records(last)
-            await asyncio.sleep(POLL_SECONDS)
+            await sleep(POLL_SECONDS)

@@ -5,7 +5,6 @@ A record holds a format version, a random write ID, the name and the value. An e
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 from collections import defaultdict
@@ -17,6 +16,7 @@ from broker.cluster.connection import Stored
 from broker.cluster.errors import ClusterError
 from broker.cluster.follower import Follower
 from broker.cluster.streams import Stream, name_hash
+from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -79,7 +79,7 @@ class Records:
         start = 1
         while True:
             end = (await self._stream.bounds()).last
-            await asyncio.sleep(TOMBSTONE_SECONDS)
+            await sleep(TOMBSTONE_SECONDS)
             if is_responsible():
                 async for stored in self._stream.read(self._stream.subject("*.*"), start, end):
                     if not _decode(stored).value:

@@ -17,6 +17,7 @@ from broker.cluster.records import Record, SharedRecords
 from broker.core.state import Core
 from broker.futures import resolve
 from broker.packet.message import Message
+from broker.timing import sleep
 
 KIND = "retained"
 PARALLEL_WRITES = 64
@@ -109,7 +110,7 @@ class RetainedMessages:
     async def delete_expired_forever(self, is_responsible: Callable[[], bool]) -> None:
         """Delete expired messages from NATS. Each node removes them from its own store."""
         while True:
-            await asyncio.sleep(EXPIRY_SWEEP_SECONDS)
+            await sleep(EXPIRY_SWEEP_SECONDS)
             if not is_responsible():
                 continue
             for topic_name, (deadline, sequence) in tuple(self._expiring.items()):

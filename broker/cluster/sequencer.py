@@ -7,7 +7,6 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from itertools import takewhile
-from time import monotonic
 
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Stored
@@ -19,6 +18,7 @@ from broker.cluster.streams import Stream
 from broker.core.state import Core
 from broker.hook.base import Hold
 from broker.packet.message import Message
+from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -68,7 +68,7 @@ class Sequencer:
             caught_up = self._lease.spawn(self.catch_up())
             await asyncio.wait([caught_up], timeout=MAX_LAG_SECONDS)
             if caught_up.done():
-                await asyncio.sleep(POLL_SECONDS)
+                await sleep(POLL_SECONDS)
             while not caught_up.done():
                 if self.follower.sequence < self.follower.bounds.last:
                     self._congestion.report_lag()
@@ -141,7 +141,7 @@ class Sequencer:
                 if budget.used >= budget.maximum:
                     await self._congestion.wait_for_memory()
             if monotonic() > yield_at:
-                await asyncio.sleep(0)
+                await sleep(0)
                 self._lease.check(node_id)
                 yield_at = monotonic() + TIME_SLICE_SECONDS
         self._slice_seconds = yield_at - monotonic()
@@ -191,7 +191,7 @@ class Sequencer:
                 if after < entry.position <= end:
                     visit(entry)
                 if monotonic() > yield_at:
-                    await asyncio.sleep(0)
+                    await sleep(0)
                     self._lease.check(node_id)
                     yield_at = monotonic() + TIME_SLICE_SECONDS
         return missing <= 0

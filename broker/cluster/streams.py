@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import json
 import logging
@@ -10,12 +9,12 @@ from base64 import b64decode
 from collections.abc import AsyncIterator, Sequence
 from hashlib import blake2b
 from math import inf
-from time import monotonic
 from typing import Any, NamedTuple
 
 from broker.cluster.connection import RETRY_SECONDS, Connection, Msg, Stored
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders, WriteConflict
 from broker.config.cluster import Cluster
+from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -80,7 +79,7 @@ class Stream:
             deadline = min(deadline, monotonic() + lease.seconds)  # a starting server may not know it yet
             if monotonic() > deadline:
                 lease.fence(problem)
-            await asyncio.sleep(3 * RETRY_SECONDS)
+            await sleep(3 * RETRY_SECONDS)
             lease.check(node_id)
 
     async def ensure(self) -> None:
@@ -91,7 +90,7 @@ class Stream:
                 log.error("NATS has lost stream %s and its contents; creating an empty one", self.name)
             answer = await self._call("STREAM.CREATE", self._config, [STREAM_EXISTS, *CREATION_ADVICE])
         if error := answer.get("error"):
-            await asyncio.sleep(RETRY_SECONDS)  # another node may be creating it
+            await sleep(RETRY_SECONDS)  # another node may be creating it
             answer = await self._call("STREAM.INFO", {}, [NO_STREAM])
             if "error" in answer:
                 advice = CREATION_ADVICE.get(error["err_code"], "try again")
@@ -134,7 +133,7 @@ class Stream:
             elif await self._last_sequence(subject) != expect:
                 break
             # A write to this subject is being replicated. It may be an earlier attempt, and it may fail.
-            await asyncio.sleep(RETRY_SECONDS / 5)
+            await sleep(RETRY_SECONDS / 5)
             self.nats.lease.check(node_id)
         raise WriteConflict(f"{subject} has changed since sequence {expect}")
 
@@ -283,7 +282,7 @@ class Streams:
             try:
                 answer = json.loads(await self._nats.request("$JS.API.INFO", b"", 1))
             except NoResponders:
-                await asyncio.sleep(RETRY_SECONDS)
+                await sleep(RETRY_SECONDS)
             except NoAnswer:
                 return True  # the servers may be electing a leader
             else:

@@ -9,6 +9,7 @@ from broker.cluster.node import Node
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
 from broker.queue_storage import Logs
+from broker.timing import sleep
 
 EVENT = "cable_transient"
 RETRY_SECONDS = 0.25
@@ -33,7 +34,7 @@ class ClusterStreams(Streams):
             except StoreUnavailable:
                 if self._node.state != "unavailable":
                     raise
-            await asyncio.sleep(RETRY_SECONDS)
+            await sleep(RETRY_SECONDS)
 
     async def define(self, topic_name: str) -> None:
         """Do not wait for the lease of a node that has just died: clients would give up before that."""

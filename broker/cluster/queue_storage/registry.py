@@ -29,6 +29,7 @@ from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYT
 from broker.queues.names import QUEUE
 from broker.store.base import LogPoint
 from broker.store.chunks import encode_record
+from broker.timing import sleep
 
 logger = logging.getLogger("broker.cluster")
 
@@ -283,7 +284,7 @@ class SharedLogs(Logs):
                         return
                     logger.error("cannot apply retention to %.100r: %s", log.name, error)
                 if number % LOGS_PER_STEP == 0:
-                    await asyncio.sleep(0)
+                    await sleep(0)
             for subject, (sequence, due) in tuple(self._tombstones.items()):
                 if due <= self._node.core.clock():
                     del self._tombstones[subject]

@@ -13,6 +13,7 @@ from broker.cluster.queue_storage.access import NamedLocks, store_errors, unavai
 from broker.cluster.queue_storage.blocks import Block
 from broker.cluster.queue_storage.log import ORIGIN, SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
+from broker.timing import sleep
 
 STARVING_EVENT = "logs-starving"
 CONFLICTS_BEFORE_STARVING = 2
@@ -53,7 +54,7 @@ class BlockWriter:
         subject = self._storage.subject(name)
         async with self._locks[name]:
             if name in self._give_way:
-                await asyncio.sleep(GIVE_WAY_SECONDS)
+                await sleep(GIVE_WAY_SECONDS)
                 self._give_way.discard(name)
             with store_errors():
                 for attempt in count(1):

@@ -11,6 +11,7 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.claims import Claims
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.diagnostics import quote
+from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -32,7 +33,7 @@ async def adopt_sessions(node: Node, claims: Claims, node_died: asyncio.Event) -
             raise
         except Exception:
             log.exception("cannot adopt the sessions of a dead node")
-        await asyncio.sleep(RESCAN_SECONDS)
+        await sleep(RESCAN_SECONDS)
 
 
 async def _adopt_share(node: Node, claims: Claims) -> bool:

@@ -19,6 +19,7 @@ from broker.errors import MqttError, ReasonCode, ServerShuttingDown
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.session.session import Session
+from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -68,7 +69,7 @@ class ClusterSessions(Service):
 
     async def _run_checkpoints(self) -> None:
         while True:
-            await asyncio.sleep(self._node.settings.checkpoint_interval)
+            await sleep(self._node.settings.checkpoint_interval)
             await self._writer.checkpoint()
 
     def _forget_all(self, error: MqttError) -> None:
@@ -112,7 +113,7 @@ class ClusterSessions(Service):
     # ---- SUBSCRIBE
 
     async def route_earlier_messages(self) -> None:
-        await asyncio.sleep(0)  # makes the caller create a task, which timeouts need
+        await sleep(0)  # makes the caller create a task, which timeouts need
         await self._node.log.flush()
         await self._node.log.catch_up()
 

@@ -19,6 +19,7 @@ from broker.hook.validation import future_error
 from broker.mqtt.state import MqttState
 from broker.session.context import NEVER
 from broker.session.session import Session
+from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -121,7 +122,7 @@ class RecordWriter:
             self._error_log.log(
                 logging.ERROR, "save", client_id, "cannot save session %s: %r", client_id, error
             )
-            await asyncio.sleep(RETRY_SECONDS)
+            await sleep(RETRY_SECONDS)
         return False
 
     async def _write(self, recorder: Recorder) -> bool:
