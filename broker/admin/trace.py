@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from broker.admin.drops import drop_causes
 from broker.admin.openapi import BOOLEAN, NUMBER, STRING, array, record
@@ -201,7 +201,9 @@ def _with_topic_name(client: Client, packet: Publish, is_incoming: bool) -> Publ
         topic_name = inbound.names.get(alias, "")
     elif not is_incoming and outbound is not None:
         topic_name = outbound.name_of(alias)
-    return replace(packet, topic_name=topic_name)
+    return Publish(
+        topic_name, packet.payload, packet.qos, packet.retain, packet.dup, packet.packet_id, packet.properties
+    )
 
 
 class TraceRoutes:
@@ -227,7 +229,7 @@ class TraceRoutes:
         if topic:
             check_topic_filter(topic)
         if len(self._traces) >= MAX_TRACES:
-            raise HttpError(429, f"{MAX_TRACES} traces are running; end one of them")
+            raise HttpError(409, f"{MAX_TRACES} traces are running; end one of them")
         tracer = self._tracer
         trace = LiveTrace(self._core, client, split_share(topic)[1], tracer.remove)
         trace.ends_at = self._core.clock() + LIFETIME_SECONDS

@@ -40,7 +40,7 @@ def change_user(name: str) -> None:
         if not os.access(code, os.R_OK):
             raise ConfigError(
                 f"user: {name!r} cannot read {os.path.dirname(code)}; "
-                "install Python and pybroker where that user can read them"
+                "install Python and pybroker where that user can read them, or choose another user"
             )
 
 

@@ -38,12 +38,22 @@ def translate_listeners(config: MosquittoConfig) -> Table:
         tables.append(_listener(listener, security, passwords[security]))
         if acls[security] and not shares_acl:
             tables[-1]["acl"] = {"file": acls[security]}
+    _report_unverified_names(config, tables)
     auth = tables[0]["auth"]
     tls: Table = next((each["tls"] for each in tables if "tls" in each), {})
     plain = {} if "client_certificates" in tls else tls  # server certificates do not affect plain listeners
     if shares_acl and all(each["auth"] == auth and each.get("tls", plain) == tls for each in tables):
         return {"listen": [each["address"] for each in tables], "auth": auth, "tls": tls, **shared}
     return {"listeners": tables, "auth": {"anonymous": "never"}, **shared}
+
+
+def _report_unverified_names(config: MosquittoConfig, tables: list[Table]) -> None:
+    """mosquitto believes any user name on a listener without passwords, even that of another's user."""
+    verifies = ["password_file" in each["auth"] or "user_name" in each.get("tls", ()) for each in tables]
+    for listener, is_verified in zip(config.listeners, verifies, strict=True):
+        if any(verifies) and not is_verified and config.security_of(listener).text("acl_file"):
+            text = "nothing verifies user names here, so the ACL treats these clients as anonymous"
+            listener.say("warning", "listener", text)
 
 
 def _http(config: MosquittoConfig) -> Table:

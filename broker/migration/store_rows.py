@@ -6,7 +6,7 @@ import secrets
 from collections import Counter, defaultdict
 from itertools import count
 
-from broker.config import Bridge, Config
+from broker.config import DAY, Bridge, Config
 from broker.migration.database import Database, SavedDelivery, SavedMessage, SavedSession, State
 from broker.packet.enums import Version
 from broker.packet.message import Message
@@ -21,6 +21,7 @@ from broker.topic.name import split_share
 
 RELEASED_STATES = (State.RESEND_PUBREL, State.WAIT_FOR_PUBCOMP)  # the client has confirmed a QoS 2 message
 SENT_STATES = (State.WAIT_FOR_PUBACK, State.WAIT_FOR_PUBREC)
+UNKNOWN_EXPIRY_SECONDS = 7 * DAY
 
 
 class StoreRows:
@@ -85,7 +86,10 @@ class StoreRows:
     # ---- sessions
 
     def _add_session(self, session: SavedSession) -> None:
-        interval = min(session.expiry_interval, self._config.limits.session_expiry_interval)
+        # mosquitto keeps a session that has neither value, such as one converted from an older format.
+        has_expiry = session.expiry_interval or session.expires_at
+        interval = session.expiry_interval if has_expiry else UNKNOWN_EXPIRY_SECONDS
+        interval = min(interval, self._config.limits.session_expiry_interval)
         ends_at = None
         if interval != NEVER_EXPIRES_INTERVAL:
             ends_at = float(min(session.expires_at or float("inf"), self._now + interval))

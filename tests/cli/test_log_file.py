@@ -16,6 +16,8 @@ from broker.cli.privileges import change_user, warn_if_root
 from broker.config import load
 from broker.core.login_log import MAX_LINES_PER_HOST, LoginLog
 from broker.packet.packets import Unsubscribe
+from tests.admin.conftest import start as start
+from tests.admin.support import TOKEN
 from tests.end_to_end.process import daemon
 from tests.migration.support import Wire, wait_until
 from tests.support.peer import Clock
@@ -141,3 +143,10 @@ def test_staying_root_is_a_warning(monkeypatch, caplog, sets, warns):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     warn_if_root(load(None, {}, sets))
     assert ("running as root" in caplog.text) == warns
+
+
+def test_wrong_admin_token_is_a_failed_login(start, caplog):
+    site = start(f"http.token={TOKEN}", "http.trust_loopback=false")
+    for headers in ({}, {"Authorization": "Bearer wrong"}):  # a new dashboard asks without a token
+        assert site.request("GET", "status", headers=headers)[0] == 401
+    assert [each.host for each in caplog.records if each.name == "broker.client.login"] == ["127.0.0.1"]

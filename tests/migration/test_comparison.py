@@ -46,7 +46,9 @@ def test_each_listener_has_its_own_acl(convert, site, tmp_path):
     with mosquitto(tmp_path):
         expected = observe()
     assert [len(expected[port]) for port in ports] == [4, 2, 1]
-    site.serve(convert("m.conf")[0])
+    config, report = convert("m.conf")
+    assert report.count("the ACL treats these clients as anonymous") == 1
+    site.serve(config)
     assert observe() == expected
 
 

@@ -226,6 +226,12 @@ def test_expired_data_is_left_out(saved):
     assert (counts["retained messages"], counts["sessions"], counts["queued messages"]) == (2, 1, 1)
 
 
+def test_session_without_any_expiry_is_kept(saved):
+    database = parse_database(saved)
+    database.sessions["plain"].expiry_interval = database.sessions["plain"].expires_at = 0
+    assert StoreRows(database, Config(), time.time()).counts["sessions"] == 5
+
+
 @pytest.mark.parametrize(("version", "client_size"), [(5, 16), (6, 20)])
 def test_layouts_of_mosquitto_1_6_and_of_32_bit_x86(saved, version, client_size):
     data = saved[:19] + version.to_bytes(4)
