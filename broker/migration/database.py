@@ -1,4 +1,4 @@
-"""Read mosquitto's persistence file, in format 5 (mosquitto 1.6) or 6 (mosquitto 2).
+"""Read the persistence file of mosquitto 1.6 or later, in format 5 or 6.
 
 After a header, the file is a series of chunks: a type, a length, a C structure and the strings whose lengths
 that structure gives. Numbers are big-endian, except for message IDs and times, which are in the byte order of
