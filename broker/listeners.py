@@ -7,17 +7,20 @@ import ssl
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 from broker.config import Auth, Config, ListenerSettings, Tls
 from broker.core.listener_policy import ListenerPolicy
 from broker.core.reload import prepare_all
 from broker.core.service import Service
 from broker.core.state import Core
-from broker.hook.base import HookBase
 from broker.mqtt.server import MqttServer
 from broker.transport.base import Listener, TransportOptions
 from broker.transport.crl import RevocationList, load_crl
 from broker.transport.listen import listen
+
+if TYPE_CHECKING:
+    from broker.auth import Authenticator
 
 log = logging.getLogger("broker")
 
@@ -31,7 +34,7 @@ class Listeners(Service):
         self._mqtt_server = mqtt_server
         self._contexts: dict[Tls, ssl.SSLContext] = {}
         self.bound: list[Listener] = []
-        self.authenticators: dict[Auth, HookBase] = {}  # shared by listeners with equal settings
+        self.authenticators: dict[Auth, Authenticator] = {}  # shared by listeners with equal settings
         self._policies = {each: self._make_policy(each.tls, each.auth) for each in config.listener_settings}
         core.access.default_policy = self._make_policy(config.tls, config.auth)
 
@@ -41,7 +44,7 @@ class Listeners(Service):
             from broker.auth import Authenticator
 
             timeout = core.config.limits.authentication_timeout
-            self.authenticators[auth] = Authenticator(auth, timeout=timeout, clock=core.clock)
+            self.authenticators[auth] = Authenticator(auth, timeout=timeout, clock=core.clock, wall=core.wall)
         return ListenerPolicy(core.config, tls, auth, self.authenticators.get(auth))
 
     async def start(self) -> None:

@@ -175,8 +175,11 @@ class AdminService(Service):
                 self._core.access.login_log.failed(call.peer.address, "http", str(error))
             elif reply.status in (401, 403):
                 host = call.peer.address.rpartition(":")[0]
+                # Without a token, the operator has no way to let this caller in and must be told.
+                is_unprotected = self._core.access.has_logins and not self._core.config.http.token
+                level = logging.WARNING if is_unprotected else logging.INFO
                 self._refusal_log.log(
-                    logging.INFO, reply.status, host, "refused an HTTP request from %s: %s", host, error
+                    level, reply.status, host, "refused an HTTP request from %s: %s", host, error
                 )
         return Response(reply.status, reply.body, [*reply.headers, *COMMON_HEADERS])
 
@@ -189,7 +192,7 @@ class AdminService(Service):
             return self._files[request.path]
         found, handler = self._routes.find(request)
         if not found.is_public:
-            authorize(call, self._core.config.http)
+            await authorize(call, self._core)
         body = await call.body(MAX_BODY_BYTES) if request.method == "POST" else b""
         arguments = found.arguments(request, body)
         if not is_read and (transition := self._status.transition()):

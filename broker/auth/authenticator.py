@@ -33,22 +33,34 @@ class Authenticator(HookBase):
     """
 
     def __init__(
-        self, settings: Auth, *, timeout: float = 30.0, clock: Callable[[], float] = time.monotonic
+        self,
+        settings: Auth,
+        *,
+        timeout: float = 30.0,
+        clock: Callable[[], float] = time.monotonic,
+        wall: Callable[[], float] = time.time,
     ) -> None:
         if not settings.enabled:
             raise ConfigError("Authenticator needs a password file, a JWT key or an HTTP callback")
         self.settings = settings
+        self._wall = wall
         self._workers = Workers("auth", settings.hash_threads or min((os.cpu_count() or 1) // 2 or 1, 4))
         self._make_throttle = partial(LoginThrottle, settings.failure_delay, timeout, clock)
         self._throttle = self._make_throttle()
         self._passwords = Passwords(settings.password_file, self._workers) if settings.password_file else None
-        self._tokens = _load_tokens(settings.jwt) if settings.jwt.enabled else None
+        self._tokens = _load_tokens(settings.jwt, self._workers, clock) if settings.jwt.enabled else None
         self._callback = HttpCallback(settings.http, clock) if settings.http.url else None
 
     @property
     def user_names(self) -> frozenset[str]:
         """The users in the password file."""
         return frozenset(self._passwords.hashes if self._passwords else ())
+
+    def may_admit(self, user_name: str) -> bool:
+        """Return False if no credentials could verify this name."""
+        return bool(
+            self._tokens or self._callback or (self._passwords and user_name in self._passwords.hashes)
+        )
 
     def prepare_reload(self) -> Callable[[], None]:
         return prepare_all((self._passwords, self._tokens, self._callback))
@@ -57,15 +69,18 @@ class Authenticator(HookBase):
         self._throttle = self._make_throttle()  # the next start may use another event loop
         self._workers.stop()
         if self._callback:
-            self._callback.workers.stop()
+            self._callback.service.stop()
+        if self._tokens:
+            self._tokens.stop()
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> None:
         """Set `client.user_name` to a verified name, or to None for an anonymous client. Raise MqttError."""
         if isinstance(client.login, CertificateLogin) or client.authentication_method is not None:
             return  # the TLS handshake or an on_auth hook has verified the client
         if packet.user_name or packet.password:
-            verify = partial(self._verify, client, packet.user_name or "", packet.password or b"")
-            client.login = await self._throttle.run(client.address, verify)
+            credentials = (packet.user_name or "", packet.password or b"")
+            verify = partial(self._verify, client, *credentials)
+            client.login = await self._throttle.run(client.address, *credentials, verify)
             client.user_name = packet.user_name = client.login.user_name
             return
         anonymous = self.settings.anonymous
@@ -77,7 +92,7 @@ class Authenticator(HookBase):
         if not password:
             raise NotAuthorized("the client sent a user name without a password")
         if self._tokens and TOKEN.fullmatch(password):
-            login, client.attributes["claims"] = await self._workers.run(self._tokens.verify, password)
+            login, client.attributes["claims"] = await self._tokens.verify(password, self._wall())
             return login
         if self._passwords and (not self._callback or user_name in self._passwords.hashes):
             return await self._passwords.verify(user_name, password)
@@ -88,7 +103,7 @@ class Authenticator(HookBase):
         return await self._callback.verify(client, user_name, password)
 
 
-def _load_tokens(settings: JwtAuth) -> Tokens:
+def _load_tokens(settings: JwtAuth, workers: Workers, clock: Callable[[], float]) -> Tokens:
     from broker.auth.tokens import Tokens
 
-    return Tokens(settings)
+    return Tokens(settings, workers, clock)

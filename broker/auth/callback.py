@@ -2,49 +2,42 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import hashlib
 import json
 import os
-import ssl
+import time
 from collections import OrderedDict
 from collections.abc import Callable
-from functools import partial
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from urllib.parse import urlsplit
+from dataclasses import replace
+from typing import Any
+from urllib.parse import urlencode
 
-from broker.auth.workers import Workers
+from broker.auth.http import NoAnswer, WebService
+from broker.auth.restrictions import read_expiry, read_rules
 from broker.config import HttpAuth
-from broker.errors import ConfigError, MqttError, NotAuthorized, ReasonCode
+from broker.errors import MqttError, NotAuthorized, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.hook.login import Login
 from broker.transport.base import host_of
 
 MAX_REQUESTS = 16  # in progress at once
 MAX_CACHED_LOGINS = 100_000
-MAX_ANSWER_BYTES = 64 * 1024
+SOURCE = "the callback's answer"
+CONTENT_TYPES = {"json": "application/json", "form": "application/x-www-form-urlencoded"}
 
 
 class HttpCallback:
-    """Posts credentials to `auth.http.url` and nowhere else: it follows no redirect and uses no proxy."""
+    """Posts credentials to `auth.http.url` and nowhere else."""
 
     def __init__(self, settings: HttpAuth, clock: Callable[[], float]) -> None:
         self._settings = settings
         self._clock = clock
-        try:
-            url = urlsplit(settings.url)
-            port = url.port or (443 if url.scheme == "https" else 80)
-        except ValueError:
-            raise ConfigError("auth.http.url has an invalid host or port") from None
-        connect: Callable[..., HTTPConnection] = HTTPConnection
-        if url.scheme == "https":
-            connect = partial(HTTPSConnection, context=ssl.create_default_context())
-        self._connect = partial(connect, url.hostname or "", port, timeout=settings.timeout)
-        self._target = (url.path or "/") + (url.query and f"?{url.query}")
+        self.service = WebService(settings.url, "auth.http.url", settings.timeout, MAX_REQUESTS)
+        self._headers = {"Content-Type": CONTENT_TYPES[settings.encoding]}
+        if settings.authorization:
+            self._headers["Authorization"] = settings.authorization
         self._key = os.urandom(32)
-        self._accepted: OrderedDict[bytes, float] = OrderedDict()  # expiry by request digest, oldest first
-        self.workers = Workers("auth-http", MAX_REQUESTS)
+        self._accepted: OrderedDict[bytes, tuple[float, Login]] = OrderedDict()  # by digest, oldest first
 
     def prepare_reload(self) -> Callable[[], None]:
         return self._clear_cache
@@ -54,65 +47,77 @@ class HttpCallback:
 
     async def verify(self, client: ClientInfo, user_name: str, password: bytes) -> Login:
         """Return the login. Raise NotAuthorized, or MqttError 0x88 if the service gives no verdict."""
-        request = _encode_request(client, user_name, password)
+        request = self._encode_request(client, user_name, password)
         digest = hashlib.blake2s(request, key=self._key).digest()
         accepted = self._accepted
         now = self._clock()
-        while accepted and (len(accepted) > MAX_CACHED_LOGINS or next(iter(accepted.values())) <= now):
+        while accepted and (len(accepted) > MAX_CACHED_LOGINS or next(iter(accepted.values()))[0] <= now):
             accepted.popitem(last=False)
-        if digest not in accepted:
-            await self._ask(request)
-            accepted.setdefault(digest, self._clock() + self._settings.cache_time)
-        return Login(user_name)
+        if digest in accepted and accepted[digest][1].expires_at > time.time():
+            return replace(accepted[digest][1])
+        login = await self._ask(request, user_name)
+        accepted.pop(digest, None)
+        accepted[digest] = (self._clock() + self._settings.cache_time, login)
+        return login
 
-    async def _ask(self, request: bytes) -> None:
-        timeout = self._settings.timeout
+    def _encode_request(self, client: ClientInfo, user_name: str, password: bytes) -> bytes:
         try:
-            async with asyncio.timeout(timeout):
-                status, body = await self.workers.run(self._post, request)
-        except TimeoutError:
-            raise _unavailable(f"no answer within {timeout:g} s (auth.http.timeout)") from None
-        except (OSError, HTTPException, UnicodeError) as error:
-            raise _unavailable(getattr(error, "strerror", None) or type(error).__name__) from None
-        result = _result(body) if status == 200 else None
-        if status in (401, 403) or result == "deny":
-            raise NotAuthorized("the HTTP callback refused the credentials (auth.http.url)")
-        # A bare 200 is not enough: a wrong URL often leads to a page that answers every request with it.
-        if status != 204 and result != "allow":
-            raise _unavailable(f'got status {status}; expected 204, 401, 403, or 200 with a "result"')
-
-    def _post(self, request: bytes) -> tuple[int, bytes]:
-        headers = {"Content-Type": "application/json", "Connection": "close"}
-        if self._settings.authorization:
-            headers["Authorization"] = self._settings.authorization
-        with contextlib.closing(self._connect()) as connection:
-            connection.request("POST", self._target, request, headers)
-            with connection.getresponse() as response:
-                return response.status, response.read(MAX_ANSWER_BYTES)
-
-
-def _encode_request(client: ClientInfo, user_name: str, password: bytes) -> bytes:
-    try:
-        text = password.decode()
-    except UnicodeDecodeError:
-        raise NotAuthorized("the HTTP callback needs a password in UTF-8") from None
-    fields = {
-        "username": user_name,
-        "password": text,
+            fields = {"username": user_name, "password": password.decode()}
+        except UnicodeDecodeError:
+            raise NotAuthorized("the HTTP callback needs a password in UTF-8") from None
         # Other front ends make up an ID for each connection, which would defeat the cache.
-        "client_id": client.client_id if client.protocol == "mqtt" else "",
-        "host": host_of(client.address),
-        "listener": client.listener,
-        "protocol": client.protocol,
-    }
-    return json.dumps(fields).encode()
+        client_id = client.client_id if client.protocol == "mqtt" else ""
+        if self._settings.format == "emqx":
+            fields["client_id"] = client_id
+            fields["host"] = host_of(client.address)
+            fields["listener"] = client.listener
+            fields["protocol"] = client.protocol
+        else:
+            fields["clientid"] = client_id
+        return (urlencode(fields) if self._settings.encoding == "form" else json.dumps(fields)).encode()
+
+    async def _ask(self, request: bytes, user_name: str) -> Login:
+        try:
+            status, body = await self.service.request("POST", self._headers, request)
+        except NoAnswer as error:
+            raise _unavailable(f"{error} (auth.http.url, auth.http.timeout)") from None
+        if self._settings.format != "emqx":
+            _check_go_auth_answer(self._settings.format, status, body)
+            return Login(user_name)
+        answer = _parse_object(body) if status == 200 else {}
+        if status in (401, 403) or answer.get("result") in ("deny", "ignore"):
+            raise _refused()
+        # A bare 200 is not enough: a wrong URL often leads to a page that answers every request with it.
+        if status != 204 and answer.get("result") != "allow":
+            raise _unavailable(f'got status {status}; expected 204, 401, 403, or 200 with a "result"')
+        return Login(user_name, read_expiry(answer, SOURCE), read_rules(answer.get("acl"), SOURCE))
 
 
-def _result(body: bytes) -> object:
+def _check_go_auth_answer(answer_format: str, status: int, body: bytes) -> None:
+    if 400 <= status < 500:
+        raise _refused()
+    if not 200 <= status < 300:
+        raise _unavailable(f"got status {status}")
+    if answer_format == "go-auth-text" and body != b"ok":
+        raise _refused()
+    if answer_format == "go-auth-json":
+        verdicts = [value for name, value in _parse_object(body).items() if name.lower() == "ok"]
+        if not verdicts:
+            raise _unavailable('expected a JSON object with "ok"')
+        if any(verdict is not True for verdict in verdicts):
+            raise _refused()
+
+
+def _parse_object(body: bytes) -> dict[str, Any]:
     try:
-        return json.loads(body)["result"]
-    except (ValueError, TypeError, KeyError, RecursionError):
-        return None
+        value = json.loads(body)
+    except (ValueError, RecursionError):
+        return {}
+    return value if isinstance(value, dict) else {}
+
+
+def _refused() -> NotAuthorized:
+    return NotAuthorized("the HTTP callback refused the credentials (auth.http.url)")
 
 
 def _unavailable(cause: str) -> MqttError:

@@ -15,6 +15,8 @@ from broker.diagnostics import quote
 from broker.errors import NotAuthorized
 from broker.hook.login import Login
 
+MAX_REFUSED_DIGESTS = 100_000
+
 
 class Passwords:
     """The users of one password file. The constructor raises ConfigError."""
@@ -27,6 +29,7 @@ class Passwords:
         self._decoys: list[PasswordHash] = []
         # A keyed digest of each password that has matched, so that reconnecting skips the slow hash.
         self._verified: dict[PasswordHash, bytes] = {}
+        self._refused: set[bytes] = set()  # likewise for wrong ones, which outdated devices keep sending
         self.prepare_reload()()
 
     def prepare_reload(self) -> Callable[[], None]:
@@ -38,24 +41,49 @@ class Passwords:
             self.hashes = hashes
             self._decoys = decoys
             self._verified = verified
+            self._refused = set()
 
         return apply
 
     async def verify(self, user_name: str, password: bytes) -> Login:
         """Return the login or raise NotAuthorized."""
         stored = self.hashes.get(user_name)
-        digest = self._digest(password)
         if stored is None:
             # Always do the work of the same real entry, since the entries of a file can differ in cost.
             if self._decoys:
                 index = int.from_bytes(self._digest(user_name.encode())) % len(self._decoys)
-                await self._workers.run(self._decoys[index].matches, password)
+                await self._matches(user_name, self._decoys[index], password)
             raise NotAuthorized("unknown user (auth.password_file)")  # the name may be a misplaced secret
-        if not hmac.compare_digest(self._verified.get(stored, b""), digest):
-            if not await self._workers.run(stored.matches, password):
-                raise NotAuthorized(f"wrong password for user {quote(user_name)} (auth.password_file)")
-            self._verified[stored] = digest
+        if not await self._matches(user_name, stored, password):
+            raise NotAuthorized(f"wrong password for user {quote(user_name)} (auth.password_file)")
         return PasswordLogin(user_name, passwords=self, stored=stored)
+
+    async def _matches(self, user_name: str, stored: PasswordHash, password: bytes) -> bool:
+        digest = self._digest(self._digest(user_name.encode()) + password)
+        verified = self._verified
+        refused = self._refused
+
+        def recall() -> bool | None:
+            if hmac.compare_digest(verified.get(stored, b""), digest):
+                return True
+            return False if digest in refused else None
+
+        def compute() -> bool:
+            """Keep the result here, so that it serves the next attempt of a client that has given up."""
+            matches = recall()
+            if matches is None:
+                matches = stored.matches(password) and user_name in hashes
+            if matches:
+                verified[stored] = digest
+            else:
+                if len(refused) >= MAX_REFUSED_DIGESTS:
+                    refused.clear()
+                refused.add(digest)
+            return matches
+
+        hashes = self.hashes
+        known = recall()
+        return await self._workers.run(compute) if known is None else known
 
     def _digest(self, data: bytes) -> bytes:
         return hashlib.blake2s(data, key=self._key).digest()

@@ -1,28 +1,55 @@
-"""Limit the logins in progress, and slow down addresses whose logins keep failing.
+"""Limit the logins in progress, and slow down addresses that keep guessing.
 
-Each address has a few slots. A failed login keeps its slot while its refusal is delayed, so neither more
-connections nor hanging up early gets more guesses. A correct login only ever waits for a slot, so one
-misconfigured device does not lock out the others behind its router.
+Each address has a few slots. A wrong guess keeps its slot while its refusal is delayed, so neither more
+connections nor hanging up early gets more guesses. Credentials that were refused before are no new guess.
+They are verified one at a time beside the slots, so outdated devices do not delay the others behind their
+router.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import ipaddress
-from collections import Counter, OrderedDict
+import os
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 
+from broker.auth.slots import Slots
 from broker.errors import MqttError, NotAuthorized, ReasonCode
-from broker.hook.login import Login
+from broker.hook.login import Login, LoginExpired
+from broker.timing import sleep
 from broker.transport.base import host_of
 
 SLOTS_PER_ADDRESS = 8
 FREE_FAILURES = 5
+FREE_USER_NAMES = 100  # the first failure of this many users of one address does not count
 DELAY_STEPS = 4  # further failures until the delay has reached its maximum
 FORGET_AFTER_SECONDS = 300.0
 MAX_TRACKED_ADDRESSES = 50_000
+MAX_TRACKED_DIGESTS = 200_000
 MAX_WAITING_PER_ADDRESS = 2_000
 MAX_WAITING = 10_000
+
+Verify = Callable[[], Awaitable[Login]]
+
+
+@dataclass(slots=True)
+class Line:
+    """The logins in progress from one address."""
+
+    source: str
+    slots: Slots = field(default_factory=lambda: Slots(SLOTS_PER_ADDRESS))
+    repeat_slot: Slots = field(default_factory=lambda: Slots(1))
+    size: int = 0
+
+
+@dataclass(slots=True)
+class Failures:
+    last_at: float
+    guesses: int = 0
+    user_names: int = 0
 
 
 class LoginThrottle:
@@ -30,65 +57,94 @@ class LoginThrottle:
         self._maximum_delay = maximum_delay
         self._timeout = timeout
         self._clock = clock
-        self._slots: dict[str, asyncio.Semaphore] = {}
-        self._waiting: Counter[str] = Counter()
+        self._key = os.urandom(32)
+        self._lines: dict[str, Line] = {}
         self._total_waiting = 0
-        self._failures: OrderedDict[str, tuple[int, float]] = OrderedDict()  # count and time, oldest first
+        self._failures: OrderedDict[str, Failures] = OrderedDict()  # by address, oldest first
+        self._refused: OrderedDict[bytes, None] = OrderedDict()  # digests of names and of credentials
 
-    async def run(self, address: str, verify: Callable[[], Awaitable[Login]]) -> Login:
+    async def run(self, address: str, user_name: str, password: bytes, verify: Verify) -> Login:
         """Call *verify* when *address* has a free slot. Raise its error, or MqttError 0x89 under overload."""
         source = _source(address)
-        if self._total_waiting >= MAX_WAITING or self._waiting[source] >= MAX_WAITING_PER_ADDRESS:
+        user = self._digest(f"{source} {user_name}".encode())
+        credentials = self._digest(user + password)
+        is_repeat = credentials in self._refused
+        line = self._lines.get(source) or Line(source)
+        share = 2 if is_repeat else 1  # repeats leave half of the places to other logins
+        if share * self._total_waiting >= MAX_WAITING or share * line.size >= MAX_WAITING_PER_ADDRESS:
             raise MqttError("too many logins are waiting", ReasonCode.SERVER_BUSY)
-        if source not in self._slots:
-            self._slots[source] = asyncio.Semaphore(SLOTS_PER_ADDRESS)
-        self._waiting[source] += 1
+        self._lines[source] = line
+        line.size += 1
         self._total_waiting += 1
         try:
             async with asyncio.timeout(self._timeout):
-                await self._slots[source].acquire()
-                return await self._run_in_slot(source, verify)
+                slots = line.repeat_slot if is_repeat else line.slots
+                await slots.acquire()
+                return await self._run_in_slot(line, slots, user, credentials, verify)
         except TimeoutError:
             cause = f"the login waited for {self._timeout:g} s (limits.authentication_timeout)"
             raise MqttError(cause, ReasonCode.SERVER_BUSY) from None
         finally:
             self._total_waiting -= 1
-            self._leave(source)
+            self._leave(line)
 
-    async def _run_in_slot(self, source: str, verify: Callable[[], Awaitable[Login]]) -> Login:
-        delay = 0.0
-        self._waiting[source] += 1  # the slot can outlast this call
+    async def _run_in_slot(
+        self, line: Line, slots: Slots, user: bytes, credentials: bytes, verify: Verify
+    ) -> Login:
+        hold_seconds = 0.0
+        line.size += 1  # the slot can outlast this call
         try:
             return await verify()
-        except NotAuthorized:
-            delay = self._count_failure(source)
-            if delay:  # a timer releases the slot, so that cancelling the login does not shorten the delay
-                asyncio.get_running_loop().call_later(delay, self._release, source)
-                await asyncio.sleep(delay)
-            raise
+        except NotAuthorized as error:
+            refusal = error
+            is_guess = not (self._remember(credentials) or isinstance(error, LoginExpired))
+            delay = self._count_failure(line.source, user, is_guess)
+            hold_seconds = delay if is_guess else 0.0
         finally:
-            if not delay:
-                self._release(source)
+            if hold_seconds:  # a timer releases the slot, so that cancelling the login gains nothing
+                asyncio.get_running_loop().call_later(hold_seconds, self._release, line, slots)
+            else:
+                self._release(line, slots)
+        await sleep(delay)
+        raise refusal
 
-    def _release(self, source: str) -> None:
-        self._slots[source].release()
-        self._leave(source)
+    def _release(self, line: Line, slots: Slots) -> None:
+        slots.release()
+        self._leave(line)
 
-    def _leave(self, source: str) -> None:
-        self._waiting[source] -= 1
-        if not self._waiting[source]:
-            del self._waiting[source]
-            del self._slots[source]
+    def _leave(self, line: Line) -> None:
+        line.size -= 1
+        if not line.size:
+            del self._lines[line.source]
 
-    def _count_failure(self, source: str) -> float:
+    def _count_failure(self, source: str, user: bytes, is_guess: bool) -> float:
         """Return the seconds by which to delay the refusal."""
         now = self._clock()
-        count, last_at = self._failures.pop(source, (0, now))
-        count = count + 1 if now - last_at < FORGET_AFTER_SECONDS else 1
-        self._failures[source] = (count, now)
+        failures = self._failures.pop(source, None)
+        if failures is None or now - failures.last_at >= FORGET_AFTER_SECONDS:
+            failures = Failures(now)
+        failures.last_at = now
+        self._failures[source] = failures
         if len(self._failures) > MAX_TRACKED_ADDRESSES:
             self._failures.popitem(last=False)
-        return self._maximum_delay * min(max(count - FREE_FAILURES, 0) / DELAY_STEPS, 1)
+        if not self._remember(user) and failures.user_names < FREE_USER_NAMES:
+            failures.user_names += 1
+            if failures.user_names > 1:
+                return 0.0
+        failures.guesses += is_guess
+        return self._maximum_delay * min(max(failures.guesses - FREE_FAILURES, 0) / DELAY_STEPS, 1)
+
+    def _remember(self, digest: bytes) -> bool:
+        """Record a refusal. Return True if there was one with this digest before."""
+        is_known = digest in self._refused
+        self._refused[digest] = None
+        self._refused.move_to_end(digest)
+        if len(self._refused) > MAX_TRACKED_DIGESTS:
+            self._refused.popitem(last=False)
+        return is_known
+
+    def _digest(self, data: bytes) -> bytes:
+        return hashlib.blake2s(data, digest_size=16, key=self._key).digest()
 
 
 def _source(address: str) -> str:

@@ -1,131 +1,154 @@
-"""Verify JSON Web Tokens. Importing this module raises ConfigError without the extra `auth`."""
+"""Verify JSON Web Tokens for every front end. Importing this raises ConfigError without the extra `auth`."""
 
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from math import inf, isnan
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from broker.auth.restrictions import read_expiry, read_rules
+from broker.auth.workers import Workers
 from broker.config import JwtAuth
-from broker.config.file import read_text
 from broker.errors import ConfigError, NotAuthorized
-from broker.hook.login import Login
+from broker.hook.login import Login, LoginExpired, TopicRules
 
 try:
     import jwt
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
-    from cryptography.hazmat.primitives.serialization import load_pem_public_key
 except ImportError:
     raise ConfigError("auth.jwt needs the extra `auth`: pip install '.[auth]'") from None
 
-# The key decides which algorithms are allowed. A token must not be able to choose [RFC 8725 3.1].
-ALGORITHMS: dict[type, list[str]] = {
-    bytes: ["HS256", "HS384", "HS512"],
-    rsa.RSAPublicKey: ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"],
-    ec.EllipticCurvePublicKey: ["ES256", "ES384", "ES512"],
-    ed25519.Ed25519PublicKey: ["EdDSA"],
-    ed448.Ed448PublicKey: ["EdDSA"],
-}
+if TYPE_CHECKING:
+    from broker.auth.keys import Key
+
+HMAC_ALGORITHMS = ["HS256", "HS384", "HS512"]
+# The broker checks `exp` itself. It has no use for the others, and RFC 7519 sets no condition for `iat`.
+UNCHECKED_CLAIMS = {f"verify_{claim}": False for claim in ("exp", "iat", "sub", "jti")}
 # PyJWT's own messages can quote parts of the token.
 CAUSES: dict[type, str] = {
-    jwt.ExpiredSignatureError: "has expired",
-    jwt.ImmatureSignatureError: "is not valid yet (auth.jwt.leeway)",
+    jwt.ImmatureSignatureError: "is not valid yet (nbf, auth.jwt.leeway)",
     jwt.InvalidAudienceError: "is for another audience (auth.jwt.audience)",
     jwt.InvalidIssuerError: "is from another issuer (auth.jwt.issuer)",
 }
-PEM_BLOCK = re.compile(r"-----BEGIN ([A-Z ]+)-----[^-]+-----END \1-----")
+
+
+class VerifiedToken(NamedTuple):
+    claims: dict[str, Any]
+    key: Key
+    expires_at: float  # it may have passed
+    rules: TopicRules | None
+
+
+def secret_key(secret: str) -> Key:
+    return secret.encode(errors="surrogateescape"), HMAC_ALGORITHMS
+
+
+def verify_token(
+    token: str | bytes, keys: Iterable[Key], settings: JwtAuth | None = None
+) -> VerifiedToken | None:
+    """Return the token's contents, or None if none of *keys* has signed it. Safe to call from any thread.
+
+    Raise NotAuthorized for a faulty token. Without *settings*, any issuer and audience are accepted.
+    """
+    leeway = settings.leeway if settings else 0
+    for key in keys:
+        options: Any = {**UNCHECKED_CLAIMS, "verify_aud": settings is not None}
+        try:
+            claims = jwt.decode(
+                token,
+                *key,
+                options=options,
+                audience=(settings and settings.audience) or None,
+                issuer=(settings and settings.issuer) or None,
+                leeway=leeway,
+            )
+        except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
+            continue
+        except jwt.MissingRequiredClaimError as error:
+            raise NotAuthorized(f"the token has no {error.claim} claim") from None
+        except (jwt.PyJWTError, ValueError, TypeError, OverflowError, RecursionError) as error:
+            cause = "has an invalid nbf claim" if "(nbf)" in str(error) else "is malformed"
+            raise NotAuthorized(f"the token {CAUSES.get(type(error), cause)}") from None
+        expires_at = min(_read_exp(claims) + leeway, read_expiry(claims, "the token"))
+        return VerifiedToken(claims, key, expires_at, read_rules(claims.get("acl"), "the token"))
+    return None
+
+
+def _read_exp(claims: dict[str, Any]) -> float:
+    try:
+        expires_at = float(claims.get("exp", inf))
+    except (ValueError, TypeError, OverflowError):
+        raise NotAuthorized("the token's exp claim is not a time") from None
+    if isnan(expires_at):
+        raise NotAuthorized("the token's exp claim is not a time")
+    return expires_at
 
 
 class Tokens:
     """The keys and rules of `[auth.jwt]`. The constructor raises ConfigError."""
 
-    def __init__(self, settings: JwtAuth) -> None:
+    def __init__(self, settings: JwtAuth, workers: Workers, clock: Callable[[], float]) -> None:
+        from broker.auth.keys import RemoteKeys
+
         self._settings = settings
-        self.keys: list[Any] = []
+        self._workers = workers
+        self._local_keys: list[Key] = []
+        self._remote = RemoteKeys(settings.jwks_url, clock) if settings.jwks_url else None
         self.prepare_reload()()
 
     def prepare_reload(self) -> Callable[[], None]:
+        from broker.auth.keys import read_keys
+
         settings = self._settings
-        keys = _read_keys(settings.key_file) if settings.key_file else []
+        keys = read_keys(settings.key_file) if settings.key_file else []
         if settings.secret:
-            keys.append(settings.secret.encode())
+            keys.append(secret_key(settings.secret))
 
         def apply() -> None:
-            self.keys = keys
+            self._local_keys = keys
+            if self._remote is not None:
+                self._remote.expire()
 
         return apply
 
-    def verify(self, token: bytes) -> tuple[Login, dict[str, Any]]:
-        """Return the login and the claims, or raise NotAuthorized. Safe to call from any thread."""
-        settings = self._settings
-        for key in self.keys:
-            try:
-                claims = jwt.decode(
-                    token,
-                    key,
-                    _algorithms(key),
-                    options={"require": ["exp", settings.user_claim]},
-                    audience=settings.audience or None,
-                    issuer=settings.issuer or None,
-                    leeway=settings.leeway,
-                )
-                expires_at = float(claims["exp"]) + settings.leeway
-            except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
-                continue
-            except jwt.MissingRequiredClaimError as error:
-                raise NotAuthorized(f"the token has no {error.claim} claim") from None
-            except (jwt.PyJWTError, ValueError, TypeError, OverflowError, RecursionError) as error:
-                raise NotAuthorized(f"the token {CAUSES.get(type(error), 'is malformed')}") from None
-            user_name = claims[settings.user_claim]
-            if not user_name or not isinstance(user_name, str):
-                raise NotAuthorized(f"the token's {settings.user_claim} claim is empty or not a string")
-            return TokenLogin(user_name, expires_at, tokens=self, key=key), claims
-        raise NotAuthorized("the token is not signed by auth.jwt.secret or a key in auth.jwt.key_file")
+    def stop(self) -> None:
+        if self._remote is not None:
+            self._remote.stop()
+
+    def has_key(self, key: Key) -> bool:
+        return key in self._local_keys or (self._remote is not None and key in self._remote.keys)
+
+    async def verify(self, token: bytes, now: float) -> tuple[Login, dict[str, Any]]:
+        """Return the login and the claims. Raise NotAuthorized, or MqttError 0x88 without the keys."""
+        verified = await self._verify_with(self._local_keys, token)
+        if verified is None and self._remote is not None:
+            verified = await self._verify_with(await self._remote.current(), token)
+            verified = verified or await self._verify_with(await self._remote.renew(), token)
+        if verified is None:
+            raise NotAuthorized("the token is not signed by any key of [auth.jwt]")
+        claims = verified.claims
+        user_claim = self._settings.user_claim
+        for required in ("exp", user_claim):
+            if required not in claims:
+                raise NotAuthorized(f"the token has no {required} claim")
+        if verified.expires_at <= now:
+            raise LoginExpired("the token has expired")
+        user_name = claims[user_claim]
+        if not user_name or not isinstance(user_name, str):
+            raise NotAuthorized(f"the token's {user_claim} claim is empty or not a string")
+        login = TokenLogin(user_name, verified.expires_at, verified.rules, tokens=self, key=verified.key)
+        return login, claims
+
+    async def _verify_with(self, keys: list[Key], token: bytes) -> VerifiedToken | None:
+        return await self._workers.run(partial(verify_token, token, keys, self._settings)) if keys else None
 
 
 @dataclass(slots=True, kw_only=True, repr=False)
 class TokenLogin(Login):
     tokens: Tokens
-    key: Any
+    key: Key
 
     def check(self) -> None:
-        if self.key not in self.tokens.keys:
-            raise NotAuthorized("the key that signed the token was removed (auth.jwt.key_file)")
-
-
-def _algorithms(key: Any) -> list[str]:
-    return next((names for kind, names in ALGORITHMS.items() if isinstance(key, kind)), [])
-
-
-def _read_keys(path: str) -> list[Any]:
-    text = read_text(path)
-    try:
-        keys = _json_keys(text) if text.lstrip().startswith("{") else _pem_keys(text)
-    except json.JSONDecodeError as error:
-        raise ConfigError(f"{path}, line {error.lineno}: invalid JSON: {error.msg}") from None
-    except (jwt.PyJWTError, UnsupportedAlgorithm, ValueError, TypeError, AttributeError, KeyError):
-        keys = []
-    if not keys or any(isinstance(key, bytes) or not _algorithms(key) for key in keys):
-        raise ConfigError(f"{path}: expected only RSA, EC or EdDSA public keys, as PEM or a JSON Web Key Set")
-    return keys
-
-
-def _json_keys(text: str) -> list[Any]:
-    document = json.loads(text)
-    return [jwt.PyJWK(each).key for each in document.get("keys", [document]) if each.get("use") != "enc"]
-
-
-def _pem_keys(text: str) -> list[Any]:
-    keys: list[Any] = []
-    for block in PEM_BLOCK.finditer(text):
-        if block[1] == "CERTIFICATE":
-            keys.append(x509.load_pem_x509_certificate(block[0].encode()).public_key())
-        else:
-            keys.append(load_pem_public_key(block[0].encode()))
-    if len(keys) != text.count("-----BEGIN"):
-        raise ValueError("incomplete PEM block")
-    return keys
+        if not self.tokens.has_key(self.key):
+            raise NotAuthorized("the key that signed the token was removed (auth.jwt)")

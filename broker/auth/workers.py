@@ -7,6 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
+from broker.auth.slots import Slots
+
 T = TypeVar("T")
 
 
@@ -16,15 +18,26 @@ class Workers:
     def __init__(self, name: str, threads: int) -> None:
         self._name = name
         self._threads = threads
+        self._slots = Slots(threads)
         self._pool: ThreadPoolExecutor | None = None
 
-    def run(self, function: Callable[[bytes], T], data: bytes) -> asyncio.Future[T]:
-        if self._pool is None:
-            self._pool = ThreadPoolExecutor(self._threads, self._name)
-        return asyncio.get_running_loop().run_in_executor(self._pool, function, data)
+    async def run(self, function: Callable[[], T]) -> T:
+        """Return the result of *function*. Once it has started, it finishes even if this is cancelled."""
+        slots = self._slots
+        await slots.acquire()
+        try:
+            if self._pool is None:
+                self._pool = ThreadPoolExecutor(self._threads, self._name)
+            running = asyncio.get_running_loop().run_in_executor(self._pool, function)
+        except BaseException:
+            slots.release()
+            raise
+        running.add_done_callback(lambda _: slots.release())
+        return await asyncio.shield(running)
 
     def stop(self) -> None:
         """Let the threads end once they are idle."""
+        self._slots = Slots(self._threads)  # the next start may use another event loop
         if self._pool is not None:
             self._pool.shutdown(wait=False)
             self._pool = None

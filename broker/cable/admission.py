@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+import logging
+from typing import Any, Protocol
 
+from broker.auth.authenticator import TOKEN
+from broker.auth.restrictions import read_rules
 from broker.cable.controller import Connection
 from broker.cable.hub import Hub
 from broker.cable.sessions import Session
-from broker.cable.tokens import Token, TokenExpired
+from broker.cable.tokens import Token
 from broker.core.access import GatewayClient, check_user_name
 from broker.errors import MqttError, NotAuthorized
+from broker.hook.login import LoginExpired, TopicRules
 from broker.packet.packets import Connect
 from broker.transport.base import Peer
 from broker.transport.http11 import Request
-from broker.web.http import credentials
+from broker.web.http import credentials, find_token
 
 
 class Applicant(Protocol):
@@ -25,8 +29,11 @@ class Applicant(Protocol):
     extended: bool
     owes_disconnect: bool
     needs_on_connect: bool
+    acl: Any
 
-    async def authenticate(self, connect: Connect, *, verified: bool = False) -> GatewayClient: ...
+    async def authenticate(
+        self, connect: Connect, *, verified: bool, is_visitor: bool, rules: TopicRules | None
+    ) -> GatewayClient: ...
 
 
 class Admission:
@@ -36,7 +43,8 @@ class Admission:
         self._socket = socket
         self._hub = socket.hub
         self._request = request
-        user_name, password = credentials(request)
+        self._accepts_issuer_tokens = self._hub.core.access.accepts_tokens(socket.peer)
+        user_name, password = credentials(request, self._accepts_issuer_tokens)
         self._connect = Connect(client_id=socket.connection.client_id, user_name=user_name, password=password)
         self._hub.core.access.apply_certificate_name(socket.peer, self._connect)
         self.old_sid = request.only("x-anycable-restore-sid") or request.parameters().get("sid", "")
@@ -56,7 +64,13 @@ class Admission:
             raise
         if verified:  # nothing has checked the credentials in the request, so the hooks must not see them
             self._connect = Connect(client_id=connection.client_id, user_name=connection.user_name)
-        client = await socket.authenticate(self._connect, verified=verified)
+        has_credentials = verified or self._connect.user_name or self._connect.password
+        client = await socket.authenticate(
+            self._connect,
+            verified=verified,
+            is_visitor=hub.settings.anonymous and not (has_credentials or socket.peer.certificate),
+            rules=read_rules(socket.acl, "the token"),
+        )
         if not verified:
             can_be_revoked = hub.core.access.has_login_rules or client.info.login is not None
             socket.needs_on_connect = can_be_revoked or (
@@ -84,14 +98,16 @@ class Admission:
         """Try the sid, the token and the controller. Return False if the broker's own rules decide."""
         hub = self._hub
         connection = self._socket.connection
-        token = hub.tokens.verify(self._request) if hub.tokens else None
+        token = self._verify_token()
         self.session = await self._find_session(token)
+        if source := token or self.session:
+            self._socket.acl = source.acl
         if self.session is not None:
             connection.user_name = self.session.user_name
             return not self.session.needs_on_connect
         if token is not None:
             if not hub.core.wall() < token.expires_at:
-                raise TokenExpired("the token has expired")
+                raise LoginExpired("the token has expired")
             connection.identity = token.identity
             connection.user_name = token.user_name
         elif hub.controller.authenticates:
@@ -99,13 +115,39 @@ class Admission:
             self.has_remote_reply = hub.controller.is_remote
             await hub.call(hub.controller, "connect", connection)
             self._socket.owes_disconnect = True
-        elif hub.tokens:
+        elif self._lacks_required_token():
             raise NotAuthorized("the client sent no token (cable.jwt_secret)")
         else:
             return False
         connection.user_name = _user_name(connection.user_name, connection.identity)
         check_user_name(connection.user_name)
         return True
+
+    def _verify_token(self) -> Token | None:
+        """Return the client's AnyCable token. Leave any other to `[auth.jwt]` or the application."""
+        tokens = self._hub.tokens
+        text = find_token(self._request)
+        if tokens is None or not text:
+            return None
+        try:
+            token = tokens.verify(text)
+        except NotAuthorized as error:
+            if tokens.is_required:
+                raise
+            subject = f"cable client {self._socket.peer.address}"
+            self._hub.log.log(logging.WARNING, "token", "", "%s: ignored a token: %s", subject, error)
+            return None
+        if token is None and tokens.is_required and not self._accepts_issuer_tokens:
+            raise NotAuthorized("invalid token: it is not signed with cable.jwt_secret")
+        return token
+
+    def _lacks_required_token(self) -> bool:
+        hub = self._hub
+        if hub.tokens is None or not hub.tokens.is_required:
+            return False
+        if self._accepts_issuer_tokens and TOKEN.fullmatch(self._connect.password or b""):
+            return False
+        return bool(not hub.settings.anonymous or self._connect.user_name or self._connect.password)
 
     async def _find_session(self, token: Token | None) -> Session | None:
         socket = self._socket

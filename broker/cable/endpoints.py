@@ -17,6 +17,7 @@ from broker.packet.packets import Connect, SubscribeRequest
 from broker.transport.http11 import HttpError
 from broker.transport.origin import is_allowed_origin
 from broker.transport.websocket import Handler
+from broker.web.callers import inspect_caller
 from broker.web.http import HttpCall, Response, credentials, http_route
 
 CHALLENGE = [("WWW-Authenticate", "Bearer")]
@@ -45,6 +46,11 @@ class Endpoints:
         if not (call.has_bearer(key) if key else call.is_local_program):
             cause = "wrong or missing key" if key else "only local programs are served without a key"
             raise HttpError(401, "Not authorized.", CHALLENGE, detail=f"{cause} (cable.{setting})")
+        if not key and self._core.access.protects_cable:
+            caller = await inspect_caller(call.peer, call.request, self._core.config.proxy.networks)
+            if caller.proxy_sign:
+                detail = f"the request seems to be proxied, because {caller.proxy_sign} (cable.{setting})"
+                raise HttpError(401, "Not authorized.", CHALLENGE, detail=detail)
         user_name, password = (BROADCASTER, None) if key else credentials(call.request)
         connect = Connect(client_id=BROADCASTER, user_name=user_name, password=password)
         if not key:

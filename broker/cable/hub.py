@@ -13,7 +13,7 @@ from broker.cable.publications import RemoteDisconnect
 from broker.cable.sessions import Owner, Revocation, Sessions
 from broker.cable.streams import Streams
 from broker.cable.timers import Timers
-from broker.cable.tokens import TokenVerifier
+from broker.cable.tokens import CableTokens
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, NotAuthorized
@@ -36,7 +36,7 @@ class Hub:
         self.log = LogLimiter(logger, core.clock)
         self.streams, self.presence, self.sessions = self._make_state(logs)
         self.timers = Timers()
-        self.tokens = TokenVerifier(self.settings.jwt_secret) if self.settings.jwt_secret else None
+        self.tokens = CableTokens(self.settings) if self.settings.token_secret else None
         self.controller = Controller()
         self.owners: dict[Revocable, Owner] = {}  # the connections that have been welcomed
         self.errors = dict.fromkeys(("command", "subscription", "slow", "controller", "redis"), 0)

@@ -115,6 +115,7 @@ class CableApi:
         if self._hub.settings.rpc_url:
             raise ConfigError("a Python controller cannot be combined with cable.rpc_url")
         self._hub.controller = controller
+        self._hub.core.access.protects_cable |= controller.authenticates
 
     async def broadcast(
         self,

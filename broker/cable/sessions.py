@@ -29,6 +29,7 @@ class Session:
     state: dict[str, Any]
     subscriptions: dict[str, tuple[list[str], dict[str, Any]]]  # streams and state by identifier
     ended_at: float | None = None
+    acl: Any = None  # the claim of the token that admitted the client
 
 
 class Owner(NamedTuple):
@@ -81,6 +82,7 @@ class Sessions:
                 core.config.protocol.anonymous,
                 core.hooks.authenticates,
                 core.access.has_login_rules,
+                *(["anonymous"] if settings.anonymous else []),
             ]
         )
         self._open: dict[str, OpenSession] = {}  # by sid

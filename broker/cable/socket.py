@@ -16,10 +16,10 @@ from broker.cable.protocol import EXTENDED, SUBPROTOCOLS, CommandError, frame
 from broker.cable.sessions import Owner, Session
 from broker.cable.signing import sid_digest
 from broker.cable.subscription import Command, Subscription
-from broker.cable.tokens import TokenExpired
 from broker.diagnostics import quote
 from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo
+from broker.hook.login import LoginExpired
 from broker.packet.packets import SubscribeRequest
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import CloseCode, text_frame
@@ -44,7 +44,6 @@ REASON_CODES = {
     "server_restart": ReasonCode.SERVER_SHUTTING_DOWN,
     "remote": ReasonCode.ADMINISTRATIVE_ACTION,
     "no_pong": ReasonCode.KEEP_ALIVE_TIMEOUT,
-    "idle_timeout": ReasonCode.UNSPECIFIED_ERROR,
     "too_slow": ReasonCode.QUOTA_EXCEEDED,
 }
 
@@ -53,9 +52,9 @@ class CableSocket(WebSocket):
     """Commands run in order, except that asking or replaying does not delay other identifiers."""
 
     __slots__ = (
-        "_after_drain", "_malformed", "_ping_seconds", "_ping_unit", "_request_bytes", "_tasks", "connection",
-        "digest", "extended", "feed_count", "hub", "info", "lineage", "needs_on_connect", "owes_disconnect",
-        "subscriptions",
+        "_after_drain", "_malformed", "_ping_seconds", "_ping_unit", "_request_bytes", "_tasks", "acl",
+        "connection", "digest", "extended", "feed_count", "hub", "info", "lineage", "needs_on_connect",
+        "owes_disconnect", "subscriptions",
     )  # fmt: skip
 
     info: ClientInfo  # set once the client is accepted
@@ -70,6 +69,7 @@ class CableSocket(WebSocket):
         self.extended = False
         self.owes_disconnect = False  # the controller must hear of the connection's end
         self.needs_on_connect = False
+        self.acl: object = None  # the claim of its AnyCable token
         self.lineage = self.digest
         self._tasks: list[asyncio.Task[None]] = []
         self._after_drain: dict[Callable[[], None], None] = {}
@@ -88,7 +88,7 @@ class CableSocket(WebSocket):
         self._read_request(request)
         admission = Admission(self, request)
         self.accept(request, subprotocol)
-        hub.timers.start(hub.core.config.limits.connect_timeout, self._time_out)
+        hub.timers.start(hub.core.config.limits.authentication_timeout, self._time_out)
         try:
             self.info = (await admission.run()).info
         except ControllerError as error:
@@ -136,15 +136,11 @@ class CableSocket(WebSocket):
             self.transmit(self.connection.transmissions)
             self.close()
         else:
-            self.disconnect("token_expired" if isinstance(refusal, TokenExpired) else "unauthorized", False)
+            self.disconnect("token_expired" if isinstance(refusal, LoginExpired) else "unauthorized", False)
 
     def _time_out(self) -> None:
-        try:
-            self.hub.check_available()
-        except MqttError as refusal:  # `idle_timeout` would stop the client from trying another node
-            self._refuse(refusal, False)
-        else:
-            self.disconnect("idle_timeout", False)
+        self.report("slow", "the login took too long (limits.authentication_timeout)")
+        self._refuse(MqttError("the login took too long", ReasonCode.SERVER_BUSY), False)
 
     async def _restore(self, old_sid: str, session: Session) -> None:
         hub = self.hub
@@ -199,6 +195,7 @@ class CableSocket(WebSocket):
             lineage=self.lineage,
             local=self.peer.local,
             needs_on_connect=self.needs_on_connect,
+            acl=self.acl,
             state=self.connection.state,
             subscriptions={each.identifier: (list(each.feeds), each.state) for each in accepted},
         )
@@ -345,7 +342,7 @@ class CableSocket(WebSocket):
         self.drop_as_slow("the client is not reading (limits.send_timeout)")
 
     def on_kicked(self, error: MqttError) -> None:
-        self.disconnect("remote", True, error.reason)
+        self.disconnect("token_expired" if isinstance(error, LoginExpired) else "remote", True, error.reason)
         self.expel()
 
     def on_stop(self) -> None:

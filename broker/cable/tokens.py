@@ -1,58 +1,50 @@
-"""Authentication by JSON Web Token."""
+"""AnyCable's tokens, which the application signs with a shared secret."""
 
 from __future__ import annotations
 
-import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from broker.cable.extras import missing_extra
-from broker.diagnostics import quote
-from broker.errors import NotAuthorized
-from broker.transport.http11 import Request
-
-ALGORITHMS = ["HS256", "HS384", "HS512"]
-SUBPROTOCOL_PREFIX = "anycable-token."
-
-
-class TokenExpired(NotAuthorized):
-    """The client should fetch a new token and connect again."""
+from broker.config import Cable
+from broker.errors import ConfigError, NotAuthorized
 
 
 class Token(NamedTuple):
     identity: str
     user_name: str | None
     expires_at: float
+    acl: Any  # the claim, which has been validated
 
 
-class TokenVerifier:
-    def __init__(self, secret: str) -> None:
+class CableTokens:
+    """Verifies tokens with `cable.jwt_secret`, or else with `cable.secret`."""
+
+    def __init__(self, settings: Cable) -> None:
+        self._secret = settings.token_secret
+        self.is_required = bool(settings.jwt_secret)
+        if self.is_required:
+            self._check_library("jwt_secret")
+
+    def _check_library(self, setting: str) -> None:
         try:
-            import jwt
+            import jwt  # noqa: F401
         except ImportError as error:
-            raise missing_extra("auth", "jwt_secret") from error
-        self._decode = jwt.decode
-        self._errors = (jwt.PyJWTError, ValueError, TypeError, OverflowError, RecursionError)
-        self._secret = secret
+            raise missing_extra("auth", setting) from error
 
-    def verify(self, request: Request) -> Token | None:
-        """Return the request's token, even if it has expired. Raise NotAuthorized if it is invalid."""
-        text = _find_token(request)
-        if not text:
-            return None
+    def verify(self, text: str) -> Token | None:
+        """Return the token even if it has expired, or None if it is not ours. Raise NotAuthorized."""
         try:
-            # Checking `iat` would refuse fresh tokens from an application whose clock is slightly ahead.
-            claims = self._decode(text, self._secret, ALGORITHMS, {"verify_exp": False, "verify_iat": False})
-            expires_at = float(claims.get("exp", math.inf))
-        except self._errors as error:
-            raise NotAuthorized(f"invalid token: {quote(str(error))}") from None
-        identity = claims.get("ext")
-        if not isinstance(identity, str):
+            self._check_library("secret")
+        except ConfigError as error:
+            raise NotAuthorized(f"cannot verify the token: {error}") from None
+        from broker.auth.tokens import secret_key, verify_token
+
+        verified = verify_token(text, [secret_key(self._secret)])
+        if verified is None:
+            return None
+        claims = verified.claims
+        if not isinstance(claims.get("ext"), str):
             raise NotAuthorized('invalid token: the claim "ext" must be a string')
-        return Token(identity, claims.get("sub"), expires_at)
-
-
-def _find_token(request: Request) -> str | None:
-    for offered in request.tokens("sec-websocket-protocol"):
-        if offered.startswith(SUBPROTOCOL_PREFIX):
-            return offered.removeprefix(SUBPROTOCOL_PREFIX)
-    return request.only("x-jid") or request.parameters().get("jid")
+        subject = claims.get("sub")
+        user_name = str(subject) if type(subject) in (str, int) else None
+        return Token(claims["ext"], user_name, verified.expires_at, claims.get("acl"))

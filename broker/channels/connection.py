@@ -62,7 +62,7 @@ class ChannelSocket(WebSocket):
         if dialect not in ("typed", "error"):
             raise HttpError(400, "The parameter failures must be typed or error.")
         connection_id = str(uuid4())
-        user_name, password = credentials(request)
+        user_name, password = credentials(request, core.access.accepts_tokens(self.peer))
         client = await self.authenticate(Connect(connection_id, user_name=user_name, password=password))
         if not self.closed:
             self._member = Member(self, client, dialect == "typed", connection_id)

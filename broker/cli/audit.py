@@ -11,7 +11,6 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from broker import Broker, Config
-from broker.auth import Authenticator
 from broker.cable.protocol import BROADCASTER
 from broker.cli.banner import cable_logins, is_local
 from broker.config import CONFIG_VARIABLE, Bridge, ListenerSettings, every_setting
@@ -83,6 +82,11 @@ def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[s
         yield f"{url} admits anonymous clients from other machines"
     if auth.enabled and not (address.encrypted or is_local(address) or proxy.enabled):
         yield f"{url} receives passwords without encryption; use tls:// or wss://"
+    if is_open and address.websocket and broker.config.cable.is_protected and not hooks_decide:
+        yield f"anonymous MQTT clients of {url} can read protected cable streams; use cable.anonymous instead"
+    keys = urlsplit(auth.jwt.jwks_url)
+    if keys.scheme == "http" and not is_local(Address(scheme="tcp", host=keys.hostname or "")):
+        yield "auth.jwt.jwks_url is not encrypted, so its keys could be replaced on the way; use https://"
     callback = urlsplit(auth.http.url)
     if callback.scheme == "http" and not is_local(Address(scheme="tcp", host=callback.hostname or "")):
         yield "auth.http.url sends passwords to another machine without encryption; use https://"
@@ -120,11 +124,11 @@ def _user_warnings(broker: Broker) -> Iterator[str]:
     core = broker._core
     if _acl_files(broker.config) and not (core.access.verifies_names or core.hooks.authenticates):
         yield "nothing verifies user names, so a client can claim any in acl.file; set auth.password_file"
-    if core.access.verifies_names and broker.config.http.listen and broker.config.http.trust_loopback:
+    http = broker.config.http
+    if http.listen and http.trust_loopback and (core.access.has_logins or http.token):
         yield "local users need no login for the admin API; set http.token and http.trust_loopback = false"
     users: frozenset[str] = frozenset()
     for auth, authenticator in broker._service(Listeners).authenticators.items():
-        assert isinstance(authenticator, Authenticator)
         users |= authenticator.user_names
         if auth.password_file and not authenticator.user_names:
             yield f"{auth.password_file} has no users; add one with `pybroker passwd`"

@@ -24,6 +24,7 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
     _, auth, tls, proxy = settings or (url, config.auth, config.tls, config.proxy)
     address = parse_address(url)
     certificates = tls.client_certificates if address.encrypted else "none"
+    policy = ListenerPolicy(config, tls, auth)
     has_hooks = broker._core.hooks.authenticates
     certificate_is_enough = tls.user_name != "connect" if auth.enabled else not has_hooks
     if certificates == "required" and certificate_is_enough:
@@ -32,8 +33,10 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
         clients = _login_clients(auth)
     elif has_hooks:
         clients = "clients that the on_connect hooks accept"
+    elif address.websocket and config.cable.is_protected and policy.trusts_loopback_by_default:
+        clients = "cable, and no anonymous MQTT clients (auth.anonymous admits them)"
     else:
-        clients = _anonymous_clients(address, ListenerPolicy(config, tls, auth), proxy.protocol)
+        clients = _anonymous_clients(address, policy, proxy.protocol)
     if certificates == "required":
         clients += " with a client certificate" if certificate_is_enough else ", with a client certificate"
     elif certificates == "optional" and certificate_is_enough:
@@ -85,6 +88,8 @@ def describe_front_ends(urls: Sequence[str], config: Config) -> list[str]:
     lines = [f"{name} at {replace(address, path=path)}" for address in addresses for name, path in paths]
     if logins := cable_logins(config):
         lines.append(f"cable clients log in through {' or '.join(logins)} instead, from any address")
+    if config.cable.enabled and config.cable.anonymous:
+        lines.append("cable admits visitors without credentials from any address")
     return lines
 
 
@@ -101,7 +106,10 @@ def describe_http(url: str, config: Config) -> str:
         "every user of this machine": config.http.trust_loopback,
         "holders of http.token": config.http.token,
     }
-    text = f"dashboard at {url}/ with full access for {' and '.join(name for name in users if users[name])}"
+    names = " and ".join(name for name in users if users[name]) or "nobody"
+    text = f"dashboard at {url}/ with full access for {names}"
+    if config.http.read_token:
+        text += " (http.read_token can read)"
     if is_local(address):
         return text
     if not config.http.token:

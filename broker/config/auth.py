@@ -22,6 +22,8 @@ class JwtAuth(Section):
     """Shared secret for HS256, HS384 and HS512, of at least 32 bytes."""
     key_file: FilePath = ""
     """The issuer's public keys, as PEM or as a JSON Web Key Set."""
+    jwks_url: CallbackUrl = field(default="", repr=False)
+    """Where the issuer publishes its JSON Web Key Set. New and removed keys take effect by themselves."""
     issuer: str = ""
     """Required value of the `iss` claim. Empty accepts any."""
     audience: str = ""
@@ -33,7 +35,7 @@ class JwtAuth(Section):
 
     @property
     def enabled(self) -> bool:
-        return bool(self.secret or self.key_file)
+        return bool(self.secret or self.key_file or self.jwks_url)
 
     def validate(self) -> None:
         if self.secret and len(self.secret.encode()) < MIN_JWT_SECRET_BYTES:
@@ -41,9 +43,8 @@ class JwtAuth(Section):
         if "-----BEGIN" in self.secret:
             raise BadSetting("auth.jwt.secret", HIDDEN, "a shared secret; put a key in auth.jwt.key_file")
         if (self.issuer or self.audience) and not self.enabled:
-            raise BadSetting(
-                "auth.jwt.key_file", "", "set, or auth.jwt.secret, to check an issuer or audience"
-            )
+            allowed = "set, or auth.jwt.jwks_url or auth.jwt.secret, to check an issuer or audience"
+            raise BadSetting("auth.jwt.key_file", "", allowed)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -53,7 +54,11 @@ class HttpAuth(Section):
     NAME: ClassVar[str] = "auth.http"
 
     url: CallbackUrl = field(default="", repr=False)
-    """Receives each login as a POST request with a JSON body."""
+    """Receives each login as a POST request."""
+    format: Literal["emqx", "go-auth-status", "go-auth-json", "go-auth-text"] = "emqx"
+    """The form of requests and answers. The `go-auth` values are mosquitto-go-auth's response modes."""
+    encoding: Literal["json", "form"] = "json"
+    """How the request's body is encoded."""
     authorization: Annotated[str, Like("[ -~]*", "printable ASCII")] = field(default="", repr=False)
     """Value of the request's `Authorization` header."""
     timeout: Timeout = 5.0

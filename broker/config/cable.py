@@ -34,8 +34,10 @@ class Cable(Section):
     public_streams: Literal["loopback", "everywhere", "never"] = "loopback"
     """Which clients may subscribe to unsigned stream names. `loopback` acts as `never` once `secret`,
     `streams_secret`, `jwt_secret` or `rpc_url` is set."""
+    anonymous: bool = False
+    """Admit visitors without credentials from any address, to cable only."""
     secret: str = field(default="", repr=False)
-    """Used to derive `streams_secret`, `broadcast_key`, `api_key` and `rpc_key` where they are empty."""
+    """Stands in for `streams_secret`, `jwt_secret` and the three keys where they are empty."""
     streams_secret: str = field(default="", repr=False)
     """Verifies signed stream names."""
     broadcast_key: Key = field(default="", repr=False)
@@ -45,7 +47,7 @@ class Cable(Section):
     rpc_key: Key = field(default="", repr=False)
     """Bearer token that is sent to `rpc_url`."""
     jwt_secret: str = field(default="", repr=False)
-    """Authenticate clients by a JWT signed with this secret. Needs the `auth` extra."""
+    """Require a JWT signed with this. With only `secret`, tokens are optional. Needs the `auth` extra."""
     channel_streams: ChannelRules = ()
     """Maps a channel and its parameters to a stream."""
     streams_whisper: bool = False
@@ -84,6 +86,11 @@ class Cable(Section):
     @property
     def token_secret(self) -> str:
         return self.jwt_secret or self.secret
+
+    @property
+    def is_protected(self) -> bool:
+        """True if a secret or an application decides who may read a stream."""
+        return self.enabled and bool(self.token_secret or self.streams_secret or self.rpc_url)
 
     def validate(self) -> None:
         if self.rpc_url and self.channel_streams:

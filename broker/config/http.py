@@ -3,11 +3,13 @@
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
-from broker.config.schema import BadSetting, Like, Resolver, Section
+from broker.config.schema import HIDDEN, BadSetting, Like, Resolver, Section
 from broker.errors import ConfigError
 from broker.transport.listen import Address, parse_address
 
 DEFAULT_HTTP_PORT = 9883
+
+Token = Annotated[str, Like(r"([!-~]{16,})?", "16 or more ASCII characters without spaces")]
 
 
 def parse_http_address(text: str) -> Address:
@@ -38,10 +40,10 @@ class Http(Section):
     listen: Annotated[str, Resolver(_resolve_address)] = ""
     """A port on loopback, `HOST:PORT`, or an `http://` or `https://` URL. Empty disables the listener. The
     flag `--http` sets this."""
-    token: Annotated[str, Like(r"([!-~]{16,})?", "16 or more ASCII characters without spaces")] = field(
-        default="", repr=False
-    )
+    token: Token = field(default="", repr=False)
     """The bearer token that grants full access. Without one, only direct loopback requests are served."""
+    read_token: Token = field(default="", repr=False)
+    """A bearer token for monitoring. It can read everything, including payloads, and change nothing."""
     trust_loopback: bool = True
     """Serve direct loopback requests without the token. Disable this behind a proxy or on a shared host."""
 
@@ -50,5 +52,7 @@ class Http(Section):
         return self.listen.startswith("https:")
 
     def validate(self) -> None:
-        if self.listen and not self.trust_loopback and not self.token:
+        if self.listen and not self.trust_loopback and not (self.token or self.read_token):
             raise BadSetting("http.trust_loopback", False, "true, or http.token must be set")
+        if self.read_token and self.read_token == self.token:
+            raise BadSetting("http.read_token", HIDDEN, "different from http.token")

@@ -29,7 +29,7 @@ from broker.errors import (
 )
 from broker.hook.base import ClientInfo, Origin
 from broker.hook.hooks import Hooks
-from broker.hook.login import CertificateLogin
+from broker.hook.login import CertificateLogin, Login, LoginExpired, TopicRules
 from broker.packet.packets import Connect
 from broker.packet.wire import string_bytes
 from broker.stats import Stats
@@ -128,6 +128,8 @@ class Access:
         # Whether a ClientID belongs to its user. Unverified names protect nothing.
         verifies_users = hooks.verifies_users or self.verifies_names
         self.protects_client_ids = verifies_users and config.protocol.takeover == "same_user"
+        self._has_admitted_anonymous = False
+        self.protects_cable = config.cable.is_protected  # or a Python controller authenticates
         self._connect_rate = RateLimiter(config.capacity.maximum_connect_rate)
         self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
         self.login_log = LoginLog(clock)
@@ -150,6 +152,23 @@ class Access:
         """The number of connected clients of all front ends."""
         return len(self._mqtt_clients) + len(self._gateway_clients)
 
+    @property
+    def has_logins(self) -> bool:
+        """True if the operator has set up anything that keeps strangers out."""
+        return self.verifies_names or self._hooks.verifies_users or self.protects_cable
+
+    def can_log_in(self, user_name: str | None) -> bool:
+        """Return False if no client can be this user any longer, so that it has no claim on a ClientID."""
+        if user_name is None and self._has_admitted_anonymous:
+            return True
+        if self._hooks.verifies_users:  # only they know
+            return user_name is not None
+        return any(policy.may_admit(user_name) for policy in self.policies.values() or [self.default_policy])
+
+    def accepts_tokens(self, peer: Peer) -> bool:
+        """Return True if the peer's listener has `[auth.jwt]`."""
+        return self._policy(peer).accepts_tokens
+
     # ---- front ends other than MQTT
 
     async def connect(
@@ -160,22 +179,29 @@ class Access:
         *,
         protocol: str,
         verified: bool = False,
+        is_visitor: bool = False,
+        rules: TopicRules | None = None,
     ) -> GatewayClient:
         """Authenticate a client and count it against the quotas. A refusal is logged and raised.
 
         *connect* carries the credentials and an unused ClientID. The broker calls *close* to end the
         connection. However it ends, the front end must then call `disconnect`. Set *verified* to skip
-        authentication if the front end has established the identity itself.
+        authentication if the front end has established the identity itself, which may come with *rules*. A
+        visitor needs no credentials, but the hooks can still refuse it.
         """
         self._stats.connections += 1
         if not verified:
             self.apply_certificate_name(peer, connect)
         client = GatewayClient(peer, connect, close)
         client.info.protocol = protocol
+        if rules is not None:
+            client.info.login = Login(connect.user_name or "", rules=rules)
         try:
             self.check_connect_rate()
-            pending = None if verified else self.authenticate(client, connect)
-            if pending is not None:
+            if is_visitor:
+                await self._hooks.on_connect(client.info, connect)
+                check_user_name(client.user_name)
+            elif not verified and (pending := self.authenticate(client, connect)) is not None:
                 await pending
             check_assigned_client_id(connect.client_id)
             if connect.client_id in self._mqtt_clients:
@@ -271,6 +297,16 @@ class Access:
 
     def _check_identity(self, client: ConnectedClient, connect: Connect, policy: ListenerPolicy) -> None:
         check_user_name(client.user_name)
+        self._check_anonymous(client, connect, policy)
+        if client.user_name is None:
+            self._has_admitted_anonymous = True
+
+    def _check_anonymous(self, client: ConnectedClient, connect: Connect, policy: ListenerPolicy) -> None:
+        if self._bypasses_cable(client, connect, policy):
+            raise NotAuthorized(
+                "anonymous MQTT clients could read the protected cable streams of this listener; "
+                'give MQTT a listener of its own, or set auth.anonymous = "loopback"'
+            )
         if (
             policy.authenticator
             or "authentication_method" in connect.properties
@@ -293,6 +329,18 @@ class Access:
             cause += f"; this client is not local because {client.peer.remote_reason}"
         raise NotAuthorized(f"{cause} ({setting})")
 
+    def _bypasses_cable(self, client: ConnectedClient, connect: Connect, policy: ListenerPolicy) -> bool:
+        """Return True for an MQTT client that only the default admits, on a port that a proxy may expose."""
+        return (
+            self.protects_cable
+            and client.peer.transport in ("ws", "wss")
+            and client.peer.local
+            and client.peer.certificate is None
+            and policy.trusts_loopback_by_default
+            and not (self._hooks.authenticates or "authentication_method" in connect.properties)
+            and not isinstance(client, GatewayClient)
+        )
+
     def check_login(self, client: ConnectedClient) -> None:
         """Refuse credentials that have expired or been withdrawn since they were verified.
 
@@ -308,7 +356,7 @@ class Access:
             login.check()
             if login.expires_at <= self._wall():
                 error = ReasonCode.MAXIMUM_CONNECT_TIME if client.info.authenticated else None
-                raise NotAuthorized("the token has expired", error)
+                raise LoginExpired("the login has expired (a token's exp, or expire_at)", error)
             self._next_expiry = min(self._next_expiry, login.expires_at)
 
     def end_invalid_logins(self) -> None:
@@ -328,6 +376,8 @@ class Access:
     def admits_anonymous(self, client_id: str, peer: Peer) -> bool:
         """Return True if a client without credentials passes every check. It then counts toward the rate."""
         if self._hooks.authenticates or self.has_login_rules or not self.default_policy.trusts(peer):
+            return False
+        if self.protects_cable and peer.transport in ("ws", "wss"):
             return False
         try:
             self.check_quota(client_id, None)

@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
+from typing import Protocol
+
 from broker.config import Auth, Config, Tls
-from broker.hook.base import HookBase
+from broker.hook.base import ClientInfo
+from broker.packet.packets import Connect
 from broker.transport.base import Peer
 from broker.transport.crl import RevocationList
+
+
+class Verifier(Protocol):
+    """The `Authenticator` of a listener."""
+
+    async def on_connect(self, client: ClientInfo, packet: Connect) -> None: ...
+
+    def may_admit(self, user_name: str) -> bool: ...
 
 
 class ListenerPolicy:
     """One listener's settings as `Access` uses them."""
 
-    __slots__ = ("anonymous", "anonymous_setting", "authenticator", "name_source", "revoked")
+    __slots__ = (
+        "accepts_tokens", "anonymous", "anonymous_setting", "asks_for_certificates", "authenticator",
+        "name_source", "revoked",
+    )  # fmt: skip
 
-    def __init__(self, config: Config, tls: Tls, auth: Auth, authenticator: HookBase | None = None) -> None:
+    def __init__(self, config: Config, tls: Tls, auth: Auth, authenticator: Verifier | None = None) -> None:
         self.authenticator = authenticator
+        self.accepts_tokens = auth.jwt.enabled
+        self.asks_for_certificates = tls.client_certificates != "none"
         self.name_source = tls.user_name
         self.revoked = RevocationList()  # replaced when the TLS files are loaded
         self.anonymous_setting = "auth.anonymous"
@@ -22,6 +38,10 @@ class ListenerPolicy:
         if auth.anonymous == "auto" and not auth.enabled:
             self.anonymous_setting = "protocol.anonymous"
             self.anonymous = config.protocol.anonymous
+
+    @property
+    def trusts_loopback_by_default(self) -> bool:
+        return self.anonymous == "loopback" and self.anonymous_setting == "protocol.anonymous"
 
     def trusts(self, peer: Peer) -> bool:
         """Return True if the peer needs no credentials on a listener without an authenticator."""
@@ -31,3 +51,11 @@ class ListenerPolicy:
             or (anonymous == "loopback" and peer.local)
             or peer.certificate is not None
         )
+
+    def may_admit(self, user_name: str | None) -> bool:
+        """Return False if no client can get this name here. Hooks are not taken into account."""
+        has_certificate_names = self.name_source != "connect"
+        if user_name is None:
+            is_nameless = self.asks_for_certificates and not (has_certificate_names or self.authenticator)
+            return self.anonymous != "never" or is_nameless
+        return has_certificate_names or bool(self.authenticator and self.authenticator.may_admit(user_name))

@@ -6,7 +6,13 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal, Protocol
 
+from broker.errors import NotAuthorized
+
 Action = Literal["read", "write"]
+
+
+class LoginExpired(NotAuthorized):
+    """The credentials were valid once. The client should fetch a new token and connect again."""
 
 
 class TopicRules(Protocol):

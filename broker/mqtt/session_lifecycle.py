@@ -333,7 +333,7 @@ async def take_over_session(core: MqttState, client: Client, packet: Connect) ->
     previous = core.clients.get(packet.client_id)
     if previous is None:
         return None
-    check_session_owner(core, previous.user_name, client.user_name)
+    check_session_owner(core, previous.user_name, client.user_name, is_connected=True)
     _check_takeover_rate(core, client, previous)
     address = client.peer.address
     log.info("session %s: %s takes over from %s", quote(packet.client_id), address, previous.peer.address)
@@ -365,7 +365,17 @@ def _check_takeover_rate(core: MqttState, client: Client, previous: Client) -> N
     )
 
 
-def check_session_owner(core: MqttState, owner: str | None, user_name: str | None) -> None:
-    """Refuse a ClientID that belongs to another user. Unverified names protect nothing and are ignored."""
-    if owner != user_name and core.access.protects_client_ids:
-        raise NotAuthorized('the ClientID belongs to another user (protocol.takeover = "same_user")')
+def has_other_owner(core: MqttState, owner: str | None, user_name: str | None) -> bool:
+    """Return True if a session is another user's. Unverified names protect nothing and are ignored."""
+    return owner != user_name and core.access.protects_client_ids
+
+
+def check_session_owner(
+    core: MqttState, owner: str | None, user_name: str | None, *, is_connected: bool = False
+) -> None:
+    """Refuse a ClientID that belongs to another user, unless that user can no longer log in."""
+    if has_other_owner(core, owner, user_name) and (is_connected or core.access.can_log_in(owner)):
+        raise NotAuthorized(
+            'the ClientID belongs to another user (protocol.takeover = "same_user"); '
+            "delete its session to free it"
+        )

@@ -64,9 +64,17 @@ class QueueClients:
     def get(self, name: str) -> QueueClient | None:
         return self._clients.get(name)
 
-    def has_other_owner(self, name: str, user_name: str | None) -> bool:
+    def owner_of(self, name: str, default: str | None) -> str | None:
+        """Return the client's User Name, or *default* if it is unknown."""
         client = self._clients.get(name)
-        return client is not None and client.user_name != user_name
+        return default if client is None else client.user_name
+
+    def transfer(self, client: QueueClient, user_name: str | None) -> None:
+        """Give a client, with its cursors, to another user."""
+        self._storage.budget.release(client.memory_cost)
+        client.user_name = user_name
+        self._storage.budget.reserve(client.memory_cost)
+        self._save(Table.QUEUE_CLIENT, QueueClient.to_row, client)
 
     def register(self, name: str, persistent: bool, user_name: str | None = None) -> QueueClient:
         """Create a client, or set `persistent` on an existing one, which keeps its User Name.

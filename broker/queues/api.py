@@ -12,6 +12,7 @@ from broker.errors import ClientIdentifierNotValid, PacketTooLarge, TopicNameInv
 from broker.packet.packets import Properties
 from broker.queue_storage import QueueClient
 from broker.queues.descriptions import ClientDescription, QueueDescription, describe_client, describe_log
+from broker.queues.feed import PROGRAM
 from broker.queues.local import (
     LocalFeed,
     Position,
@@ -207,7 +208,8 @@ class Queues(LogAdministration):
         _check_client_name(name)
         if user_name is not None:
             check_text("user_name", user_name)
-        return self._describe(await self._service.membership.register(name, bool(persistent), user_name))
+        owner = user_name or PROGRAM
+        return self._describe(await self._service.membership.register(name, bool(persistent), owner))
 
     @in_broker_loop
     async def unregister(self, name: str) -> bool:

@@ -8,12 +8,14 @@ from typing import NamedTuple
 from broker.queues.consumer import Assignment, Member
 from broker.queues.names import Target
 
+PROGRAM = ""  # the owner of clients that the program or an operator registered for no user
+
 
 class Registration(NamedTuple):
     """How subscribing registers a feed's client."""
 
     persistent: bool | None = None  # None: an unknown client is transient and a known one stays as it is
-    user_name: str | None = None
+    user_name: str | None = PROGRAM
     check_owner: bool = False
 
 

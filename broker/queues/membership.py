@@ -13,7 +13,7 @@ from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized, SessionActive
 from broker.queue_storage import Cursor, Lease, Leases, Log, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
-from broker.queues.feed import Feed
+from broker.queues.feed import PROGRAM, Feed
 from broker.queues.names import (
     GROUP,
     NEWEST,
@@ -142,10 +142,17 @@ class Membership:
             return
         if feed.client_id.startswith(GROUP):
             raise refusal(NotAuthorized, f"client names that start with {GROUP} are reserved for groups")
-        wanted = feed.registration()
-        if wanted.check_owner and self._logs.clients.has_other_owner(feed.client_id, wanted.user_name):
+        owner = self._logs.clients.owner_of(feed.client_id, feed.registration().user_name)
+        is_reserved = owner == PROGRAM or self._context.core.access.can_log_in(owner)
+        if is_reserved and self._has_other_owner(feed, member, owner):
             raise refusal(NotAuthorized, "the queue client belongs to another user")
         self._check_lease(feed)
+
+    def _has_other_owner(self, feed: Feed, member: Member, owner: str | None) -> bool:
+        wanted = feed.registration()
+        return (
+            wanted.check_owner and not member.target.group and (owner or None) != (wanted.user_name or None)
+        )
 
     def _check_lease(self, feed: Feed) -> None:
         lease = self._logs.leases.get(feed.client_id)
@@ -189,6 +196,9 @@ class Membership:
             undo.callback(clients.unregister, name)
         else:
             undo.callback(clients.register, name, was_persistent)
+            if self._has_other_owner(feed, member, known.user_name):  # who can no longer log in
+                undo.callback(clients.transfer, known, known.user_name)
+                clients.transfer(known, user_name)
         if (cursor := self.registered_cursor(member)) is not None:
             return cursor
         self._context.core.journal.check_writable()

@@ -31,7 +31,7 @@ def request_peer(peer: Peer, request: Request, origins: tuple[str, ...]) -> Peer
 
 
 def has_loopback_host(request: Request) -> bool:
-    """Return False if the request names another host, as it does after DNS rebinding."""
+    """Return False if the request names another host, as it does behind a proxy or after DNS rebinding."""
     return _is_loopback_origin(f"http://{request.only('host') or 'localhost'}")
 
 
@@ -39,6 +39,8 @@ def _remote_reason(request: Request, origins: tuple[str, ...]) -> str:
     for name in request.headers:
         if name in FORWARDING_HEADERS or name.startswith(FORWARDING_PREFIX):
             return f"it came through a proxy (header {quote(name)})"
+    if not has_loopback_host(request):
+        return f"its Host {quote(request.only('host'))} is not localhost"
     origin = request.only("origin")
     if origin is None or _is_listed(origin, origins) or _is_loopback_origin(origin):
         return ""

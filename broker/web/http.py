@@ -13,11 +13,13 @@ from broker.core.state import Core
 from broker.diagnostics import quote
 from broker.transport.base import RawConnection
 from broker.transport.http11 import BodyReader, HttpError, Request, response
-from broker.transport.origin import has_loopback_host, request_peer
+from broker.transport.origin import request_peer
 from broker.transport.websocket import Handler, KeepAlive
 from broker.web.json_text import dump
 
 log = logging.getLogger("broker.web")
+
+TOKEN_SUBPROTOCOL_PREFIX = "anycable-token."
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,12 +48,11 @@ class HttpCall:
     @property
     def is_local_program(self) -> bool:
         """Whether the request comes from this machine, and from neither a web page nor a proxy."""
-        return self.peer.local and "origin" not in self.request.headers and has_loopback_host(self.request)
+        return self.peer.local and "origin" not in self.request.headers
 
     def has_bearer(self, key: str) -> bool:
-        """Compare the Authorization header with `Bearer <key>` in constant time."""
-        given = (self.request.only("authorization") or "").encode("latin-1")
-        return hmac.compare_digest(given, f"Bearer {key}".encode())
+        """Compare the request's bearer token with *key* in constant time."""
+        return hmac.compare_digest(_bearer(self.request).encode("latin-1"), key.encode())
 
     async def body(self, maximum_size: int) -> bytes:
         """Return the body. Raise HttpError if it is malformed, too large or too slow."""
@@ -121,8 +122,21 @@ def http_route(core: Core, handler: Callable[[HttpCall], Awaitable[Response]]) -
     return lambda request, raw, rest: HttpCall(core, request, raw, rest).serve(handler)
 
 
-def credentials(request: Request) -> tuple[str | None, bytes | None]:
-    """Return the User Name and Password from HTTP Basic or the query. Raise HttpError 400."""
+def _bearer(request: Request) -> str:
+    scheme, _, token = (request.only("authorization") or "").partition(" ")
+    return token.lstrip(" ") if scheme.lower() == "bearer" else ""  # [RFC 9110 11.1]
+
+
+def find_token(request: Request) -> str:
+    """Return a token from one of the places where AnyCable's clients put it, or ""."""
+    for offered in request.tokens("sec-websocket-protocol"):
+        if offered.startswith(TOKEN_SUBPROTOCOL_PREFIX):
+            return offered.removeprefix(TOKEN_SUBPROTOCOL_PREFIX)
+    return request.only("x-jid") or request.parameters().get("jid", "")
+
+
+def credentials(request: Request, accepts_tokens: bool = False) -> tuple[str | None, bytes | None]:
+    """Return the User Name and Password from HTTP Basic, the query or a token. Raise HttpError 400."""
     scheme, _, encoded = (request.only("authorization") or "").partition(" ")
     user_name: str | None
     password: bytes | None
@@ -136,6 +150,8 @@ def credentials(request: Request) -> tuple[str | None, bytes | None]:
         parameters = request.parameters()
         user_name = parameters.get("username")
         password = parameters["password"].encode() if "password" in parameters else None
+    if accepts_tokens and not password and (token := find_token(request) or _bearer(request)):
+        password = token.encode()
     if user_name and "\0" in user_name:
         raise HttpError(400, "the user name contains a null character")
     return user_name, password

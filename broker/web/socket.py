@@ -16,6 +16,7 @@ from broker.core.rate_limits import InputRate, limits_input
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, ReasonCode
+from broker.hook.login import TopicRules
 from broker.packet.packets import Connect
 from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.timing import monotonic, sleep
@@ -182,11 +183,24 @@ class WebSocket:
                 upgrade_response(accept_key(request.only("sec-websocket-key") or ""), subprotocol)
             )
 
-    async def authenticate(self, connect: Connect, *, verified: bool = False) -> GatewayClient:
-        """Apply the hooks and quotas, or raise MqttError. *verified* skips the check of credentials."""
+    async def authenticate(
+        self,
+        connect: Connect,
+        *,
+        verified: bool = False,
+        is_visitor: bool = False,
+        rules: TopicRules | None = None,
+    ) -> GatewayClient:
+        """Apply the hooks and quotas, or raise MqttError. `Access.connect` explains the options."""
         group = self._group
         self.client = await group.core.access.connect(
-            self.peer, connect, self.on_kicked, protocol=group.protocol, verified=verified
+            self.peer,
+            connect,
+            self.on_kicked,
+            protocol=group.protocol,
+            verified=verified,
+            is_visitor=is_visitor,
+            rules=rules,
         )
         return self.client
 

@@ -4,6 +4,7 @@ import json
 import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl
 
 import pytest
 import trustme
@@ -16,7 +17,8 @@ UNAVAILABLE = 0x88
 
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
-        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        text = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        body = json.loads(text) if "json" in self.headers["Content-Type"] else dict(parse_qsl(text))
         self.server.requests.append((self.path, self.headers["Authorization"], body))
         status, text = self.server.answer
         if status == "hang":
@@ -45,6 +47,7 @@ def service():
         (204, "", "cy"),
         (200, '{"result": "allow"}', "cy"),
         (200, '{"result": "deny"}', REFUSED),
+        (200, '{"result": "ignore"}', REFUSED),
         (403, "", REFUSED),
         (200, "<html>", UNAVAILABLE),
         (307, "", UNAVAILABLE),
@@ -93,3 +96,26 @@ async def test_https_verifies_the_server(service, monkeypatch):
         async with make_broker(service.settings.replace("http:", "https:")) as broker:
             assert await login(broker, "cy", "x") == expected
         monkeypatch.setenv("SSL_CERT_FILE", "ca.pem")
+
+
+@pytest.mark.parametrize(
+    ("mode", "encoding", "status", "body", "expected"),
+    [
+        ("status", "json", 200, "", "cy"),
+        ("status", "form", 400, "", REFUSED),
+        ("status", "json", 502, "", UNAVAILABLE),
+        ("json", "json", 200, '{"Ok": true, "Error": ""}', "cy"),
+        ("json", "json", 200, '{"ok": false, "error": "no"}', REFUSED),
+        ("json", "json", 200, "<html>", UNAVAILABLE),
+        ("text", "form", 200, "ok", "cy"),
+        ("text", "json", 200, "wrong password", REFUSED),
+    ],
+)
+@run_async
+async def test_format_of_mosquitto_go_auth(service, mode, encoding, status, body, expected):
+    service.answer = (status, body)
+    async with make_broker(
+        service.settings + f'format = "go-auth-{mode}"\nencoding = "{encoding}"'
+    ) as broker:
+        assert await login(broker, "cy", "a&b=ü", client_id="c") == expected
+    assert service.requests[0][2] == {"username": "cy", "password": "a&b=ü", "clientid": "c"}

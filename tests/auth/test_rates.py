@@ -1,12 +1,16 @@
 """Slowed logins and input. Times are only lower bounds, which hold on a busy machine too."""
 
 import asyncio
+import itertools
 import json
+import threading
 import time
 
 import pytest
 
 from broker import Version
+from broker.auth import slots
+from broker.auth.hashes import Sha512Hash
 from broker.auth.throttle import FORGET_AFTER_SECONDS, FREE_FAILURES, SLOTS_PER_ADDRESS
 from broker.packet.codec import encode
 from broker.packet.packets import Publish
@@ -15,6 +19,7 @@ from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
 from tests.support.peer import Clock, run_async
 
 BUSY = 0x89
+GUESSES = map(str, itertools.count())
 LIMITS = ["limits.maximum_message_rate = 100", "limits.maximum_byte_rate = 100_000"]
 
 
@@ -33,9 +38,11 @@ async def test_repeated_failures_hold_up_only_their_own_network():
     async with make_broker(PASSWORDS + settings, clock=clock) as broker:
         for _ in range(2):
             clock.now += FORGET_AFTER_SECONDS
-            assert {await attempt("wrong") for _ in range(FREE_FAILURES)} == {REFUSED}
+            assert {await attempt(next(GUESSES)) for _ in range(FREE_FAILURES)} == {REFUSED}
         assert await attempt("ann-secret") == "ann"
-        assert set(await asyncio.gather(*(attempt("wrong") for _ in range(SLOTS_PER_ADDRESS)))) == {BUSY}
+        assert set(await asyncio.gather(*(attempt(next(GUESSES)) for _ in range(SLOTS_PER_ADDRESS)))) == {
+            BUSY
+        }
         assert await attempt("ann-secret", "2001:db8::2") == BUSY
         assert await attempt("ann-secret", "2001:db8:1::1") == "ann"
 
@@ -44,9 +51,79 @@ async def test_repeated_failures_hold_up_only_their_own_network():
 async def test_parallel_failures_share_the_delay_and_free_their_slots():
     async with make_broker(PASSWORDS + "auth.failure_delay = 0.1") as broker:
         started = time.monotonic()
-        assert set(await asyncio.gather(*(login(broker, "ann", "wrong") for _ in range(40)))) == {REFUSED}
+        assert set(await asyncio.gather(*(login(broker, "ann", next(GUESSES)) for _ in range(40)))) == {
+            REFUSED
+        }
         assert time.monotonic() - started > 0.35
         assert set(await asyncio.gather(*(login(broker, "ann", "ann-secret") for _ in range(40)))) == {"ann"}
+
+
+@pytest.fixture
+def hashing(monkeypatch):
+    """Record each password that is hashed. Hashing waits for `may_finish`."""
+    original = Sha512Hash.matches
+
+    def matches(self, password):
+        matches.passwords.append(password.decode())
+        matches.may_finish.wait(30)
+        return original(self, password)
+
+    matches.passwords = []
+    matches.may_finish = threading.Event()
+    monkeypatch.setattr(Sha512Hash, "matches", matches)
+    yield matches
+    matches.may_finish.set()
+
+
+@pytest.mark.parametrize("user", ["device{}", "ann"])
+@run_async
+async def test_outdated_devices_do_not_delay_a_correct_login(user, hashing):
+    hashing.may_finish.set()
+    async with make_broker(PASSWORDS + 'auth.failure_delay = "1h"') as broker:
+        for _ in range(3):
+            devices = (login(broker, user.format(number), "outdated") for number in range(50))
+            assert set(await asyncio.gather(*devices)) == {REFUSED}
+        assert len(hashing.passwords) <= (SLOTS_PER_ADDRESS if user == "ann" else 50)
+        assert await login(broker, "bob", "bob-secret") == "bob"
+
+
+@run_async
+async def test_repeated_failure_is_delayed_without_a_slot():
+    async with make_broker(PASSWORDS + "auth.failure_delay = 0.2") as broker:
+        await asyncio.gather(*(login(broker, "ann", next(GUESSES)) for _ in range(10)))
+        await login(broker, "ann", "outdated")
+        started = time.monotonic()
+        assert set(await asyncio.gather(*(login(broker, "ann", "outdated") for _ in range(50)))) == {REFUSED}
+        assert time.monotonic() - started > 0.15
+
+
+@run_async
+async def test_hash_that_outlasts_its_login_serves_the_next_attempt(hashing):
+    async with make_broker(PASSWORDS + "limits.authentication_timeout = 0.1") as broker:
+        assert await login(broker, "ann", "ann-secret") == BUSY
+        hashing.may_finish.set()
+        while (result := await login(broker, "ann", "ann-secret")) == BUSY:
+            pass
+        assert (result, hashing.passwords) == ("ann", ["ann-secret"])
+
+
+@run_async
+async def test_overloaded_line_serves_the_newest_login_first(monkeypatch):
+    async def wait(number):
+        await line.acquire()
+        served.append(number)
+        line.release()
+
+    for seconds, expected in ((3600, [0, 1, 2]), (-1, [2, 1, 0])):
+        monkeypatch.setattr(slots, "OVERLOAD_SECONDS", seconds)
+        line = slots.Slots(1)
+        served = []
+        await line.acquire()
+        waiting = asyncio.gather(*map(wait, range(3)))
+        await asyncio.sleep(0)
+        line.release()
+        await waiting
+        assert served == expected
 
 
 @pytest.mark.parametrize("limit", LIMITS)

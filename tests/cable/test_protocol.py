@@ -147,8 +147,8 @@ async def test_slow_handshake_times_out():
         async def on_connect(self, client, packet):
             await release.wait()
 
-    async with serve(Slow(), sections={"limits": Limits(connect_timeout=0.05)}) as server:
-        assert (await server.connect()).first == goodbye("idle_timeout", False)
+    async with serve(Slow(), sections={"limits": Limits(authentication_timeout=0.05)}) as server:
+        assert await (await server.connect(greeted=False)).close_code() == 1013
         release.set()
 
 

@@ -115,9 +115,9 @@ class SharedClients(QueueClients):
     def get_cursor(self, name: str, log_name: str) -> Cursor | None:
         return self._cursor_snapshot(name, log_name, self._peek(name).cursors.get(log_name))
 
-    def has_other_owner(self, name: str, user_name: str | None) -> bool:
+    def owner_of(self, name: str, default: str | None) -> str | None:
         record = self._peek(name)
-        return record.defined_at is not None and record.user_name != user_name
+        return default if record.defined_at is None else record.user_name
 
     def with_cursor_on(self, log_name: str) -> list[QueueClient]:
         clients = map(self.get, self._client_names.get(log_name, ()))

@@ -179,7 +179,10 @@ class SharedMembership(Membership):
                     raise SessionActive(holder.node_name, holder.connected_at)
                 if node_id != own_id:
                     del record.holders[node_id]
-        self._clients.define(name, record, *self._registration(feed, member.target))
+        persistent, user_name = self._registration(feed, member.target)
+        self._clients.define(name, record, persistent, user_name)
+        if self._has_other_owner(feed, member, record.user_name):  # who can no longer log in
+            record.user_name = user_name
         own = record.holders.setdefault(
             own_id, Holder(self._node.name, self._context.core.wall(), is_mqtt, [])
         )

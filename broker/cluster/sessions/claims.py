@@ -124,7 +124,8 @@ class Claims:
                 if head.owner == node.id and client_id in self._writer.owned:
                     return
                 if head.owner and (head.expires_at is None or head.expires_at > self._core.wall()):
-                    check_session_owner(self._core, head.user_name, user_name)
+                    is_connected = head.connected and self._may_be_live(head.owner)
+                    check_session_owner(self._core, head.user_name, user_name, is_connected=is_connected)
                 if not head.version:
                     head.user_name = user_name
                 else:

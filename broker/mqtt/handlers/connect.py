@@ -33,6 +33,7 @@ from broker.mqtt.session_lifecycle import (
     check_session_owner,
     earlier_hooks,
     end_session,
+    has_other_owner,
     maybe_await,
     publish_will,
     take_over_session,
@@ -186,7 +187,7 @@ def _admit(
         client.client_id = packet.client_id
         connack_properties["assigned_client_identifier"] = packet.client_id
     will = None if packet.will is None else _build_will(core, packet)
-    if not core.turns.is_free(packet.client_id) or _has_predecessor(core, packet):
+    if not core.turns.is_free(packet.client_id) or _has_predecessor(core, client, packet):
         return _admit_with_lock(core, client, packet, will, connack_properties)
     changes = core.journal.change_count
     _check_store(core, packet)
@@ -195,13 +196,15 @@ def _admit(
     return _start_connected_hooks(core, client, present, None) if core.hooks.observes_connects else None
 
 
-def _has_predecessor(core: MqttState, packet: Connect) -> bool:
+def _has_predecessor(core: MqttState, client: Client, packet: Connect) -> bool:
     """Return True if a connection, a session or a will with this ClientID must be dealt with first."""
     if packet.client_id in core.clients or core.sessions.directory is not None:  # or on another node
         return True
     session = core.sessions.get(packet.client_id)
     if session is None:
         return False
+    if has_other_owner(core, session.user_name, client.user_name):
+        return True
     return packet.clean_start or min(session.will_due, session.expires_at) <= core.clock()
 
 
@@ -224,7 +227,6 @@ async def _admit_with_lock(
         previous_hooks = await take_over_session(core, client, packet)
         resumable = await _resumable_session(core, client, packet)
         if directory is not None and resumable is not None and resumable.optional.source is not None:
-            check_session_owner(core, resumable.user_name, client.user_name)
             await directory.resume_source(resumable)
         core.access.check_quota(packet.client_id, client.user_name)  # others may have connected meanwhile
         session, present = _resume_or_create(core, client, packet, resumable)
@@ -297,14 +299,17 @@ def _check_store(core: MqttState, packet: Connect) -> None:
 
 
 async def _resumable_session(core: MqttState, client: Client, packet: Connect) -> Session | None:
-    """Return the stored session. End it instead after expiry or with Clean Start [MQTT5 3.1.2.4]."""
+    """Return the stored session. End it instead after expiry or with Clean Start [MQTT5 3.1.2.4].
+
+    The session of a user who can no longer log in ends too, since its messages are not for this client.
+    """
     session = core.sessions.get(packet.client_id)
     if session is None:
         return None
     if session.will_due <= core.clock():
         await publish_will(core, session)  # the sweep has not reached it yet
     is_expired = session.expires_at <= core.clock()
-    if is_expired or packet.clean_start:
+    if is_expired or packet.clean_start or has_other_owner(core, session.user_name, client.user_name):
         if not is_expired:
             check_session_owner(core, session.user_name, client.user_name)
         await maybe_await(end_session(core, session, "expired" if is_expired else "ended"))
@@ -319,7 +324,6 @@ def _resume_or_create(
     core.access.check_login(client)
     sessions = core.sessions
     if session is not None:
-        check_session_owner(core, session.user_name, client.user_name)
         return session, True
     if len(sessions) >= core.config.capacity.maximum_sessions:
         raise QuotaExceeded(

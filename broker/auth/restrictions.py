@@ -1,0 +1,137 @@
+"""The topic permissions and the expiry that a token or the HTTP callback gives, in the forms of EMQX."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import Any, NamedTuple
+
+from broker.diagnostics import quote
+from broker.errors import MqttError, NotAuthorized
+from broker.hook.login import Action
+from broker.topic.match import match
+from broker.topic.name import check_topic_filter, has_wildcard
+
+MAX_RULES = 1000
+MAX_UNIX_SECONDS = 10**11  # a larger time is in milliseconds by mistake, and would never be reached
+PLACEHOLDER = re.compile(r"\$\{(clientid|username)\}")
+ACTIONS: dict[str, tuple[Action, ...]] = {
+    "publish": ("write",),
+    "subscribe": ("read",),
+    "all": ("read", "write"),
+}
+LIST_ACTIONS = {"pub": "publish", "sub": "subscribe", "all": "all"}
+
+
+class LoginRule(NamedTuple):
+    allows: bool
+    action: Action
+    topic_filter: str
+    has_placeholders: bool
+
+    def matches(self, user_name: str | None, client_id: str, topic_name: str) -> bool:
+        if not self.has_placeholders:
+            return match(self.topic_filter, topic_name)
+        names = {"clientid": client_id, "username": user_name or ""}
+        used = [names[name] for name in PLACEHOLDER.findall(self.topic_filter)]
+        if any(not name or has_wildcard(name) for name in used):  # it grants nothing, and denies for any name
+            levels = self.topic_filter.split("/")
+            widened = "/".join("+" if PLACEHOLDER.search(level) else level for level in levels)
+            return not self.allows and match(widened, topic_name)
+        if self.allows and self.topic_filter.startswith("${") and topic_name.startswith("$"):
+            return False  # otherwise a client that calls itself `$queue` would get every queue
+        return match(PLACEHOLDER.sub(lambda found: names[found[1]], self.topic_filter), topic_name)
+
+
+@dataclass(frozen=True, slots=True)
+class LoginRules:
+    """The first rule that matches decides. Implements TopicRules."""
+
+    rules: tuple[LoginRule, ...]
+    is_complete: bool
+    _hash: int
+
+    def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
+        for rule in self.rules:
+            if rule.action == action and rule.matches(user_name, client_id, topic_name):
+                return rule.allows
+        return None
+
+    def __hash__(self) -> int:
+        return self._hash  # it is part of the key of every cached permission
+
+
+def read_expiry(fields: Mapping[str, Any], source: str) -> float:
+    """Return `expire_at` as Unix time, or infinity. Raise NotAuthorized, naming *source*."""
+    value = fields.get("expire_at")
+    if value is None:
+        return inf
+    if type(value) not in (int, float) or not 0 <= value < MAX_UNIX_SECONDS:
+        raise NotAuthorized(f"expire_at in {source} must be Unix time in seconds")
+    return float(value)
+
+
+def read_rules(acl: object, source: str) -> LoginRules | None:
+    """Return the rules of an `acl` member. Raise NotAuthorized for any that cannot be enforced."""
+    if acl is None:
+        return None
+    try:
+        entries = list(_convert_lists(acl)) if isinstance(acl, dict) else acl
+        if not isinstance(entries, list):
+            raise ValueError("expected a list of rules, or an object with pub, sub and all")
+        if len(entries) > MAX_RULES:
+            raise ValueError(f"it has more than {MAX_RULES} rules")
+        rules = tuple(rule for entry in entries for rule in _parse_rule(entry))
+    except ValueError as error:
+        raise NotAuthorized(f"the acl in {source} is not understood: {error}") from None
+    return LoginRules(rules, isinstance(acl, dict), hash(rules))
+
+
+def _convert_lists(lists: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    for name, topics in lists.items():
+        if name not in LIST_ACTIONS or not isinstance(topics, list):
+            raise ValueError(f"{quote(name)} is not a list called pub, sub or all")
+        for topic in topics:
+            if isinstance(topic, str):
+                topic = topic.replace("%u", "${username}").replace("%c", "${clientid}")
+            yield {"permission": "allow", "action": LIST_ACTIONS[name], "topic": topic}
+
+
+def _parse_rule(entry: object) -> Iterator[LoginRule]:
+    if not isinstance(entry, dict):
+        raise ValueError("a rule must be an object")
+    conditions = dict(entry)
+    permission = conditions.pop("permission", None)
+    action = conditions.pop("action", None)
+    topic = conditions.pop("topic", None)
+    if permission not in ("allow", "deny"):
+        raise ValueError("permission must be allow or deny")
+    if not isinstance(action, str) or action not in ACTIONS:
+        raise ValueError("action must be publish, subscribe or all")
+    if not isinstance(topic, str):
+        raise ValueError("topic must be a string")
+    for name, value in conditions.items():
+        if (name, value) not in (("qos", [0, 1, 2]), ("retain", "all")):
+            raise ValueError(f"the condition {quote(name)} is not supported")
+    topic_filter = topic.removeprefix("eq ")
+    is_literal = topic_filter != topic
+    _check_filter(topic_filter, is_literal)
+    for each in ACTIONS[action]:
+        if is_literal and has_wildcard(topic_filter):
+            if each == "write":  # no Topic Name equals a filter with a wildcard
+                continue
+            if permission == "deny":  # the rules apply to messages, whichever filter asked for them
+                raise ValueError(f"{quote(topic)} cannot be denied; deny the topics without eq")
+        has_placeholders = not is_literal and bool(PLACEHOLDER.search(topic_filter))
+        yield LoginRule(permission == "allow", each, topic_filter, has_placeholders)
+
+
+def _check_filter(topic_filter: str, is_literal: bool) -> None:
+    if not is_literal and "${" in PLACEHOLDER.sub("", topic_filter):
+        raise ValueError(f"{quote(topic_filter)} has an unknown placeholder")
+    try:
+        check_topic_filter(topic_filter.replace("$", "_", 1))  # `$share/#` is an ordinary filter here
+    except MqttError as error:
+        raise ValueError(f"invalid topic {quote(topic_filter)}: {error}") from None
