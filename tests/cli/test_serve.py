@@ -21,7 +21,7 @@ def test_documented_hook_authenticates_before_and_after_sighup(tmp_path, flags):
         target = {"hostname": "127.0.0.1", "port": pybroker.port(), "qos": 1}
         for _ in range(2):
             publish.single("a", auth={"username": "u", "password": "secret"}, **target)
-            with pytest.raises(MQTTException, match="Bad user name or password"):
+            with pytest.raises(MQTTException, match="Not authorized"):
                 publish.single("a", auth={"username": "u", "password": "wrong"}, **target)
             pybroker.process.send_signal(signal.SIGHUP)
             pybroker.until(pybroker.err, "reloaded")
