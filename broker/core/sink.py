@@ -24,6 +24,8 @@ class TopicSink:
     watches_ordinary_topics: bool = False
     # True if a write at PUBREL survives a failed commit, so that the message must not be held again.
     retries_release: bool = False
+    # True if `write_run` takes ordinary topics, several in one call, and adds no properties to a PUBACK.
+    takes_mixed_runs: bool = False
 
     def handles(self, topic_name: str) -> bool:
         """Return True to receive the messages on this topic. The fast lane caches the answer."""
@@ -76,6 +78,7 @@ class SinkRegistry:
         self._sinks: list[TopicSink] = []
         self._by_topic: dict[str, Sinks] = {}
         self.watch_ordinary_topics = False  # otherwise only `$` topics can have a sink
+        self.takes_mixed_runs = False  # at least one sink does
 
     def add(self, sink: TopicSink, first: bool = False) -> None:
         """Add a sink after the others. With *first*, it also sees the messages that another sink keeps."""
@@ -85,6 +88,7 @@ class SinkRegistry:
     def invalidate(self) -> None:
         """Forget which topics have sinks, here and in the fast lane."""
         self.watch_ordinary_topics = any(sink.watches_ordinary_topics for sink in self._sinks)
+        self.takes_mixed_runs = any(sink.takes_mixed_runs for sink in self._sinks)
         self._by_topic.clear()
         self._expire_routes()
 

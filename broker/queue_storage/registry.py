@@ -273,6 +273,24 @@ class Logs:
         self._storage.check_room(size, size + len(messages) * RECORD_OVERHEAD_BYTES)
         return self._appender.stage_run(log, messages, timestamp_ms, encoded)
 
+    def append_private(self, log: Log, messages: list[Message]) -> int:
+        """Like `append_run` for a private log, which has no limits of its own but may be live traffic."""
+        journal = self._journal
+        storage = self._storage
+        if storage.is_durable:
+            journal.check_open()
+            journal.check_writable()
+        timestamp_ms = max(int(storage.wall() * 1000), log.last_ms)
+        clock_offset = journal.clock_offset
+        encoded = [encode_record(message, timestamp_ms, clock_offset) for message in messages]
+        size = sum(map(len, encoded))
+        memory = size + len(messages) * RECORD_OVERHEAD_BYTES
+        if log.staged_size + size <= log.live_bytes:
+            storage.check_memory(memory)
+        else:
+            storage.check_room(size, memory)
+        return self._appender.stage_run(log, messages, timestamp_ms, encoded)
+
     def check_append(self, names: Sequence[str], message: Message, expect: int | None = None) -> None:
         """Raise the error that `append` would raise now, if any."""
         self._journal.check_open()

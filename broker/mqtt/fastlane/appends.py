@@ -1,17 +1,20 @@
-"""Passes consecutive QoS 1 packets for one `$` topic, such as a queue, to its sink in a single call."""
+"""Passes consecutive QoS 1 packets for a sink, such as a queue or a bridge, to it in a single call."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from broker.core.bypass import Bypass
+from broker.core.sink import TopicSink
 from broker.mqtt.client import Client
-from broker.mqtt.fastlane.route_cache import RouteCache
+from broker.mqtt.fastlane.qos1 import PUBACK_HEADER
+from broker.mqtt.fastlane.route_cache import MAX_CACHED_TOPIC_BYTES, MAX_CACHED_TOPICS, RouteCache
 from broker.mqtt.fastlane.runs import MAX_LANE_PACKET_BYTES, PUBACK, PUBLISH_1
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES
+from broker.packet.raw import packet_bounds
 
 DOLLAR: Final = 0x24
 MAX_RUN_MESSAGES: Final = 1000  # bounds the time of one call
@@ -24,6 +27,10 @@ class AppendPath:
         self._bypass = Bypass(core)
         self._stats = core.stats
         self._route_cache = route_cache
+        self._sinks = core.sinks
+        # By encoded topic: its name, and the sink that takes it in a mixed run. Dropped with the routes.
+        self._targets: dict[bytes, tuple[str, TopicSink | None]] = {}
+        self._clear_count = 0
         self._permissions = core.access.permissions
         hooks = core.hooks
         exports = hooks.on_taken.is_handled or hooks.on_taken_run.is_handled
@@ -35,8 +42,13 @@ class AppendPath:
         if session is None or offset + 6 > len(data) or data[offset] != PUBLISH_1:
             return offset
         start = offset + (2 if data[offset + 1] < 0x80 else 3)
-        if data[start + 2] != DOLLAR or client.needs_own_encoding or session.inflight.held:
+        is_reserved = data[start + 2] == DOLLAR
+        if not (is_reserved or self._sinks.takes_mixed_runs) or client.needs_own_encoding:
             return offset
+        if session.inflight.held:
+            return offset
+        if not is_reserved:
+            return self._consume_mixed(client, data, offset, session.client_id)
         topic = data[start : start + 2 + (data[start] << 8 | data[start + 1])]
         if self._permissions is not None and topic not in self._permissions.allowed_topics(client.info):
             return offset  # the handler asks `may_publish`, which caches a permission
@@ -64,6 +76,54 @@ class AppendPath:
         self._stats.publish_received += len(acks)
         client.output.put_after_commit(batch, b"".join(acks), messages, len(acks))
         return end
+
+    def _consume_mixed(self, client: Client, data: bytes, offset: int, client_id: str) -> int:
+        """Handle the packets on any ordinary topics that have one sink and no subscribers."""
+        targets = self._targets
+        if self._clear_count != self._route_cache.clear_count or len(targets) >= MAX_CACHED_TOPICS:
+            self._clear_count = self._route_cache.clear_count
+            targets.clear()
+        allowed_topics = None if self._permissions is None else self._permissions.allowed_topics(client.info)
+        is_v5 = client.version is Version.MQTT_5
+        run_sink: TopicSink | None = None
+        packet_ids: list[bytes] = []
+        messages: list[Message] = []
+        position = offset
+        while position + 6 < len(data) and data[position] == PUBLISH_1 and len(messages) < MAX_RUN_MESSAGES:
+            start, end = packet_bounds(data, position)
+            topic_end = start + 2 + (data[start] << 8 | data[start + 1])
+            payload_start = topic_end + 2 + is_v5
+            if not payload_start <= end <= len(data) or end - position > MAX_LANE_PACKET_BYTES:
+                break
+            topic = data[start:topic_end]
+            packet_id = data[topic_end : topic_end + 2]
+            if packet_id == b"\0\0" or (is_v5 and data[topic_end + 2]):
+                break
+            if allowed_topics is not None and topic not in allowed_topics:
+                break
+            topic_name, sink = targets.get(topic) or self._find_target(topic)
+            if sink is None or (messages and sink is not run_sink):
+                break
+            run_sink = sink
+            packet_ids.append(packet_id)
+            messages.append(Message(topic_name, data[payload_start:end], 1, False, NO_PROPERTIES, client_id))
+            position = end
+        written = None if run_sink is None else run_sink.write_run(client, messages)
+        if written is None:
+            return offset
+        self._stats.messages_received += len(messages)
+        self._stats.publish_received += len(messages)
+        pubacks = PUBACK_HEADER + PUBACK_HEADER.join(packet_ids)
+        client.output.put_after_commit(written[0], pubacks, messages, len(messages))
+        return position
+
+    def _find_target(self, topic: bytes) -> tuple[str, TopicSink | None]:
+        topic_name = self._route_cache.decode_topic(topic)
+        sink = self._bypass.run_sink(topic_name) if topic_name and topic_name[0] != "$" else None
+        target = (topic_name, sink if sink is not None and sink.takes_mixed_runs else None)
+        if len(topic) <= MAX_CACHED_TOPIC_BYTES:
+            self._targets[topic] = target
+        return target
 
 
 def _split_run(data: bytes, offset: int, topic: bytes, is_v5: bool) -> tuple[list[bytes], list[bytes], int]:
