@@ -40,6 +40,7 @@ from broker.transport.frames import Opcode
 from broker.transport.websocket_protocol import WebSocketProtocol
 
 MAX_INBOX_BYTES: Final = 4 << 20  # reading pauses while more than this waits for `receive`
+READ_BYTES: Final = 64 << 10
 MESSAGE_OVERHEAD_BYTES: Final = 300
 MAX_RECEIVED_BATCH: Final = 200
 CLOSE_TIMEOUT_SECONDS: Final = 1.0
@@ -65,7 +66,7 @@ class ServerLimits(NamedTuple):
     retain_available: bool = True
 
 
-class Connection(asyncio.Protocol):
+class Connection(asyncio.BufferedProtocol):
     """A connection from `connect`. Once it has ended, its coroutines raise ConnectionEnded.
 
     `publish` suits a caller without session state. One that resumes QoS flows after a reconnection sends its
@@ -79,6 +80,7 @@ class Connection(asyncio.Protocol):
         request_ids: The Packet Identifiers of `publish`, `subscribe` and `unsubscribe`.
         on_acknowledgements: Receives the acknowledgements in one read that `publish` does not wait for.
         on_release: Receives the identifier in each PUBREL, and must `send` the PUBCOMP. The default does so.
+        on_writable: Called when a socket that was full takes more.
     """
 
     def __init__(self, packet: Connect, strict: bool, websocket: WebSocketProtocol | None = None) -> None:
@@ -90,15 +92,18 @@ class Connection(asyncio.Protocol):
         self.request_ids = range(1, MAX_PACKET_ID + 1)
         self.on_acknowledgements: Callable[[list[Acknowledgement]], None] = lambda packets: None
         self.on_release: Callable[[int], None] = lambda packet_id: self.send(Pubcomp(packet_id))
+        self.on_writable: Callable[[], None] = lambda: None
         self.owner: object = None  # kept alive, because it would close the socket when it is collected
 
         self._connect_packet = encode(packet, packet.version)
         self._keep_alive = packet.keep_alive
         self._decoder = Decoder(packet.version, strict)
+        self._read_buffer = memoryview(bytearray(READ_BYTES))  # asyncio would allocate one for each read
         self._websocket = websocket
         self._transport: asyncio.Transport | None = None
         self._accepted: asyncio.Future[None] = self._loop.create_future()
         self._socket_closed: asyncio.Future[None] = self._loop.create_future()
+        self._early_packets: list[Packet | InvalidPublish] | None = None  # see `_dispatch`
         self._output: list[bytes] = []
         self._is_writable = asyncio.Event()
         self._is_writable.set()
@@ -340,10 +345,15 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_writable.set()
+        self._loop.call_soon(self.on_writable)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
         if self.ended.done():
             return
+        data = bytes(self._read_buffer[:nbytes])
         self._has_heard = True
         websocket = self._websocket
         if websocket is not None:
@@ -355,7 +365,7 @@ class Connection(asyncio.Protocol):
             finally:
                 self._dispatch(packets)
         except MqttError as error:
-            self.abort(f"the server sent an invalid MQTT packet: {error}")
+            self._reject(error)
         if websocket is not None and websocket.ending is not None:
             ending = websocket.ending
             self._fail(ConnectionEnded(f"the WebSocket closed with {ending.code} {ending.reason!r}"))
@@ -373,6 +383,12 @@ class Connection(asyncio.Protocol):
     def _dispatch(self, packets: list[Packet | InvalidPublish]) -> None:
         if packets and not self._accepted.done():
             self._handle_connack(packets.pop(0))
+            # The caller of `connect` resumes first, so that it can set its callbacks.
+            self._early_packets = []
+            self._loop.call_soon(self._dispatch_early)
+        if self._early_packets is not None:
+            self._early_packets += packets
+            return
         acknowledgements: list[Acknowledgement] = []
         disconnect = None
         for packet in packets:
@@ -392,6 +408,17 @@ class Connection(asyncio.Protocol):
             code = disconnect.reason_code
             text = f"the server disconnected: {describe_reason(code, disconnect.properties)}"
             self._fail(ConnectionEnded(text, code, disconnect.properties))
+
+    def _dispatch_early(self) -> None:
+        packets = self._early_packets
+        self._early_packets = None
+        try:
+            self._dispatch(packets or [])
+        except MqttError as error:
+            self._reject(error)
+
+    def _reject(self, error: MqttError) -> None:
+        self.abort(f"the server sent an invalid MQTT packet: {error}")
 
     def _handle(self, packet: Packet | InvalidPublish) -> None:
         if isinstance(packet, (Publish, InvalidPublish)):
