@@ -1,6 +1,6 @@
 # Not tested: this image has never been built. See docs/deployment.md.
 FROM python:3.13-slim AS build
-ARG EXTRAS=auth,bridge
+ARG EXTRAS=auth
 WORKDIR /source
 COPY pyproject.toml hatch_build.py README.md constraints.txt ./
 COPY broker broker

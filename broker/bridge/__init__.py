@@ -3,5 +3,7 @@
     publish pipeline -> Backlog -> Sender -> Connection -> remote broker
     publish pipeline <------- Receiver <---- Connection <- remote broker
 
-A `Link` keeps the backlog, and creates the other three for each connection.
+A `Link` makes one connection after another, each with a new `Sender` and `Receiver`. The `Outbox` outlasts
+them: its `Progress` records which messages of the backlog are finished, and its `Retries` decide when a
+refused message is sent again or moved to `SetAside`.
 """

@@ -3,37 +3,77 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from math import inf
+from typing import Final
 
-from broker.bridge.context import BridgeContext, translate
-from broker.core.receipt import UNMATCHED, Receipt
+from broker.bridge.context import RETAIN, BridgeContext
+from broker.bridge.progress import Progress
+from broker.core.receipt import MATCHED, UNMATCHED, Receipt
 from broker.core.sink import TopicSink
-from broker.core.source import SYS, Source
+from broker.core.source import SYS, Sender, Source
 from broker.errors import MqttError, QuotaExceeded, StoreUnavailable, TopicNameInvalid
 from broker.packet.message import Message, as_message
-from broker.queue_storage import Log, Logs
+from broker.queue_storage import Log, Logs, Record
 from broker.queue_storage.registry import PRIVATE
 from broker.topic.name import MAXIMUM_LENGTH
 
-LOG_PREFIX = PRIVATE + "bridge/"
-LIVE_BACKLOG_BYTES = 1 << 20
-RETAIN = "retain"  # log records have no RETAIN flag, so their unused ClientID field holds this instead
+LOG_PREFIX: Final = PRIVATE + "bridge/"
+LIVE_BACKLOG_BYTES: Final = 1 << 20
+SHORTAGE_SECONDS: Final = 10.0  # how long after a refusal the backlog counts as short of room
+MAX_CHANGED_TOPICS: Final = 100_000  # the retained messages of further topics are queued like others
+MAX_SHORT_TOPIC_LENGTH: Final = MAXIMUM_LENGTH // 4  # is not too long in UTF-8, whatever its characters
+MAX_RUN_RECORD_BYTES: Final = 96 << 10  # above any packet of the fast lane, with a remote prefix
+TOPICS_PER_STEP: Final = 500
+CHANGED: Final = b"changed"
+DELETED: Final = b"deleted"
 
 
 class Backlog(TopicSink):
     """Appends to a private log, in the commit that the publisher's acknowledgement waits for.
 
-    Sent records are trimmed, so after a restart sending continues at the oldest one.
+    Of the messages that are not queued while the link is down, only the latest retained one of each topic
+    matters. A note records that the topic has changed, and `add_changed` looks up its value.
     """
 
     retries_release = True
+    takes_mixed_runs = True
 
     def __init__(self, context: BridgeContext, logs: Logs) -> None:
+        core = context.core
+        settings = context.settings
         self._context = context
         self._logs = logs
         self._rules = context.outgoing_rules
-        self.watches_ordinary_topics = any(not rule.topic_filter.startswith("$") for rule in self._rules)
-        self.name = LOG_PREFIX + context.settings.name
-        self.next_offset = 1  # all earlier records have been acknowledged or dropped
+        self.watches_ordinary_topics = any(not rule.topic_filter.startswith("$") for rule in self._rules.all)
+        self.name = LOG_PREFIX + settings.name
+        self.progress = Progress(context)
+        self.state_source = Sender("sys")  # the publisher on `local_state_topic`
+        self.on_append: Callable[[], None] = lambda: None  # after an append that needs no commit
+        self._names = (self.name,)
+        self._may_refuse = settings.queue_full == "refuse"
+        # The lowest QoS that is queued while the link is down.
+        self._offline_qos = 3 if not settings.queue_offline else 0 if core.config.limits.queue_qos_0 else 1
+        # Otherwise nothing happens between `check` and `write` at QoS 1, so `write` alone can refuse.
+        self._has_earlier_step = len(core.config.bridges) > 1 or core.hooks.on_taken.is_handled
+        self._changed_prefix = f"{context.note_key}/retained/"
+        self._changed_topics: dict[str, None] = {}
+        self._full_at = -inf
+
+    @property
+    def log(self) -> Log | None:
+        return self._logs.get(self.name)
+
+    @property
+    def is_short(self) -> bool:
+        """True if the backlog is half full, or has just had no room for a message."""
+        log = self.log
+        is_half_full = log is not None and 2 * log.size > self._context.settings.maximum_bytes
+        return is_half_full or self._context.core.clock() - self._full_at < SHORTAGE_SECONDS
+
+    def load(self) -> None:
+        notes = self._context.core.notes.items_with_prefix(self._changed_prefix)
+        self._changed_topics = {key.removeprefix(self._changed_prefix): None for key, _ in notes}
 
     def open(self) -> Log:
         """Begin sending. A bridge that keeps up goes on forwarding when there is no room for stored data."""
@@ -43,90 +83,217 @@ class Backlog(TopicSink):
 
     def close(self) -> None:
         """End sending."""
-        if log := self._logs.get(self.name):
+        self.on_append = lambda: None
+        if log := self.log:
             log.live_bytes = 0
 
-    def gauges(self) -> dict[str, int]:
-        log = self._logs.get(self.name)
-        if log is None:
-            return {"queued": 0, "queued_bytes": 0}
-        return {"queued": log.newest + 1 - max(log.oldest, self.next_offset), "queued_bytes": log.size}
-
     async def trim(self) -> None:
-        """Delete the records that have been sent."""
-        log = self._logs.get(self.name)
-        if log is not None and log.oldest < self.next_offset:
+        """Store the progress, and delete the finished records."""
+        if (log := self.log) is None:
+            return
+        self.progress.save()
+        first = self.progress.first_unfinished()
+        if log.oldest < first:
             try:
-                await log.trim(self.next_offset)
+                await log.trim(first)
             except StoreUnavailable as error:
                 self._context.warn("trim", f"cannot delete sent messages: {error}")
+
+    def takes(self, qos: int) -> bool:
+        """Return True if messages of this QoS are queued now."""
+        return self._context.is_connected or qos >= self._offline_qos
+
+    def describe_refusal(self, outgoing: Message) -> str:
+        """Return why there is no room for a message, or "" if there is."""
+        try:
+            self._check_room(outgoing)
+        except MqttError as error:
+            return str(error)
+        return ""
+
+    async def read_oldest(self) -> Record | None:
+        """Return the oldest unfinished record. Raise StoreUnavailable."""
+        log = self.log
+        records = [] if log is None else await log.read(self.progress.first_unfinished(), 1)
+        return records[0] if records else None
+
+    def add_again(self, outgoing: Message) -> None:
+        """Append a message that was in the backlog before. Raise MqttError if there is no room."""
+        self._check_fits(self.log, outgoing)
+        self._logs.append(self._names, outgoing).owned = True
+
+    # ---- retained messages
 
     async def add_retained(self) -> None:
         """Append the local retained messages, except those that came in through this bridge."""
         context = self._context
-        for index, rule in enumerate(self._rules):
+        for rule in self._rules.all:
             for chunk in await context.core.router.find_retained(rule.topic_filter):
-                for message in map(as_message, chunk):
-                    is_added = translate(self._rules[:index], message.topic_name) is not None
-                    if not is_added and message.client_id != context.source.client_id:
-                        self.write(SYS, message.with_(retain=True))
+                for message in map(as_message, context.core.router.still_retained(chunk)):
+                    target = self._rules.translate(message.topic_name)
+                    if target is not None and target.rule is rule:
+                        self._add_retained(message)
                 await asyncio.sleep(0)
 
+    async def add_changed(self) -> None:
+        """Append the current value of each retained topic that changed while the link was down."""
+        core = self._context.core
+        for count, topic_name in enumerate(list(self._changed_topics), 1):
+            found = [each for chunk in await core.router.find_retained(topic_name) for each in chunk]
+            if topic_name in self._changed_topics:
+                if found:
+                    self._add_retained(as_message(found[0]))
+                elif core.notes.get(self._changed_prefix + topic_name) == DELETED:
+                    self._add_retained(Message(topic_name))
+                self._forget_change(topic_name)
+            if count % TOPICS_PER_STEP == 0:
+                await asyncio.sleep(0)
+
+    def _add_retained(self, message: Message) -> None:
+        context = self._context
+        if message.client_id != context.source.client_id:
+            source = self.state_source if message.topic_name == context.local_state_topic else SYS
+            self.write(source, message.with_(retain=True))
+
+    def _record_change(self, message: Message) -> bool:
+        """Note a retained message instead of queueing it. Return False if there are too many topics."""
+        topic_name = message.topic_name
+        if len(self._changed_topics) >= MAX_CHANGED_TOPICS and topic_name not in self._changed_topics:
+            return False
+        self._changed_topics[topic_name] = None
+        change = CHANGED if message.payload else DELETED
+        self._context.core.notes.put(self._changed_prefix + topic_name, change)
+        return True
+
+    def _forget_change(self, topic_name: str) -> None:
+        if topic_name in self._changed_topics:
+            del self._changed_topics[topic_name]
+            self._context.core.notes.delete(self._changed_prefix + topic_name)
+
+    # ---- the sink
+
     def handles(self, topic_name: str) -> bool:
-        return translate(self._rules, topic_name) is not None
+        return self._rules.translate(topic_name) is not None
 
     def opens_to_clients(self, topic_name: str) -> bool:
         return False
 
     def check(self, source: Source, message: Message) -> None:
+        if not (self._has_earlier_step or message.qos == 2 or message.retain):
+            return
         outgoing = self._outgoing(source, message)
-        if outgoing is not None and self._may_refuse(source, outgoing):
-            self._check_fits(outgoing)
-            self._logs.check_append((self.name,), outgoing)
+        if outgoing is not None and self.takes(outgoing.qos) and self._can_retry(source, outgoing):
+            try:
+                self._check_room(outgoing)
+            except MqttError:
+                self._full_at = self._context.core.clock()
+                raise
 
     def write(self, source: Source, message: Message) -> tuple[Message, Receipt]:
-        context = self._context
         outgoing = self._outgoing(source, message)
         if outgoing is None:
             return message, UNMATCHED
-        if not (outgoing.qos or message.retain or context.is_connected):
-            context.drop(message, "bridge_offline")
-            return message, UNMATCHED
-        may_refuse = self._may_refuse(source, outgoing)
+        if not self.takes(outgoing.qos):
+            if not message.retain:
+                self._context.drop(message, "bridge_offline")
+                return message, UNMATCHED
+            if self._record_change(message):
+                return message, MATCHED
+        can_retry = self._can_retry(source, outgoing)
         is_release = message.qos == 2 and source.origin == "client" and source.session is not None
+        is_promised = is_release and can_retry  # `check` has accepted it at PUBLISH
+        log = self._logs.get(self.name)
         try:
-            if not may_refuse:  # otherwise `check` has done this
-                self._check_fits(outgoing)
-            append = self._logs.append((self.name,), outgoing, owned=is_release and may_refuse)
+            if not is_promised:
+                self._check_fits(log, outgoing)
+            if log is None or is_release or source.origin == "will":
+                append = self._logs.append(self._names, outgoing, owned=is_promised)
+                append.owned = is_release or source.origin == "will"  # their senders do not try again
+                batch = append.batch
+            else:
+                batch = self._logs.append_private(log, [outgoing])
         except MqttError as error:
-            if may_refuse:
+            self._full_at = self._context.core.clock()
+            if can_retry:
                 raise
-            context.drop(message, "store_failed" if isinstance(error, StoreUnavailable) else "bridge_full")
+            reason = "store_failed" if isinstance(error, StoreUnavailable) else "bridge_full"
+            self._context.drop(message, reason)
             return message, UNMATCHED
-        if is_release or source.origin == "will":
-            append.owned = True  # the sender will not try again after a failed commit
-        return message, Receipt(True, append.batch)
+        if message.retain:
+            self._forget_change(message.topic_name)
+        if batch:
+            return message, Receipt(True, batch)
+        self.on_append()
+        return message, MATCHED
+
+    def write_run(self, source: Source, messages: list[Message]) -> tuple[int, list[bytes]] | None:
+        context = self._context
+        settings = context.settings
+        log = self._logs.get(self.name)
+        if log is None or log.staged_size + len(messages) * MAX_RUN_RECORD_BYTES > settings.maximum_bytes:
+            return None
+        if settings.maximum_messages and self._count_queued(log) + len(messages) > settings.maximum_messages:
+            return None
+        lowest_qos = 0 if context.is_connected else self._offline_qos
+        run = []
+        for message in messages:
+            target = self._rules.translate(message.topic_name)
+            if target is None or len(target.topic_name) > MAX_SHORT_TOPIC_LENGTH:
+                return None
+            qos = 1 if target.qos else 0
+            if qos < lowest_qos:
+                return None
+            run.append(Message(target.topic_name, message.payload, qos))
+        try:
+            batch = self._logs.append_private(log, run)
+        except MqttError:
+            return None
+        if batch:
+            for topic_name in {message.topic_name for message in messages}:
+                context.core.journal.require_commit(-1, topic_name)  # for its fsync level
+        else:
+            self.on_append()
+        return batch, [b""] * len(messages)
 
     def _outgoing(self, source: Source, message: Message) -> Message | None:
-        target = translate(self._rules, message.topic_name)
+        target = self._rules.translate(message.topic_name)
         if target is None or source is self._context.source:
             return None
-        topic_name, qos = target
+        topic_name, qos, _ = target
+        if source is self.state_source and topic_name == self._context.state_topic:
+            return None  # the link reports its state there itself
+        if message.qos < qos:
+            qos = message.qos
         flag = RETAIN if message.retain else ""
-        return message.with_(topic_name=topic_name, qos=min(qos, message.qos), client_id=flag)
+        return Message(topic_name, message.payload, qos, False, message.properties, flag, message.expires_at)
 
-    def _may_refuse(self, source: Source, outgoing: Message) -> bool:
-        can_retry = outgoing.qos > 0 and source.origin in ("client", "program")
-        return can_retry and self._context.settings.queue_full == "refuse"
+    def _can_retry(self, source: Source, outgoing: Message) -> bool:
+        """Return True if a message that does not fit is refused instead of dropped."""
+        return self._may_refuse and outgoing.qos > 0 and source.origin in ("client", "program")
 
-    def _check_fits(self, outgoing: Message) -> None:
+    def _check_room(self, outgoing: Message) -> None:
+        self._check_fits(self.log, outgoing)
+        self._logs.check_append(self._names, outgoing)
+
+    def _check_fits(self, log: Log | None, outgoing: Message) -> None:
         settings = self._context.settings
-        if len(outgoing.topic_name.encode()) > MAXIMUM_LENGTH:
+        topic_name = outgoing.topic_name
+        if len(topic_name) > MAX_SHORT_TOPIC_LENGTH and len(topic_name.encode()) > MAXIMUM_LENGTH:
             raise TopicNameInvalid(f"the topic is too long with the remote_prefix of bridge {settings.name}")
-        log = self._logs.get(self.name)
-        if log is not None and log.staged_size >= settings.maximum_bytes:
-            raise QuotaExceeded(
-                f"the backlog of bridge {settings.name} is full "
-                f"(bridges.maximum_bytes = {settings.maximum_bytes})",
-                reason_string="the bridge's backlog is full",
-            )
+        if log is None:
+            return
+        if log.staged_size >= settings.maximum_bytes:
+            raise self._full_error(f"maximum_bytes = {settings.maximum_bytes}")
+        if settings.maximum_messages and self._count_queued(log) >= settings.maximum_messages:
+            raise self._full_error(f"maximum_messages = {settings.maximum_messages}")
+
+    def _count_queued(self, log: Log) -> int:
+        """Return the number of messages besides those that may be in flight."""
+        context = self._context
+        return self.progress.unfinished(log) - (context.settings.in_flight if context.is_connected else 0)
+
+    def _full_error(self, setting: str) -> QuotaExceeded:
+        return QuotaExceeded(
+            f"the backlog of bridge {self._context.settings.name} is full (bridges.{setting})",
+            reason_string="the bridge's backlog is full",
+        )

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import socket
-from typing import NamedTuple
+from hashlib import blake2b
+from typing import Final
 
+from broker.bridge.rules import build_rules
 from broker.config.bridge import Bridge
 from broker.core.source import Sender
 from broker.core.state import Core
@@ -15,31 +16,13 @@ from broker.hook.base import ClientInfo
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Properties
-from broker.topic.match import match
 
 log = logging.getLogger("broker.bridge")
 
-LOOP_PROPERTY = "pybroker-via"
-
-
-class Rule(NamedTuple):
-    """One direction of a [[bridges.topics]] table."""
-
-    topic_filter: str  # including the old prefix
-    old_prefix: str
-    new_prefix: str
-    qos: int
-    is_two_way: bool
-
-
-def translate(rules: list[Rule], topic_name: str) -> tuple[str, int] | None:
-    """Return the topic on the other side and the highest QoS, or None if no rule applies."""
-    for rule in rules:
-        if topic_name.startswith(rule.old_prefix) and match(rule.topic_filter, topic_name):
-            new_name = rule.new_prefix + topic_name.removeprefix(rule.old_prefix)
-            if new_name:
-                return new_name, rule.qos
-    return None
+CLIENT_ID_PREFIX: Final = "$bridge/"
+LOOP_PROPERTY: Final = "pybroker-via"
+LOOP_DIGEST_BYTES: Final = 6
+RETAIN: Final = "retain"  # log records have no RETAIN flag, so their unused ClientID field holds this instead
 
 
 class BridgeContext:
@@ -47,47 +30,54 @@ class BridgeContext:
         self.core = core
         self.settings = settings
         self.is_v5 = settings.version != "3.1.1"
+        self.version = Version.MQTT_5 if self.is_v5 else Version.MQTT_3_1_1
         self.is_strict = core.config.protocol.disallowed_code_points == "reject"
+        self.marks_messages = self.is_v5 and settings.loop_detection
         self.remote_client_id = settings.client_id or f"{socket.gethostname()}.{settings.name}"
+        self.state_topic = settings.state_topic.replace("{client_id}", self.remote_client_id)
+        self.local_state_topic = settings.local_state_topic.replace("{client_id}", self.remote_client_id)
+        self.note_key = f"bridge/{settings.name}"  # also the prefix of the bridge's other notes
         info = ClientInfo(
-            client_id=f"$bridge/{settings.name}",
-            version=Version.MQTT_5 if self.is_v5 else Version.MQTT_3_1_1,
+            client_id=CLIENT_ID_PREFIX + settings.name,
+            version=self.version,
             local=False,
             authenticated=True,
             protocol="bridge",
         )
         self.source = Sender("client", info.client_id, info)  # the publisher of incoming messages
-        self.outgoing_rules: list[Rule] = []
-        self.incoming_rules: list[Rule] = []
-        for topic in settings.topics:
-            local, remote = topic.local_prefix, topic.remote_prefix
-            is_two_way = topic.direction == "both"
-            if topic.direction != "in":
-                self.outgoing_rules.append(Rule(local + topic.filter, local, remote, topic.qos, is_two_way))
-            if topic.direction != "out":
-                self.incoming_rules.append(Rule(remote + topic.filter, remote, local, topic.qos, is_two_way))
+        self.outgoing_rules, self.incoming_rules = build_rules(settings)
         self.is_connected = False
         self.sent = 0
         self.received = 0
+        self.last_error = ""
+        self.last_error_at = 0.0  # on the broker's clock
+        self.incoming_problem = ""  # set while incoming messages have to wait
+        self.refused_filters: dict[str, str] = {}  # with the reason, on the current connection
         self._identity = f"{self.remote_client_id}\0{settings.address}\0".encode()
         self._limiter = LogLimiter(log, core.clock)
 
-    def mark(self, message: Message) -> Properties | None:
-        """Return the properties with this bridge's mark, or None if the message has the mark already.
+    def loop_digest(self, payload: bytes) -> str:
+        """Return the value of this bridge's mark.
 
-        The mark covers the payload, so that a reply which copies the request's properties is not a loop.
+        It covers the payload, so that a reply which copies the request's properties is not a loop.
         """
-        if not (self.is_v5 and self.settings.loop_detection):
+        return blake2b(self._identity + payload, digest_size=LOOP_DIGEST_BYTES).hexdigest()
+
+    def mark(self, message: Message) -> Properties | None:
+        """Return the properties with this bridge's mark, or None if the message has the mark already."""
+        if not self.marks_messages:
             return message.properties
-        mark = (LOOP_PROPERTY, hashlib.blake2b(self._identity + message.payload, digest_size=6).hexdigest())
+        mark = (LOOP_PROPERTY, self.loop_digest(message.payload))
         pairs = message.properties.get("user_property", ())
         if mark in pairs:
             return None
         return {**message.properties, "user_property": [*pairs, mark]}
 
-    def drop(self, message: Message, reason: str) -> None:
+    def drop(self, message: Message | None, reason: str) -> None:
         self.core.dropped(self.source.client_id, message, reason)
 
     def warn(self, cause: str, text: str) -> None:
-        """Log a rate-limited warning. *cause* comes from a fixed set."""
+        """Record the last error, and log it at a limited rate. *cause* comes from a fixed set."""
+        self.last_error = text
+        self.last_error_at = self.core.clock()
         self._limiter.log(logging.WARNING, cause, text, "bridge %s: %s", self.settings.name, text)

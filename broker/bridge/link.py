@@ -1,144 +1,276 @@
-"""Keep one bridge connected and subscribed."""
+"""Keep one bridge connected and subscribed, and report its state."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import random
+from collections.abc import Iterator
+from typing import Final
 
 from broker.bridge.backlog import Backlog
-from broker.bridge.client import tls_context
-from broker.bridge.connection import Connection, RemoteSession
 from broker.bridge.context import BridgeContext, log
+from broker.bridge.dialer import Dialer, load_tls_files
+from broker.bridge.outbox import Outbox
 from broker.bridge.receiver import Receiver
 from broker.bridge.sender import Sender
-from broker.config.bridge import Bridge, RemoteAddress, parse_remote_address
+from broker.bridge.set_aside import SetAside
+from broker.config.bridge import Bridge
+from broker.core.receipt import Receipt
 from broker.core.state import Core
-from broker.errors import MqttError
+from broker.diagnostics import quote
+from broker.errors import BrokerError, ReasonCode
 from broker.futures import cancel_and_wait
+from broker.mqtt_client import Connection, ConnectRefused, ServerLimits, describe_reason
+from broker.mqtt_client.connection import FIRST_FAILURE_CODE
 from broker.packet.message import Message
+from broker.packet.packets import Publish, SubscribeRequest
 from broker.queue_storage import Logs
 
-STABLE_SECONDS = 10.0  # a connection that lasts this long resets the back-off
-TRIM_INTERVAL_SECONDS = 0.25
+STABLE_SECONDS: Final = 10.0  # a connection that lasts this long resets the back-off
+TICK_SECONDS: Final = 0.25
+REQUEST_TIMEOUT_SECONDS: Final = 5.0  # sending begins even if the remote broker ignores a request
+QUICK_RETRY_SECONDS: Final = 1.0  # the longest delay after a connection that a message may have ended
 
 
 class Link:
     def __init__(self, core: Core, logs: Logs, settings: Bridge) -> None:
         if settings.ca or settings.certificate:
-            tls_context(settings)  # report unreadable files before the broker starts
+            load_tls_files(settings)  # report unreadable files before the broker starts
         self._core = core
         self._settings = settings
-        self._context = BridgeContext(core, settings)
-        core.access.reserved_client_ids.add(self._context.source.client_id)
-        self._connections = 0
-        self._note_key = f"bridge/{settings.name}"
-        self.backlog = Backlog(self._context, logs)
+        self.context = context = BridgeContext(core, settings)
+        core.access.reserved_client_ids.add(context.source.client_id)
+        self.backlog = Backlog(context, logs)
+        self.set_aside = SetAside(context, logs, self.backlog)
+        self.outbox = Outbox(context, self.backlog, self.set_aside)
+        self._dialers = [Dialer(context, url) for url in (settings.address, *settings.fallback_addresses)]
+        self.address = self._dialers[0].address  # of the current or last connection
+        self.limits = ServerLimits()  # likewise
+        self.changed_at = core.clock()  # when the link last came up or went down
+        self.connections = 0
+        self._is_loaded = False
+        self._needs_retained = False  # the remote broker has lost its session
+        self._may_blame_message = False
 
     def gauges(self) -> dict[str, int]:
-        context = self._context
-        values = {
+        context = self.context
+        backlog = self.backlog.log
+        return {
             "connected": int(context.is_connected),
-            "connections": self._connections,
+            "connections": self.connections,
             "sent": context.sent,
             "received": context.received,
-            **self.backlog.gauges(),
+            "queued": 0 if backlog is None else self.backlog.progress.unfinished(backlog),
+            "queued_bytes": 0 if backlog is None else backlog.size,
+            "retrying": len(self.outbox.retries.histories),
+            "set_aside": len(self.set_aside),
         }
-        return {f"bridges/{self._settings.name}/{name}": value for name, value in values.items()}
+
+    def problems(self) -> Iterator[str]:
+        """Yield what an operator should know, each as the predicate of a sentence about the bridge."""
+        context = self.context
+        gauges = self.gauges()
+        if not context.is_connected:
+            cause = context.last_error or "it is still connecting"
+            yield f"is not connected, with {_count_messages(gauges['queued'])} waiting: {cause}"
+        elif histories := self.outbox.retries.histories:
+            flight, history = next(iter(histories.items()))
+            first = f"the first on {quote(flight.topic_name)}: {history.reason}"
+            yield f"is retrying {_count_messages(len(histories))}, {first}"
+        elif unanswered := self.outbox.find_overdue():
+            yield f"gets no acknowledgement for a message on {quote(unanswered.topic_name)}"
+        if context.incoming_problem:
+            yield context.incoming_problem
+        for topic_filter, reason in context.refused_filters.items():
+            yield f"cannot subscribe to {quote(topic_filter)}: {reason}"
+        if gauges["set_aside"]:
+            yield f"has set {_count_messages(gauges['set_aside'])} aside"
+
+    async def start(self) -> None:
+        self.backlog.load()
+        self.set_aside.load()
+        try:
+            await self._load_progress()
+        except BrokerError as error:  # each attempt to connect tries again
+            self.context.warn("connection", f"cannot read the backlog: {error}")
+        await self._publish_local_state()
+
+    async def _load_progress(self) -> None:
+        if self._is_loaded:
+            return
+        if (backlog := self.backlog.log) is not None:
+            await self.backlog.progress.load(backlog)
+        self.backlog.progress.save()  # after a salvage, the old note may refer to offsets that are free again
+        self._is_loaded = True
 
     async def run(self) -> None:
         """Connect again and again, until cancelled."""
         settings = self._settings
-        addresses = [parse_remote_address(text) for text in (settings.address, *settings.fallback_addresses)]
         delay = settings.retry_delay
         while True:
-            for address in addresses:
-                connections = self._connections
+            self._may_blame_message = False
+            for dialer in self._dialers:
+                connections = self.connections
                 began = self._core.clock()
                 # In its own task, because a failing TaskGroup can swallow the cancellation of its parent.
-                attempt = asyncio.create_task(self._attempt(address))
+                attempt = asyncio.create_task(self._attempt(dialer))
                 try:
                     await asyncio.shield(attempt)
                 finally:
                     await cancel_and_wait([attempt])
-                    await self.backlog.trim()
-                if self._connections > connections:
+                    if self.connections > connections:
+                        await self.backlog.trim()
+                        await self._publish_local_state()
+                if self.connections > connections:
                     if self._core.clock() - began >= STABLE_SECONDS:
                         delay = settings.retry_delay
                     break
-            await asyncio.sleep(delay * random.uniform(0.5, 1))
-            delay = max(settings.retry_delay, min(2 * delay, settings.maximum_retry_delay))
+            if self._may_blame_message:
+                await asyncio.sleep(min(settings.retry_delay, QUICK_RETRY_SECONDS))
+            else:
+                await asyncio.sleep(delay * random.uniform(0.5, 1))
+                delay = max(settings.retry_delay, min(2 * delay, settings.maximum_retry_delay))
 
-    async def _attempt(self, address: RemoteAddress) -> None:
+    async def _attempt(self, dialer: Dialer) -> None:
         """Use one connection until it ends, and log why."""
-        context = self._context
+        context = self.context
+        connections = self.connections
         try:
-            await self._serve(address)
-        except* (MqttError, OSError) as errors:
-            what = "lost the connection to" if context.is_connected else "cannot connect to"
-            cause = str(errors.exceptions[0])
-            if "protocol" in cause and not context.is_connected:
-                cause += '; try version = "3.1.1"' if context.is_v5 else "; try bridge_bit = false"
-            context.warn("connection", f"{what} {address}: {cause!r:.300}")
+            await self._load_progress()
+            connection = await dialer.dial()
+            self.address = dialer.address
+            self.limits = connection.limits
+            await self._serve(connection)
+        except* (BrokerError, OSError) as errors:
+            error = errors.exceptions[0]
+            what = "lost the connection to" if self.connections > connections else "cannot connect to"
+            cause = str(error) or type(error).__name__
+            reason_code = error.reason_code if isinstance(error, ConnectRefused) else None
+            if reason_code == ReasonCode.UNSUPPORTED_PROTOCOL_VERSION and context.is_v5:
+                cause += '; try version = "3.1.1"'
+            context.warn("connection", f"{what} {dialer.address}: {cause:.300}")
         except* Exception:
             log.exception("bridge %s: unexpected error", self._settings.name)
-        finally:
-            context.is_connected = False
-            self.backlog.close()
 
-    async def _serve(self, address: RemoteAddress) -> None:
-        context = self._context
-        connection = Connection(context, address)
+    async def _serve(self, connection: Connection) -> None:
+        context = self.context
+        sender = None
         try:
+            receiver = Receiver(context, connection)
+            if not connection.connack.session_present:
+                self.outbox.forget_session()
+                receiver.forget_session()
+                self._needs_retained = True
+            if not self._settings.queue_offline:
+                self.outbox.discard()
+            self._set_connected(True)
+            log.info("bridge %s: connected to %s", self._settings.name, self.address)
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(connection.watch())
-                session = await connection.session
-                context.is_connected = True
-                self._connections += 1
-                log.info("bridge %s: connected to %s", self._settings.name, address)
-                tasks.create_task(Receiver(context, connection).run())
-                tasks.create_task(self._trim_periodically())
-                is_known = self._core.notes.get(self._note_key) is not None
-                await self._subscribe(connection, is_known, two_way=False)
-                await self._synchronize(connection, session)
-                sender = Sender(context, self.backlog, connection, session)
-                tasks.create_task(sender.run())
+                tasks.create_task(_raise_when_ended(connection))
+                tasks.create_task(receiver.run())
+                await self._publish_local_state()
+                await self._publish_remote_state(connection)
+                await self._subscribe(connection, two_way=False)
+                await self._synchronize(connection)
+                sender = Sender(context, self.outbox, connection)
+                sender.start()
+                tasks.create_task(self._tick(sender))
                 # Subscribing fetches retained messages, which must not replace newer ones in the backlog.
-                await sender.caught_up.wait()
-                await self._subscribe(connection, is_known, two_way=True)
+                await sender.caught_up
+                await self._subscribe(connection, two_way=True)
         finally:
-            await connection.close()
+            self._set_connected(False)
+            if sender is not None:
+                self._may_blame_message = sender.stop()
+            self.backlog.close()
+            if not self._settings.queue_offline:
+                self.outbox.discard()
+            await connection.close(send_will=bool(context.state_topic))
 
-    async def _trim_periodically(self) -> None:
+    def _set_connected(self, is_connected: bool) -> None:
+        context = self.context
+        context.is_connected = is_connected
+        context.incoming_problem = ""
+        context.refused_filters.clear()
+        self.connections += is_connected
+        self.changed_at = self._core.clock()
+
+    async def _tick(self, sender: Sender) -> None:
         while True:
-            await asyncio.sleep(TRIM_INTERVAL_SECONDS)
+            await asyncio.sleep(TICK_SECONDS)
+            sender.tick()
             await self.backlog.trim()
 
-    async def _subscribe(self, connection: Connection, is_known: bool, two_way: bool) -> None:
-        """Subscribe even if the session exists: the connection that created it may have ended too soon."""
-        rules = [rule for rule in self._context.incoming_rules if rule.is_two_way == two_way]
-        answers = [connection.subscribe(rule.topic_filter, rule.qos, is_known) for rule in rules]
-        for rule, answer in zip(rules, answers, strict=True):
-            (reason,) = await answer
-            if reason.is_failure:
-                self._context.warn("subscribe", f"cannot subscribe to {rule.topic_filter!r}: {reason}")
+    async def _publish_local_state(self) -> None:
+        context = self.context
+        if context.local_state_topic:
+            retain = self._core.config.limits.retain_available
+            message = Message(context.local_state_topic, b"1" if context.is_connected else b"0", 1, retain)
+            self._core.flush_pending()
+            result = self._core.publishing.commit(self.backlog.state_source, message)
+            if not isinstance(result, Receipt):
+                await result
 
-    async def _synchronize(self, connection: Connection, session: RemoteSession) -> None:
-        """Bring the remote broker up to date after a new session or a change of the topic rules."""
-        context = self._context
+    async def _publish_remote_state(self, connection: Connection) -> None:
+        if topic_name := self.context.state_topic:
+            limits = connection.limits
+            retain = self._settings.retain and limits.retain_available
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+                    await connection.publish(Publish(topic_name, b"1", min(1, limits.maximum_qos), retain))
+
+    async def _subscribe(self, connection: Connection, two_way: bool) -> None:
+        """Subscribe even if the session exists, which also fetches the current retained messages."""
+        context = self.context
+        levels: dict[str, int] = {}
+        for rule in context.incoming_rules.all:
+            if rule.is_two_way == two_way:
+                levels[rule.subscription] = max(rule.qos, levels.get(rule.subscription, 0))
+        # One filter in each packet, because some services limit their number.
+        requests = [self._subscribe_to(connection, topic_filter, qos) for topic_filter, qos in levels.items()]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+                await asyncio.gather(*requests)
+
+    async def _subscribe_to(self, connection: Connection, topic_filter: str, qos: int) -> None:
+        no_local = not topic_filter.startswith("$share/")  # [MQTT-3.8.3-4]
+        qos = min(qos, connection.limits.maximum_qos)
+        answer = await connection.subscribe([SubscribeRequest(topic_filter, qos, no_local, True)])
+        if answer.reason_codes[0] >= FIRST_FAILURE_CODE:
+            reason = describe_reason(answer.reason_codes[0], answer.properties)
+            self.context.refused_filters[topic_filter] = reason
+            self.context.warn("subscribe", f"cannot subscribe to {quote(topic_filter)}: {reason}")
+
+    async def _synchronize(self, connection: Connection) -> None:
+        """Bring the remote broker up to date after an outage, a new session or a change of the rules."""
+        context = self.context
         settings = self._settings
         current = {
-            "in": [rule.topic_filter for rule in context.incoming_rules],
-            "out": [f"{rule.topic_filter} {rule.new_prefix}" for rule in context.outgoing_rules],
+            "in": [rule.subscription for rule in context.incoming_rules.all],
+            "out": [f"{rule.topic_filter} {rule.new_prefix}" for rule in context.outgoing_rules.all],
         }
-        previous = json.loads(self._core.notes.get(self._note_key) or b"{}")
-        retain = settings.retain and session.retain_available
-        if retain and (not session.is_present or previous.get("out") != current["out"]):
+        previous = json.loads(self._core.notes.get(context.note_key) or b"{}")
+        is_current = settings.queue_offline and not self._needs_retained
+        retain = settings.retain and connection.limits.retain_available
+        self.backlog.open()
+        if retain and not (is_current and previous.get("out") == current["out"]):
             await self.backlog.add_retained()
-            await self._core.journal.drain(STABLE_SECONDS)
-        for topic_filter in set(previous.get("in", ())).difference(current["in"]):
-            await connection.unsubscribe(topic_filter)
+        self._needs_retained = False
+        await self.backlog.add_changed()
+        await self._core.journal.drain(STABLE_SECONDS)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+                for topic_filter in set(previous.get("in", ())).difference(current["in"]):
+                    await connection.unsubscribe([topic_filter])
         if current != previous:
-            self._core.notes.put(self._note_key, json.dumps(current).encode())
-        if settings.state_topic:
-            await connection.publish(Message(settings.state_topic, b"1", 0, retain))
+            self._core.notes.put(context.note_key, json.dumps(current).encode())
+
+
+def _count_messages(count: int) -> str:
+    return "1 message" if count == 1 else f"{count} messages"
+
+
+async def _raise_when_ended(connection: Connection) -> None:
+    raise await connection.wait_ended()

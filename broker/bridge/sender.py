@@ -1,129 +1,383 @@
-"""Send a bridge's backlog over one connection."""
+"""Send a bridge's backlog through a sliding window, over one connection."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
-from math import ceil
-from typing import Any
+from collections import Counter, deque
+from typing import Final
 
-from broker.bridge.backlog import RETAIN, Backlog
-from broker.bridge.connection import Connection, RemoteSession
 from broker.bridge.context import BridgeContext
-from broker.config import Limits
+from broker.bridge.encoder import Encoder, Obsolete
+from broker.bridge.outbox import Outbox
+from broker.bridge.output import GatedOutput
+from broker.bridge.progress import NEW, Flight, Stage
+from broker.bridge.retries import FAILURE_BY_CODE, Failure
+from broker.config.limits import DEFAULT_QOS_2_WINDOW_3X
 from broker.diagnostics import quote
-from broker.errors import MqttError, PacketTooLarge, ReasonCode
-from broker.packet.message import Message
-from broker.packet.packets import NO_PROPERTIES
-from broker.packet.properties import Place, property_block, read_block
-from broker.packet.wire import decode_text, varint_bytes
+from broker.errors import MqttError, ReasonCode
+from broker.futures import resolve
+from broker.mqtt_client import Connection, describe_reason
+from broker.mqtt_client.connection import FIRST_FAILURE_CODE, Acknowledgement
+from broker.packet.codec import encode
+from broker.packet.packets import Pubcomp, Pubrec, Pubrel
 from broker.queue_storage import Reader, Record
 
-PERMANENT_REFUSALS = {
-    ReasonCode.NOT_AUTHORIZED: "not authorized",
-    ReasonCode.TOPIC_NAME_INVALID: "invalid topic",
-    ReasonCode.PAYLOAD_FORMAT_INVALID: "invalid or oversized payload",
-}
-MAX_GROUP_BYTES = 256 << 10  # PINGREQ waits behind a group, so it must pass a slow link in time
+RECORDS_PER_STEP: Final = 256
+MAX_WINDOW_BYTES: Final = 16 << 20
+MAX_WRITE_BYTES: Final = 256 << 10
+SUSPICIOUS_LOSSES: Final = 2  # a message that was unanswered at the end of this many connections goes alone
+SUSPECT_DELAY_SECONDS: Final = 1.0  # other messages get this much of each connection before a culprit does
+# With these codes in DISCONNECT, no message is to blame.
+UNRELATED_CODES: Final = frozenset(
+    {
+        ReasonCode.SERVER_BUSY,
+        ReasonCode.SERVER_SHUTTING_DOWN,
+        ReasonCode.KEEP_ALIVE_TIMEOUT,
+        ReasonCode.SESSION_TAKEN_OVER,
+        ReasonCode.USE_ANOTHER_SERVER,
+        ReasonCode.SERVER_MOVED,
+        ReasonCode.MAXIMUM_CONNECT_TIME,
+    }
+)
 
 
 class Sender:
-    """Sends a group of messages, waits for their acknowledgements, and continues with the next group."""
+    """Sends over one connection. It has no task: new records and acknowledgements call `_send`."""
 
-    def __init__(
-        self, context: BridgeContext, backlog: Backlog, connection: Connection, session: RemoteSession
-    ) -> None:
+    def __init__(self, context: BridgeContext, outbox: Outbox, connection: Connection) -> None:
         self._context = context
-        self._backlog = backlog
+        self._clock = context.core.clock
+        self._outbox = outbox
+        self._progress = outbox.progress
+        self._retries = outbox.retries
         self._connection = connection
-        self._session = session
-        self._maximum_packet_size = min(context.settings.maximum_packet_size, session.maximum_packet_size)
-        # The loop mark can take a message over the limit, at which another pybroker disconnects.
-        own_limit = context.core.config.limits.maximum_user_properties
-        self._maximum_user_properties = max(own_limit, Limits().maximum_user_properties)
-        self.caught_up = asyncio.Event()  # the messages from before this connection have been sent
+        self._encoder = Encoder(context, connection.limits)
+        self._output = GatedOutput(connection, context.core.journal)
+        self._watchdog = outbox.watchdog
+        self._has_timed_out = False
+        self._window = min(context.settings.in_flight, connection.limits.receive_maximum)
+        # mosquitto acknowledges and discards an MQTT 3 client's QoS 2 messages beyond its own window.
+        self._qos2_window = self._window if context.is_v5 else min(self._window, DEFAULT_QOS_2_WINDOW_3X)
+        self._maximum_qos = connection.limits.maximum_qos
+        self._log = outbox.backlog.open()
+        self._reader = Reader(self._log, self._progress.next_offset, self._send)
+        self._unread: deque[Record] = deque()  # taken from the reader
+        self._unanswered = 0  # flights on this connection
+        self._unanswered_bytes = 0
+        self._suspect: Flight | None = None  # sent alone, so that nothing else explains a disconnection
+        self._is_stalled = False  # a message waits for the answers to earlier ones
+        self._released_ids: set[int] = set()  # abandoned identifiers that wait for PUBCOMP
+        self._is_scheduled = False
+        self._packets: list[bytes] = []  # for the next write
+        self._needs_commit = False  # they depend on progress that has not been saved
+        self._started_at = self._clock()
+        self._last_old_offset = self._log.newest
+        # Done when the messages from before this connection have been answered or are held up by a refusal.
+        self.caught_up: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    async def run(self) -> None:
-        log = self._backlog.open()
-        last_old_offset = log.newest
-        window = min(self._context.settings.in_flight, self._session.receive_maximum)
-        with closing(Reader(log, max(log.oldest, self._backlog.next_offset))) as reader:
-            while True:
-                if reader.position > last_old_offset:
-                    self.caught_up.set()
-                group: list[Record] = []
-                for record in await reader.read(window):
-                    if group and record.position - group[0].position >= MAX_GROUP_BYTES:
-                        await self._send_group(group)
-                        group = []
-                    group.append(record)
-                await self._send_group(group)
-                await asyncio.sleep(0)  # nothing has yielded if every message was dropped
+    def start(self) -> None:
+        """Resume the unfinished flows, and begin sending [MQTT5 4.4]."""
+        progress = self._progress
+        self._retries.waiting = sorted(progress.flights.values(), key=lambda flight: flight.record.offset)
+        self._retries.has_changed = True
+        self._watchdog.reset()
+        self._connection.on_acknowledgements = self._handle_acknowledgements
+        self._outbox.backlog.on_append = self._schedule
+        self._connection.on_writable = self._send
+        self.tick()
 
-    async def _send_group(self, records: list[Record]) -> None:
-        answers = [self._send(record) for record in records]
-        for record, answer in zip(records, answers, strict=True):
-            delay = 0.0
-            while answer is not None and not self._settle(record.message, await answer):
-                await asyncio.sleep(delay)
-                delay = self._context.settings.retry_delay
-                answer = self._send(record)
-            self._backlog.next_offset = record.offset + 1
+    def stop(self) -> bool:
+        """Take back the unanswered flights. Return True if one of them may have ended the connection."""
+        self._reader.close()
+        unanswered = self._find_unanswered()
+        ending = self._connection.ended.result() if self._connection.ended.done() else None
+        is_related = False
+        if unanswered and ending is not None and ending.by_server:
+            is_related = ending.reason_code not in UNRELATED_CODES
+            if is_related:
+                self._record_loss(unanswered, ending.reason_code)
+        for flight in unanswered:
+            flight.sent_at = None
+        return is_related or self._has_timed_out
 
-    def _settle(self, message: Message, reason: Any) -> bool:
-        """Count the remote broker's answer. Return False if the message should be sent again."""
-        context = self._context
-        if not reason.is_failure:
-            context.sent += 1
+    def _record_loss(self, unanswered: list[Flight], reason_code: int | None) -> None:
+        for flight in unanswered:
+            flight.losses += 1
+        if len(unanswered) > 1 or unanswered[0].losses < SUSPICIOUS_LOSSES:
+            return
+        failure = FAILURE_BY_CODE.get(reason_code, Failure.DISCONNECTION)
+        if reason_code == ReasonCode.NOT_AUTHORIZED:  # this may concern the login
+            failure = Failure.DISCONNECTION
+        reason = "the connection ends when the remote broker gets it"
+        if reason_code is not None:
+            reason += f", with {describe_reason(reason_code)}"
+        self._outbox.fail(unanswered[0], failure, reason)
+
+    def tick(self) -> None:
+        """Act on the deadlines that have passed. Call this several times a second."""
+        now = self._clock()
+        self._retries.sweep(now)
+        if self._output.held_bytes:
+            self._watchdog.reset()
+        elif self._unanswered:
+            self._check_unanswered(now)
+        self._send()
+
+    # ---- sending
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._context.core.loop_iteration.at_end(self._send)
+
+    def _send(self) -> None:
+        self._is_scheduled = False
+        connection = self._connection
+        if self._reader.closed or connection.ended.done():
+            return
+        now = self._clock()
+        retries = self._retries
+        self._is_stalled = False
+        if self._progress.abandoned_ids:
+            self._release_abandoned()
+        if connection.is_writable and self._output.held_bytes < MAX_WINDOW_BYTES:
+            if not retries.waiting:
+                self._send_records(now, RECORDS_PER_STEP)
+            elif self._send_waiting(now):
+                self._send_records(now, retries.admits_new(now, RECORDS_PER_STEP))
+        batch = 0
+        if self._needs_commit:
+            self._needs_commit = False
+            journal = self._context.core.journal
+            changes = journal.change_count
+            self._progress.save()
+            batch = journal.require_commit(changes) or journal.pending_batch
+        if self._packets:
+            data = b"".join(self._packets)
+            self._packets.clear()
+            self._output.put(data, batch)
+        if not self.caught_up.done():
+            self._check_caught_up()
+
+    def _release_abandoned(self) -> None:
+        for packet_id in self._progress.abandoned_ids - self._released_ids:
+            self._released_ids.add(packet_id)
+            self._packets.append(self._encode_pubrel(packet_id))
+
+    def _has_room(self, record: Record) -> bool:
+        window = self._qos2_window if record.message.qos == 2 else self._window
+        if self._unanswered < window and self._unanswered_bytes < MAX_WINDOW_BYTES and self._suspect is None:
             return True
-        is_permanent = reason.value in PERMANENT_REFUSALS
-        cause = PERMANENT_REFUSALS.get(reason.value, f"{reason}; retrying")
-        context.warn(
-            "refused", f"the remote broker refused a message on {quote(message.topic_name)}: {cause}"
-        )
-        if is_permanent:
-            context.drop(message, "bridge_refused")
-        return is_permanent
+        self._is_stalled = True
+        return False
 
-    def _send(self, record: Record) -> asyncio.Future[Any] | None:
-        """Publish the record, or drop it and return None."""
-        context = self._context
-        stored = record.message
-        lifetime = None if stored.expires_at is None else stored.expires_at - context.core.clock()
-        age = context.core.wall() - record.timestamp_ms / 1000
-        if (lifetime is not None and lifetime <= 0) or 0 < context.settings.maximum_age < age:
-            context.drop(stored, "expired")
-            return None
-        properties = context.mark(stored) if context.is_v5 else NO_PROPERTIES
-        if properties is None:
-            context.drop(stored, "bridge_loop")
-            return None
-        if lifetime is not None and context.is_v5:
-            seconds = min(ceil(lifetime), properties.get("message_expiry_interval", ceil(lifetime)))
-            properties = {**properties, "message_expiry_interval": seconds}
-        retain = stored.client_id == RETAIN and context.settings.retain and self._session.retain_available
-        qos = min(stored.qos, self._session.maximum_qos)
-        message = Message(stored.topic_name, stored.payload, qos, retain, properties)
+    def _send_waiting(self, now: float) -> bool:
+        """Send the flights that are due. Return False if one of them has to wait for room."""
+        retries = self._retries
+        counts = Counter(flight.topic_name for flight in retries.waiting)
+        is_early = now < self._started_at + SUSPECT_DELAY_SECONDS
+        waiting = retries.waiting
+        retries.waiting = []
+        for index, flight in enumerate(waiting):
+            has_followers = counts[flight.topic_name] > 1 or flight.topic_name in self._progress.passed_over
+            is_suspect = flight.losses >= SUSPICIOUS_LOSSES
+            if not retries.is_due(flight, now, has_followers, is_early):
+                retries.waiting.append(flight)
+            elif not self._has_room(flight.record) or (is_suspect and self._unanswered):
+                self._is_stalled = True
+                retries.waiting += waiting[index:]
+                return False
+            else:
+                retries.record_attempt(flight)
+                if self._send_record(flight.record, flight, now) and is_suspect:
+                    self._suspect = flight
+        return True
+
+    def _send_records(self, now: float, limit: int) -> None:
+        """Send up to *limit* messages that have had no attempt yet."""
+        progress = self._progress
+        retries = self._retries
+        unread = self._unread
+        written = 0
+        for _ in range(RECORDS_PER_STEP):
+            if retries.has_changed:
+                self._reposition()
+            if not unread:
+                unread += self._take_records()
+            if not (unread and limit and self._has_room(unread[0])):
+                return
+            record = unread.popleft()
+            if record.offset >= progress.next_offset and not (retries.histories or progress.passed_over):
+                progress.next_offset = record.offset + 1
+            elif not self._claim(record):
+                continue
+            limit -= 1
+            written += self._send_record(record, None, now)
+            if written > MAX_WRITE_BYTES:
+                break
+        self._is_scheduled = True
+        asyncio.get_running_loop().call_soon(self._send)
+
+    def _take_records(self) -> list[Record]:
+        reader = self._reader
+        if self._log.storage.is_durable:
+            return reader.take(RECORDS_PER_STEP)
+        # `take` would watch the log, which costs two iterations of the event loop more than `_schedule`.
+        start = max(reader.position, self._log.oldest)
+        records = self._log.read_tail(start, RECORDS_PER_STEP) or []
+        reader.position = start + len(records)
+        return records
+
+    def _claim(self, record: Record) -> bool:
+        topic_name = record.message.topic_name
+        passed_over = self._progress.passed_over
+        was_behind = topic_name in passed_over
+        if not self._progress.claim(record, self._retries.is_blocked(topic_name)):
+            return False
+        self._retries.use_probe(topic_name)
+        if was_behind and topic_name not in passed_over:
+            self._retries.has_changed = True
+        return True
+
+    def _reposition(self) -> None:
+        """Go back to the records of the topics that have been opened, or else on to the unread ones."""
+        progress = self._progress
+        retries = self._retries
+        retries.has_changed = False
+        opened = [entry for name, entry in progress.passed_over.items() if not retries.is_blocked(name)]
+        target = min((entry.offset for entry in opened), default=progress.next_offset)
+        if target != (self._unread[0].offset if self._unread else self._reader.position):
+            self._unread.clear()
+            self._reader.seek(target)
+
+    def _send_record(self, record: Record, flight: Flight | None, now: float) -> int:
+        """Queue the next packet of a message and return its size, or give the message up and return 0."""
+        message = record.message
+        qos = message.qos if message.qos <= self._maximum_qos else self._maximum_qos
+        if qos and self._retries.verdicts and self._outbox.set_aside_untried(message, flight):
+            self._needs_commit = True
+            return 0
         try:
-            self._check_sendable(message)
+            if flight is None or flight.stage is NEW:  # a QoS 2 flow does not expire [MQTT-4.3.3-7]
+                self._encoder.check_age(record, now)
+            if not qos:
+                packet = self._encoder.encode(message, 0, 0, False, now)
+            elif flight is not None and flight.stage is Stage.RELEASED:
+                packet = self._encode_pubrel(flight.packet_id)
+            else:
+                flight = flight or self._progress.add_flight(record)
+                packet = self._encoder.encode(message, qos, flight.packet_id, flight.is_duplicate, now)
         except MqttError as error:
-            context.warn("invalid", f"cannot send a message on {quote(message.topic_name)}: {error}")
-            context.drop(stored, "bridge_refused")
-            return None
-        return self._connection.publish(message)
+            self._outbox.reject(message, flight, error)
+            self._needs_commit = self._needs_commit or not isinstance(error, Obsolete)
+            return 0
+        self._packets.append(packet)
+        if flight is not None and qos:
+            flight.sent_at = now
+            flight.is_duplicate = True
+            self._unanswered += 1
+            self._unanswered_bytes += record.size
+            if qos == 2:
+                flight.stage = max(flight.stage, Stage.PUBLISHED)
+                self._needs_commit = True
+            return len(packet)
+        self._context.sent += 1
+        if flight is not None:  # this remote broker allows only QoS 0
+            self._outbox.abandon(flight)
+            return 0
+        return len(packet)
 
-    def _check_sendable(self, message: Message) -> None:
-        """Raise MqttError if the remote broker would disconnect, which would block the backlog."""
-        context = self._context
-        topic = message.topic_name.encode()
-        decode_text(topic, context.is_strict)  # only the text of MQTT clients has been checked before
-        size = 2 + len(topic) + (2 if message.qos else 0) + len(message.payload)
-        if context.is_v5:
-            block = property_block(message.properties, Place.PUBLISH)
-            read_block(block, Place.PUBLISH, context.is_strict)
-            if len(message.properties.get("user_property", ())) > self._maximum_user_properties:
-                raise PacketTooLarge("too many User Properties (limits.maximum_user_properties)")
-            size += len(varint_bytes(len(block))) + len(block)
-        header_size = 1 + ceil(size.bit_length() / 7)
-        if header_size + size > self._maximum_packet_size:
-            raise PacketTooLarge(f"packets over {self._maximum_packet_size} bytes are too large")
+    def _encode_pubrel(self, packet_id: int) -> bytes:
+        return encode(Pubrel(packet_id), self._context.version)
+
+    def _check_caught_up(self) -> None:
+        last = self._last_old_offset
+        if max(self._progress.next_offset, self._log.oldest) <= last:
+            return
+        histories = self._retries.histories
+        old = [flight for flight in self._progress.flights.values() if flight.record.offset <= last]
+        if all(flight in histories or self._retries.is_blocked(flight.topic_name) for flight in old):
+            resolve(self.caught_up)
+
+    # ---- answers
+
+    def _handle_acknowledgements(self, packets: list[Acknowledgement]) -> None:
+        if self._reader.closed:
+            return
+        flights = self._progress.flights
+        retries = self._retries
+        sent_at = None
+        for packet in packets:
+            flight = flights.get(packet.packet_id)
+            if flight is None or flight.sent_at is None:
+                if type(packet) is Pubcomp:
+                    self._progress.abandoned_ids.discard(packet.packet_id)
+                    self._released_ids.discard(packet.packet_id)
+                continue
+            sent_at = flight.sent_at
+            is_refusal = packet.reason_code >= FIRST_FAILURE_CODE and type(packet) is not Pubcomp
+            if type(packet) is Pubrec and not is_refusal:
+                flight.stage = Stage.RELEASED
+                flight.sent_at = self._clock()
+                self._packets.append(self._encode_pubrel(flight.packet_id))
+                self._needs_commit = True
+                continue
+            self._unanswered -= 1
+            self._unanswered_bytes -= flight.record.size
+            if is_refusal:
+                self._handle_refusal(flight, packet)
+                continue
+            del flights[packet.packet_id]
+            self._context.sent += 1
+            if flight.number > retries.last_accepted:
+                retries.last_accepted = flight.number
+            if retries.histories or retries.verdicts:
+                retries.finish(flight, is_accepted=True)
+        if not self._unanswered:
+            self._suspect = None
+        if sent_at is not None:
+            self._watchdog.record_answer(sent_at, self._clock())
+        if self._is_stalled or self._packets or self._needs_commit or retries.has_changed or retries.waiting:
+            self._send()
+        elif not self.caught_up.done():
+            self._check_caught_up()
+
+    def _handle_refusal(self, flight: Flight, packet: Acknowledgement) -> None:
+        if packet.reason_code == ReasonCode.PACKET_IDENTIFIER_IN_USE:
+            self._packets.append(self._encode_pubrel(flight.packet_id))
+        flight.stage = NEW  # the identifier is free again [MQTT5 4.3.3]
+        flight.is_duplicate = False
+        flight.losses = 0
+        failure = FAILURE_BY_CODE.get(packet.reason_code, Failure.REFUSAL)
+        reason = f"the remote broker answered {describe_reason(packet.reason_code, packet.properties)}"
+        self._outbox.fail(flight, failure, reason)
+        if flight.packet_id not in self._progress.flights:
+            self._needs_commit = True
+
+    def _find_unanswered(self) -> list[Flight]:
+        return [flight for flight in self._progress.flights.values() if flight.sent_at is not None]
+
+    def _check_unanswered(self, now: float) -> None:
+        """Reconnect if unanswered messages hold up others. MQTT allows no resend on the same connection."""
+        overdue = self._watchdog.find_overdue(self._connection, self._find_unanswered(), now)
+        if not overdue:
+            return
+        first = min(overdue, key=lambda flight: (flight.sent_at, flight.record.offset))
+        reason = "the remote broker does not acknowledge it"
+        is_overtaken = self._retries.last_accepted > first.number
+        if not is_overtaken and self._watchdog.has_recent_answer(now):
+            return  # the remote broker is slow, but it advances
+        has_followers = bool(self._retries.waiting) or first.topic_name in self._progress.passed_over
+        if not (is_overtaken or has_followers or self._is_stalled or len(overdue) > 1):
+            self._context.warn("retry", f"a message on {quote(first.topic_name)} is waiting: {reason}")
+            resolve(self.caught_up)
+            return
+        if not is_overtaken:
+            self._watchdog.extend_timeout()
+        history = self._retries.histories.get(first)
+        is_alone = history is not None and history.is_overtaken  # its topic is not at fault
+        for flight in [first] if is_alone else overdue:
+            if flight.topic_name == first.topic_name:
+                self._outbox.fail(flight, Failure.SILENCE, reason)
+        self._has_timed_out = True
+        self._connection.abort(f"a message on {quote(first.topic_name)} was not acknowledged")

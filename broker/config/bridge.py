@@ -12,6 +12,7 @@ from broker.config.schema import (
     SECONDS,
     BadSetting,
     Between,
+    Count,
     FilePath,
     Like,
     Section,
@@ -53,35 +54,44 @@ def parse_remote_address(text: str) -> RemoteAddress:
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class BridgeTopic(Section):
-    """Topics that the bridge above forwards. In each direction, the first matching entry applies."""
+    """Topics that the bridge above forwards. In each direction, the first matching entry names the topic."""
 
     NAME: ClassVar[str] = "bridges.topics"
 
     filter: str
-    """Topic Filter, without the prefixes. If empty, the two prefixes name one topic."""
+    """Topic Filter, without the prefixes. If empty, the two prefixes name one topic. With `in`, it may begin
+    with `$share/NAME/`."""
     direction: Literal["out", "in", "both"] = "out"
     """`out` sends local messages to the remote broker, and `in` receives from it."""
-    qos: Annotated[int, Between(0, 1)] = 1
+    qos: Annotated[int, Between(0, 2)] = 1
     """Highest QoS on the link."""
     local_prefix: Prefix = ""
     """Start of the topics on this broker."""
     remote_prefix: Prefix = ""
     """Start of the topics on the remote broker."""
 
+    def split_share(self) -> tuple[str, str]:
+        """Return the `$share/NAME/` of the filter, which may be empty, and the rest."""
+        found = re.match(r"\$share/[^/+#]+/", self.filter)
+        share = found[0] if found else ""
+        return share, self.filter.removeprefix(share)
+
     def validate(self) -> None:
+        share, topic_filter = self.split_share()
         for prefix in (self.local_prefix, self.remote_prefix):
             try:
-                check_topic_filter(prefix + self.filter)
+                check_topic_filter(prefix + topic_filter)
             except TopicFilterInvalid as error:
-                allowed = f"a Topic Filter after each prefix, but {prefix + self.filter!r:.100} has {error}"
+                allowed = f"a Topic Filter after each prefix, but {prefix + topic_filter!r:.100} has {error}"
                 raise BadSetting("bridges.topics.filter", self.filter, allowed) from None
-            if (prefix + self.filter).startswith("$share/"):
-                raise BadSetting("bridges.topics.filter", self.filter, "a Topic Filter without $share/")
+            if (prefix + topic_filter).startswith("$share/") or (share and self.direction != "in"):
+                allowed = 'a Topic Filter that begins with $share/NAME/ only if direction is "in"'
+                raise BadSetting("bridges.topics.filter", self.filter, allowed)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Bridge(Section):
-    """A connection to another broker. Needs the extra `bridge`. See [bridge.md](bridge.md)."""
+    """A connection to another broker. See [bridge.md](bridge.md)."""
 
     NAME: ClassVar[str] = "bridges"
 
@@ -122,13 +132,17 @@ class Bridge(Section):
     in_flight: Annotated[int, Between(1, 1000)] = 100
     """Messages to send before waiting for their acknowledgements, unless the remote broker allows fewer."""
     maximum_packet_size: Size = MAXIMUM_PACKET_SIZE
-    """Drop larger outgoing messages. An MQTT 5 broker can announce a lower limit."""
+    """Set larger outgoing messages aside. An MQTT 5 broker can announce a lower limit."""
     maximum_bytes: Size = 1024 * MIB
     """Stored size of the backlog."""
+    maximum_messages: Count = 0
+    """Messages in the backlog, besides those in flight. 0 means no limit."""
     maximum_age: Age = 0
     """Drop a message instead of sending it if it has waited longer. 0 means no limit."""
     queue_full: Literal["refuse", "drop_newest"] = "refuse"
     """Whether a QoS 1 message that does not fit into the backlog is refused, or only delivered locally."""
+    queue_offline: bool = True
+    """Queue outgoing messages while the link is down. If false, the backlog ends with each connection."""
     retain: bool = True
     """Keep the RETAIN flag of outgoing messages."""
     bridge_bit: bool = True
@@ -136,7 +150,9 @@ class Bridge(Section):
     loop_detection: bool = True
     """With MQTT 5, add a User Property by which the bridge recognizes a message that returns."""
     state_topic: Prefix = ""
-    """Remote topic that retains `1` while the link is up and `0` otherwise."""
+    """Remote topic that retains `1` while the link is up and `0` otherwise. It may contain `{client_id}`."""
+    local_state_topic: Prefix = ""
+    """The same on this broker."""
     topics: tuple[BridgeTopic, ...]
 
     def validate(self) -> None:
@@ -146,6 +162,10 @@ class Bridge(Section):
             raise BadSetting("bridges.user_name", "", "set when there is a password")
         if self.key and not self.certificate:
             raise BadSetting("bridges.certificate", "", "set when there is a key")
+        for key in ("state_topic", "local_state_topic"):
+            if "{client_id}" in getattr(self, key) and re.search("[+#]", self.client_id):
+                allowed = "without {client_id} while the client_id contains + or #"
+                raise BadSetting(f"bridges.{key}", getattr(self, key), allowed)
         self._validate_address("bridges.address", self.address)
         for text in self.fallback_addresses:
             self._validate_address("bridges.fallback_addresses", text)

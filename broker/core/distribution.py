@@ -55,7 +55,8 @@ class LocalDistributor:
         router = self._router
         if retain:
             router.retain_builtin(message)
-        matched = router.route(message, may_defer=may_defer)
+        # The commit that a gated message waits for must include all of its deliveries.
+        matched = router.route(message, may_defer=may_defer and not self._journal.delivery_gate_batch)
         if router.deferred is None:
             return MATCHED if matched else UNMATCHED
         subscriptions = router.deferred

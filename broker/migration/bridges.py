@@ -11,13 +11,21 @@ from broker.migration.scope import Directive, Report, Scope, Table, without_empt
 VERSIONS = {"mqttv31": "3.1.1", "mqttv311": "3.1.1", "mqttv50": "5"}
 
 
-def translate_bridge(scope: Scope) -> Table:
+def translate_bridge(scope: Scope, general: Scope) -> Table:
+    """Return the [[bridges]] table. *general* holds the limits that mosquitto applies to every queue."""
     ca = scope.path("bridge_cafile") or scope.path("bridge_capath")
     if scope.text("bridge_cafile") and scope.text("bridge_capath"):
         scope.say("warning", "bridge_capath", "only bridge_cafile is used")
     if scope.text("bridge_protocol_version") == "mqttv31":
         scope.say("warning", "bridge_protocol_version", "the bridge uses MQTT 3.1.1 instead")
-    addresses = [_url(word, bool(ca)) for directive in scope.all("address") for word in directive.words]
+    uses_tls = any([ca, scope.flag("bridge_tls_use_os_certs")])
+    if ca and scope.flag("bridge_tls_use_os_certs"):
+        scope.say("warning", "bridge_tls_use_os_certs", f"only the authorities in {ca} are trusted")
+    clean_start = scope.flag("cleansession")
+    local_clean_start = scope.flag("local_cleansession")
+    if local_clean_start is None:
+        local_clean_start = clean_start
+    addresses = [_url(word, uses_tls) for directive in scope.all("address") for word in directive.words]
     topics = [_topic(directive, scope.report) for directive in scope.all("topic")]
     table = without_empty(
         {
@@ -33,14 +41,17 @@ def translate_bridge(scope: Scope) -> Table:
             "key": scope.path("bridge_keyfile"),
             "check_hostname": False if scope.flag("bridge_insecure") else None,
             "alpn": scope.text("bridge_alpn"),
-            "clean_start": scope.flag("cleansession"),
+            "clean_start": clean_start,
+            "queue_offline": False if local_clean_start else None,
             "keep_alive": scope.number("keepalive_interval") or 60,
             **_retry_delays(scope),
             "maximum_packet_size": scope.number("bridge_max_packet_size") or None,
+            "maximum_messages": general.number("max_queued_messages") or None,
+            "maximum_bytes": general.number("max_queued_bytes") or None,
             "queue_full": "drop_newest",
             "retain": scope.flag("bridge_outgoing_retain"),
             "bridge_bit": scope.flag("try_private"),
-            "state_topic": _state_topic(scope),
+            **_state_topics(scope),
             "topics": topics,
         }
     )
@@ -60,27 +71,19 @@ def _retry_delays(scope: Scope) -> Table:
     directive = scope.last("restart_timeout")
     if directive is None:
         return {}
-    if not re.fullmatch(r"[0-9]{1,5}( [0-9]{1,5})?", directive.word):
-        scope.report.add("error", directive, "expected one or two numbers of seconds")
+    if not re.fullmatch(r"[0-9]{1,5}( [0-9]{1,5}){0,2}", directive.word):
+        scope.report.add("error", directive, "expected up to three numbers of seconds")
         return {}
-    delays = [max(1, int(word)) for word in directive.words]
+    delays = [max(1, int(word)) for word in directive.words[:2]]  # the third only resets the delay
     return {"retry_delay": delays[0], "maximum_retry_delay": delays[-1]}
 
 
-def _state_topic(scope: Scope) -> str | None:
+def _state_topics(scope: Scope) -> Table:
     is_local_only = scope.flag("notifications_local_only")
     if scope.flag("notifications") is False:
-        return None
-    scope.say("note", "notifications", "the local state topic is $SYS/broker/bridges/<name>/connected")
-    if is_local_only:
-        return None
-    client_id = scope.text("remote_clientid")
-    topic_name = scope.text("notification_topic") or (
-        client_id and f"$SYS/broker/connection/{client_id}/state"
-    )
-    if not topic_name:
-        scope.say("note", "notifications", "set state_topic to report the state to the remote broker")
-    return topic_name
+        return {}
+    topic_name = scope.text("notification_topic") or "$SYS/broker/connection/{client_id}/state"
+    return {"state_topic": None if is_local_only else topic_name, "local_state_topic": topic_name}
 
 
 def _topic(directive: Directive, report: Report) -> Table:
@@ -91,18 +94,19 @@ def _topic(directive: Directive, report: Report) -> Table:
     direction, qos, local_prefix, remote_prefix, *extra = (word.strip('"') for word in words)
     if extra or qos not in ("0", "1", "2"):
         report.add("error", directive, "expected a pattern, a direction, a QoS and two prefixes")
-    elif qos == "2":
-        report.add("warning", directive, "the link uses QoS 1, so a message can be repeated after a failure")
     table = without_empty(
         {
             "filter": pattern.strip('"'),
             "direction": direction.lower(),
-            "qos": 0 if qos == "0" else 1,
+            "qos": int(qos) if qos in ("0", "1", "2") else None,
             "local_prefix": local_prefix or None,
             "remote_prefix": remote_prefix or None,
         }
     )
-    local_filter = local_prefix + table["filter"]
+    is_shared = table["direction"] == "in" and table["filter"].startswith("$share/")
+    if is_shared and (local_prefix or remote_prefix):
+        report.add("warning", directive, "the prefixes apply to the filter that follows $share/NAME/")
+    local_filter = local_prefix + (table["filter"].split("/", 2)[-1] if is_shared else table["filter"])
     if local_filter.startswith("$") and not local_filter.startswith("$SYS/"):
         report.add("warning", directive, "add this prefix to protocol.dollar_topics")
     _validate(BridgeTopic, table, directive, report)

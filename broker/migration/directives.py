@@ -27,7 +27,8 @@ BRIDGE = _names(
     """address topic cleansession keepalive_interval remote_clientid remote_username remote_password
     restart_timeout try_private notifications notifications_local_only notification_topic bridge_alpn
     bridge_cafile bridge_capath bridge_certfile bridge_keyfile bridge_insecure bridge_protocol_version
-    bridge_max_packet_size bridge_outgoing_retain local_clientid"""
+    bridge_max_packet_size bridge_outgoing_retain local_clientid local_cleansession
+    bridge_tls_use_os_certs"""
 )
 # Ignoring one of these could expose a listener that was meant to be protected.
 PROTECTING = _names("password_file acl_file require_certificate certfile crlfile bind_interface")
@@ -38,7 +39,6 @@ EQUIVALENT = {
     "bridge_require_ocsp": "false",
     "bridge_tls_version": "tlsv1.2",
     "check_retain_source": "false",
-    "local_cleansession": "false",
     "round_robin": "false",
     "set_tcp_nodelay": "true",
     "start_type": "automatic",
@@ -60,6 +60,8 @@ _UNTRANSLATED = {
         "set_tcp_nodelay": "pybroker always sets TCP_NODELAY",
         "auto_id_prefix listener_auto_id_prefix": "pybroker chooses its own client IDs",
         "cafile capath crlfile": "not used without require_certificate",
+        """bridge_max_topic_alias bridge_receive_maximum bridge_reload_type bridge_tcp_keepalive
+        bridge_tcp_user_timeout""": "a bridge needs no such setting",
         "local_clientid local_username local_password": "a bridge needs no local login",
         "bridge_attempt_unsubscribe": "a bridge unsubscribes from the filters that you remove",
         "persistence_location persistence_file": "not used without persistence true",
@@ -71,8 +73,9 @@ _UNTRANSLATED = {
         "round_robin": "a bridge tries its addresses in order",
         "check_retain_source": "retained messages stay when their publisher loses access",
         "allow_duplicate_messages": "see protocol.overlap",
-        """upgrade_outgoing_qos max_inflight_bytes local_cleansession bridge_bind_address bridge_tls_version
-        ciphers_tls1.3""": "pybroker has no such setting",
+        """upgrade_outgoing_qos max_inflight_bytes bridge_bind_address bridge_tls_version ciphers_tls1.3
+        bridge_ciphers bridge_ciphers_tls1.3
+        bridge_session_expiry_interval""": "pybroker has no such setting",
     },
     "error": {
         "plugin auth_plugin global_plugin plugin_load plugin_use auth_plugin_deny_special_chars": (

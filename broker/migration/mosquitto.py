@@ -26,7 +26,7 @@ def translate_file(path: str, folder: str) -> tuple[str, Report]:
     """Return the TOML text and the findings. Relative paths start at *folder*. Raise ConfigError."""
     config = MosquittoConfig(path, folder)
     report = config.report
-    bridges = [translate_bridge(scope) for scope in config.bridges]
+    bridges = [translate_bridge(scope, config.general) for scope in config.bridges]
     parts = translate_listeners(config) | translate_general(config) | translate_daemon(config)
     table = without_empty({**parts, "bridges": bridges})
     for scope in (config.general, *config.listeners, *config.http_listeners, *config.bridges):

@@ -1,7 +1,7 @@
 """A mosquitto server as the remote broker."""
 
+import asyncio
 import getpass
-import socket
 import subprocess
 import time
 from contextlib import ExitStack
@@ -10,16 +10,14 @@ import pytest
 
 from broker import Config
 from broker.config import Bridge, BridgeTopic, Store
+from broker.sys_topics import current_values
+from tests.bridge.remote import Remote
 from tests.end_to_end.conftest import certificates as certificates
 from tests.end_to_end.conftest import loop_thread as loop_thread
 from tests.end_to_end.paho import Paho
 from tests.end_to_end.running import Relay, Running
+from tests.support.ports import free_port as free_port
 from tests.support.tools import require_tool
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def wait_until(condition):
@@ -27,6 +25,17 @@ def wait_until(condition):
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
+
+
+def gauge(running, name):
+    async def read():
+        return int(current_values(running.broker._core)[f"$SYS/broker/bridges/up/{name}"])
+
+    return running.run(read())
+
+
+def full(*values):
+    return pytest.param(*values, marks=pytest.mark.full)
 
 
 def topic(topic_filter, direction="out", **settings):
@@ -56,11 +65,19 @@ class Site:
         self.wait_for_log("running")
         return port
 
+    def scripted(self, *arguments):
+        remote = Remote(*arguments)
+        self.thread.run(remote.start(), 30)
+        self.stack.callback(lambda: self.thread.run(remote.close(), 30))
+        return remote
+
     def wait_for_log(self, text, count=1):
         wait_until(lambda: self.log.read_text().count(text) >= count)
 
-    def relay(self, port):
-        relay = self.thread.run(Relay.to(port), 30)
+    def relay(self, port, own_port=0):
+        relay = Relay(port)
+        relay.server = self.thread.run(asyncio.start_server(relay._connected, "127.0.0.1", own_port), 30)
+        relay.port = relay.server.sockets[0].getsockname()[1]
         relay.thread = self.thread
         self.stack.callback(lambda: self.thread.run(relay.close(), 30))
         return relay

@@ -1,6 +1,7 @@
 """What a bridge forwards, drops and refuses."""
 
 import os
+import random
 import subprocess
 import sys
 
@@ -8,10 +9,14 @@ import pytest
 
 from broker import Config, HookBase, QuotaExceeded, system
 from broker.cli.main import main
-from broker.config import MessageLog, Streams
+from broker.config import Capacity, MessageLog, Streams
+from broker.mqtt_client import connect
+from broker.packet.codec import encode
+from broker.packet.enums import Version
 from broker.packet.message import Message
+from broker.packet.packets import Connect, Publish, SubscribeRequest
 from broker.queues.sink import StreamPublisher
-from tests.bridge.conftest import free_port, topic, wait_until
+from tests.bridge.conftest import free_port, gauge, topic, wait_until
 from tests.end_to_end.mosquitto import READY, Subscriber
 from tests.end_to_end.paho import Paho
 from tests.end_to_end.process import ROOT
@@ -227,12 +232,10 @@ def test_invalid_settings(tmp_path, capsys, monkeypatch, text, error):
     assert error in message and "secret" not in message
 
 
-def test_the_client_library_is_needed_only_with_a_bridge(tmp_path):
+def test_a_bridge_needs_only_the_standard_library(tmp_path):
     (tmp_path / "broker.toml").write_text(VALID)
     command = [sys.executable, "-S", "-m", "broker", "check", "--set", "store.path=:memory:"]
-    assert subprocess.run(command, cwd=ROOT, capture_output=True).returncode == 0
-    done = subprocess.run([*command, tmp_path / "broker.toml"], cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 2 and ".[bridge]" in done.stderr
+    assert subprocess.run([*command, tmp_path / "broker.toml"], cwd=ROOT, capture_output=True).returncode == 0
 
 
 def test_a_message_that_a_stream_delivers_itself_is_forwarded(site):
@@ -304,3 +307,43 @@ def test_a_message_without_room_for_the_loop_mark_does_not_block_the_rest(site):
     for count in (1000, 999):
         assert local.publish("t", str(count), 1, UserProperty=[("a", "b")] * count) == 0
     assert remote.payloads(1) == [b"999"]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("version", [Version.MQTT_3_1_1, Version.MQTT_5])
+def test_the_fast_lane_changes_nothing(site, tmp_path, version, is_stored):
+    """Runs mix bridged topics with others that have a subscriber, properties, a lower QoS or no rule."""
+    dice = random.Random(1)
+    names = ["a/1", "a/ü", "a/1", "a/2", "a/2", "a/read", "low", "other"]
+    packets = [
+        Publish(dice.choice(names), bytes(dice.choice((0, 5, 200))), 1, packet_id=number, properties=extra)
+        for number, extra in enumerate(dice.choices([{}, {"content_type": "x"}], (20, 1), k=300), 1)
+    ]
+
+    async def send(edge):
+        connection = await connect(edge.url(), Connect("c", version))
+        await connection.subscribe([SubscribeRequest("a/read")])
+        answers = []
+        connection.on_acknowledgements = answers.extend
+        connection.write(b"".join(encode(packet, version) for packet in packets))
+        while len(answers) < len(packets):
+            await connection.ping()
+        count = sum(packet.topic_name == "a/read" for packet in packets)
+        while count:
+            count -= len(await connection.receive())
+        await connection.close()
+        return answers
+
+    results = []
+    for fast_lane in (True, False):
+        remote = site.scripted()
+        store = tmp_path / f"{fast_lane}.db" if is_stored else ""
+        rules = topic("a/#", remote_prefix="r/"), topic("low", qos=0)
+        config = {"capacity": Capacity(fast_lane=fast_lane)}
+        edge = site.bridged(remote.port, *rules, store=store, config=config, loop_detection=False)
+        wait_until(lambda edge=edge: gauge(edge, "connected"))
+        answers = edge.run(send(edge))
+        count = sum(packet.topic_name != "other" for packet in packets)
+        wait_until(lambda remote=remote, count=count: len(remote.accepted) == count)
+        results.append((answers, remote.of_type(Publish)))
+    assert results[0] == results[1]

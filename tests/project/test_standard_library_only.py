@@ -11,13 +11,13 @@ import pytest
 BROKER = Path(__file__).parents[2] / "broker"
 OPTIONAL = {
     "auth/hashes.py": {"argon2"},
+    "auth/keys.py": {"cryptography", "jwt"},
     "auth/tokens.py": {"cryptography", "jwt"},
     "cable/redis_consumer.py": {"redis"},
     "cable/rpc.py": {"aiohttp"},
     "cable/tokens.py": {"jwt"},
     "cli/serve.py": {"uvloop"},
     "cluster/connection.py": {"nats"},
-    "bridge/client.py": {"paho"},
     "broadcast/consul/client.py": {"aiohttp", "consul"},
 }
 

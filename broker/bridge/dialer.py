@@ -1,0 +1,96 @@
+"""Connect to one address of a bridge, and adapt CONNECT to what the remote broker allows."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from typing import Final
+
+from broker.bridge.context import BridgeContext, log
+from broker.bridge.progress import MAX_PUBLISH_ID
+from broker.config.bridge import Bridge, parse_remote_address
+from broker.errors import ConfigError, ReasonCode
+from broker.mqtt_client import Connection, ConnectRefused, connect, tls_context
+from broker.packet.packets import Connect, Will
+from broker.packet.raw import MAX_PACKET_ID
+from broker.session.session import NEVER_EXPIRES_INTERVAL
+
+RECEIVE_MAXIMUM: Final = 1000
+MAX_CONNECT_SECONDS: Final = 30
+
+
+def load_tls_files(settings: Bridge) -> ssl.SSLContext:
+    """Return the bridge's TLS context. This blocks. Raise ConfigError."""
+    try:
+        return tls_context(
+            settings.ca,
+            settings.certificate,
+            settings.key,
+            check_hostname=settings.check_hostname,
+            alpn=settings.alpn,
+        )
+    except ConfigError as error:
+        raise ConfigError(f"bridge {settings.name}: {error}") from None
+
+
+class Dialer:
+    def __init__(self, context: BridgeContext, url: str) -> None:
+        self._context = context
+        self.address = parse_remote_address(url)
+
+    async def dial(self) -> Connection:
+        """Return an accepted connection. Raise OSError, or ConfigError if the TLS files are unreadable.
+
+        Each call begins with the configured options and files, because the remote broker or they may change.
+        """
+        context = self._context
+        settings = context.settings
+        tls = await asyncio.to_thread(load_tls_files, settings) if self.address.uses_tls else None
+        packet = self._build_packet()
+        timeout = min(2 * settings.keep_alive, MAX_CONNECT_SECONDS)
+        while True:
+            try:
+                connection = await connect(
+                    self.address, packet, tls=tls, timeout=timeout, strict=context.is_strict
+                )
+            except ConnectRefused as refusal:
+                change = _adapt(packet, refusal.reason_code)
+                if not change:
+                    raise
+                log.info("bridge %s: %s; trying %s", settings.name, refusal, change)
+            else:
+                connection.request_ids = range(MAX_PUBLISH_ID + 1, MAX_PACKET_ID + 1)
+                return connection
+
+    def _build_packet(self) -> Connect:
+        context = self._context
+        settings = context.settings
+        return Connect(
+            client_id=context.remote_client_id,
+            version=context.version,
+            clean_start=settings.clean_start,
+            keep_alive=settings.keep_alive,
+            user_name=settings.user_name or None,
+            password=settings.password.encode() or None,
+            will=Will(context.state_topic, b"0", 1, settings.retain) if context.state_topic else None,
+            properties={
+                "session_expiry_interval": 0 if settings.clean_start else NEVER_EXPIRES_INTERVAL,
+                "receive_maximum": RECEIVE_MAXIMUM,
+            },
+            bridge=settings.bridge_bit and not context.is_v5,
+        )
+
+
+def _adapt(packet: Connect, reason_code: int | None) -> str:
+    """Remove the refused option from *packet* and describe the change, or return "" if there is none."""
+    will = packet.will
+    if reason_code == ReasonCode.UNSUPPORTED_PROTOCOL_VERSION and packet.bridge:
+        packet.bridge = False
+        return "without the bridge bit"
+    if reason_code == ReasonCode.QOS_NOT_SUPPORTED and will is not None and will.qos:
+        will.qos = 0
+        return "a will with QoS 0"
+    if reason_code == ReasonCode.RETAIN_NOT_SUPPORTED and will is not None and will.retain:
+        will.retain = False
+        return "a will without RETAIN"
+    return ""

@@ -1,0 +1,96 @@
+"""Map topics between the two sides of a bridge."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from broker.config.bridge import Bridge
+from broker.topic.match import match
+
+MAX_CACHED_TOPICS: Final = 10_000
+MAX_CACHED_TOPIC_LENGTH: Final = 300
+
+
+class Rule(NamedTuple):
+    """One direction of a [[bridges.topics]] table."""
+
+    topic_filter: str  # including the old prefix
+    old_prefix: str
+    new_prefix: str
+    qos: int
+    is_two_way: bool
+    share: str = ""  # `$share/NAME/` for a shared subscription
+
+    @property
+    def subscription(self) -> str:
+        return self.share + self.topic_filter
+
+    def rename(self, topic_name: str) -> str:
+        """Return the topic on the other side, or "" if the rule does not apply."""
+        if topic_name.startswith(self.old_prefix) and match(self.topic_filter, topic_name):
+            return self.new_prefix + topic_name.removeprefix(self.old_prefix)
+        return ""
+
+    def is_exception_to(self, other: Rule) -> bool:
+        """Return True if this rule covers only a part of the topics of *other*."""
+        return not _covers(self.topic_filter, other.topic_filter) and _covers(
+            other.topic_filter, self.topic_filter
+        )
+
+
+class Target(NamedTuple):
+    topic_name: str
+    qos: int  # the highest on the link
+    rule: Rule  # the one that names the topic
+
+
+class Rules:
+    """The rules of one direction."""
+
+    def __init__(self, rules: list[Rule]) -> None:
+        self.all = rules
+        self._cache: dict[str, Target | None] = {}
+
+    def translate(self, topic_name: str) -> Target | None:
+        """Return the topic on the other side, or None if no rule applies.
+
+        The first matching rule names the topic. A later one raises the QoS, unless the first is an exception
+        to it, as `a/noisy` is to `a/#`.
+        """
+        try:
+            return self._cache[topic_name]
+        except KeyError:
+            pass
+        target = None
+        if matching := [rule for rule in self.all if rule.rename(topic_name)]:
+            first = matching[0]
+            qos = max(rule.qos for rule in matching if not first.is_exception_to(rule))
+            target = Target(first.rename(topic_name), qos, first)
+        if len(topic_name) <= MAX_CACHED_TOPIC_LENGTH:
+            if len(self._cache) >= MAX_CACHED_TOPICS:
+                self._cache.clear()
+            self._cache[topic_name] = target
+        return target
+
+
+def build_rules(settings: Bridge) -> tuple[Rules, Rules]:
+    """Return the outgoing and the incoming rules."""
+    outgoing = []
+    incoming = []
+    for topic in settings.topics:
+        local = topic.local_prefix
+        remote = topic.remote_prefix
+        is_two_way = topic.direction == "both"
+        share, topic_filter = topic.split_share()
+        if topic.direction != "in":
+            outgoing.append(Rule(local + topic_filter, local, remote, topic.qos, is_two_way))
+        if topic.direction != "out":
+            incoming.append(Rule(remote + topic_filter, remote, local, topic.qos, is_two_way, share))
+    return Rules(outgoing), Rules(incoming)
+
+
+def _covers(wide: str, narrow: str) -> bool:
+    """Return True if the filter *wide* matches every topic that the filter *narrow* does."""
+    if narrow.endswith("#") and not (wide.endswith("#") and wide.count("/") <= narrow.count("/")):
+        return False
+    return match(wide, narrow)
