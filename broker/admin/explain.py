@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Literal, NamedTuple, get_args
+from typing import get_args
 
+from broker.admin.bridges import find_links
 from broker.admin.drops import DropHistory, drop_causes
+from broker.admin.findings import Finding, Level
 from broker.admin.openapi import STRING, array, record
 from broker.admin.routing import API, Field, Json, route
 from broker.config.queues import parse_rule
@@ -24,9 +26,6 @@ from broker.topic.name import check_topic_name, split_share
 from broker.topic.subscription import Subscription
 from broker.transport.http11 import HttpError
 
-# A "delay" keeps the next message waiting, and a "problem" keeps it from the client.
-Level = Literal["ok", "warning", "delay", "problem"]
-
 MAX_LISTED_FILTERS = 5
 MAX_PACKET_BYTES = 268_435_455
 SUMMARIES = {
@@ -43,15 +42,9 @@ ADVICE = {
     "expired": "Publish with a longer Message Expiry Interval, or let the client read sooner.",
     "packet_too_large": "Raise the client's Maximum Packet Size, or publish smaller messages.",
     "not_authorized": "Grant read access in the ACL and reload, or change the can_read hook.",
+    "bridge_refused": "See `pybroker ctl set-aside` or the dashboard's Bridges page.",
     "refused": "Check the publisher's permissions. The broker's log names the cause.",
 }
-
-
-class Finding(NamedTuple):
-    level: Level
-    code: str
-    text: str
-    advice: str = ""
 
 
 EXPLANATION = record(
@@ -68,6 +61,7 @@ class Explainer:
         self._core = core
         self._queues = queues
         self._history = history
+        self._bridges = {link.context.source.client_id: link for link in find_links(core).values()}
         self._rules = [parse_rule(rule) for rule in core.config.queues.rules]
         self._causes = drop_causes(core.config)
 
@@ -75,7 +69,7 @@ class Explainer:
         "GET",
         f"{API}/explain",
         EXPLANATION,
-        Field("client", "The client ID."),
+        Field("client", "The client ID, or `$bridge/` and the name of a bridge."),
         Field("topic", "The topic name."),
         Field("qos", "The QoS at which the message is published.", 1, maximum=2),
         Field("size", "The size of its payload in bytes.", 0, maximum=MAX_PACKET_BYTES),
@@ -94,6 +88,11 @@ class Explainer:
         return {"verdict": verdict, "summary": summary, "findings": [each._asdict() for each in findings]}
 
     def _examine(self, client_id: str, topic_name: str, qos: int, size: int) -> Iterator[Finding]:
+        if client_id in self._bridges:
+            from broker.admin.explain_bridge import examine_bridge
+
+            yield from examine_bridge(self._bridges[client_id], topic_name, qos, size)
+            return
         session = self._core.sessions.get(client_id)
         if session is None:
             if self._core.access.find(client_id) is not None:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from importlib import resources
 from math import inf
 
+from broker.admin.bridges import BridgeRoutes
 from broker.admin.capacity import CapacityRoutes
 from broker.admin.clients import ClientRoutes
 from broker.admin.controls import Controls
@@ -100,6 +101,7 @@ class AdminService(Service):
                 MessageRoutes(core, self._broker, self._pager),
                 QueueRoutes(queues, self._pager),
                 StreamRoutes(queues, self._pager),
+                BridgeRoutes(core),
                 Explainer(core, queues, self._drops),
                 TreeRoutes(core, self._broker),
                 self._traces,

@@ -26,7 +26,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from broker.cli import ctl_capacity, ctl_trace
+from broker.cli import ctl_bridges, ctl_capacity, ctl_trace
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
 from broker.errors import ConfigError
@@ -64,6 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
     add_action("status", "show the statistics", _status)
     add_action("capacity", ctl_capacity.SUMMARY, partial(ctl_capacity.show_capacity, _table))
+    ctl_bridges.add_actions(add_action, _table)
     add_action("nodes", "list the nodes of the cluster", _nodes)
     for name, (summary, _) in LISTS.items():
         add = add_action(name, summary, _list).add_argument

@@ -1,6 +1,7 @@
 // Switches pages, signs in, and refreshes the visible page about once a second.
 
 import { get, setToken } from "./api.js";
+import * as bridges from "./bridges.js";
 import * as capacity from "./capacity.js";
 import * as clients from "./clients.js";
 import { byId, html, onSubmit, render } from "./dom.js";
@@ -10,7 +11,7 @@ import * as overview from "./overview.js";
 import * as queues from "./queues.js";
 import * as topics from "./topics.js";
 
-const PAGES = { overview, clients, topics, queues, capacity, explain };
+const PAGES = { overview, clients, topics, queues, bridges, capacity, explain };
 const REFRESH_MS = 1000;
 const MAX_REFRESH_MS = 4000;
 
@@ -45,6 +46,7 @@ async function refresh() {
   try {
     const status = await get("status");
     nodes.show(status);
+    bridges.show(status);
     overview.record(status);
     await PAGES[currentPage()].refresh?.(status);
     if (status.problem) showState("Not ready", "problem", `Not ready: ${status.problem}.`);
