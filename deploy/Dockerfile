@@ -4,6 +4,7 @@ ARG EXTRAS=auth
 WORKDIR /source
 COPY pyproject.toml hatch_build.py README.md constraints.txt ./
 COPY broker broker
+COPY _pybroker _pybroker
 COPY pytest_pybroker pytest_pybroker
 COPY spark spark
 RUN python -m venv /opt/pybroker && /opt/pybroker/bin/pip install --no-cache-dir -c constraints.txt ".[${EXTRAS}]"
