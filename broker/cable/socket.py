@@ -21,6 +21,7 @@ from broker.errors import MqttError, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.hook.login import LoginExpired
 from broker.packet.packets import SubscribeRequest
+from broker.timing import sleep
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import CloseCode, text_frame
 from broker.transport.http11 import Request
@@ -174,7 +175,7 @@ class CableSocket(WebSocket):
                 subscription = Subscription(self, identifier, state)
                 grants[subscription] = await subscription.authorize(streams)
             if count % RESTORES_PER_STEP == 0:
-                await asyncio.sleep(0)
+                await sleep(0)
         return grants
 
     def _end_hold(self) -> None:
@@ -274,7 +275,7 @@ class CableSocket(WebSocket):
         task = subscription.task = self._group.spawn(self._run_task(subscription, work))
         self._tasks.append(task)
         task.add_done_callback(self._tasks.remove)
-        await asyncio.sleep(0)  # unless the task has to wait, it ends before the next command
+        await sleep(0)  # unless the task has to wait, it ends before the next command
         if len(self._tasks) >= MAX_TASKS:
             await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
 

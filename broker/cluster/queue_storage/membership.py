@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -24,6 +23,7 @@ from broker.queues.membership import Membership, client_name, start_offset
 from broker.queues.names import OLDEST, ReadOptions, Target
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 from broker.queues.session_feed import SessionFeed
+from broker.timing import sleep
 
 SAVE_COMMAND = "queues-save"
 RESERVATION_SECONDS = 10.0  # a lease is given up if `join` has not followed `prepare` by then
@@ -100,7 +100,7 @@ class SharedMembership(Membership):
                 if has_expired(self._clients.record(name)):
                     await self._clients.update(name, delete)
                 if count % LOGS_PER_STEP == 0:
-                    await asyncio.sleep(0)
+                    await sleep(0)
 
     # ---- taking leases
 
@@ -232,7 +232,7 @@ class SharedMembership(Membership):
         await self.resume(feed, [member], may_take_over=False)
         self._retry(member)
         if member in self._waiting:
-            await asyncio.sleep(RETRY_SECONDS)
+            await sleep(RETRY_SECONDS)
 
     # ---- leaving
 

@@ -26,6 +26,7 @@ from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTak
 from broker.futures import resolve
 from broker.mqtt.session_lifecycle import check_session_owner, detach_lost_connection, detach_session
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
+from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 
@@ -103,7 +104,7 @@ class Claims:
     async def refuse_during_outages(self) -> None:
         """Wake the waiting clients whenever the node is unavailable. Run until cancelled."""
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await sleep(POLL_SECONDS)
             if not self._node.is_available:
                 for waiter in self._waiters:
                     resolve(waiter)
@@ -212,7 +213,7 @@ class Claims:
 
     async def _tell_former_owner(self, owner: str, client_id: str, token: int) -> None:
         while not await self._ask(owner, LOSE, client_id, token):
-            await asyncio.sleep(1)
+            await sleep(1)
             if not self._node.members.is_live(owner):
                 return
 
