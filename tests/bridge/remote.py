@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 
 from broker.packet.codec import encode
+from broker.packet.enums import Version
 from broker.packet.packets import (
     Connack,
     Connect,
@@ -19,6 +20,10 @@ from broker.packet.packets import (
     Subscribe,
 )
 from broker.packet.reader import PacketReader
+
+# mosquitto 2.0.11 forwards a Response Topic with a wildcard.
+_REQUEST = Publish("t", b"bad", 1, packet_id=1, properties={"response_topic": "replies/x"})
+INVALID_PUBLISH = encode(_REQUEST, Version.MQTT_5).replace(b"replies/x", b"replies/#")
 
 
 class Remote:
@@ -53,7 +58,8 @@ class Remote:
             writer.transport.abort()
 
     async def send(self, *packets):
-        self._writers[-1].write(b"".join(encode(packet, self._version) for packet in packets))
+        for packet in packets:
+            self._writers[-1].write(packet if isinstance(packet, bytes) else encode(packet, self._version))
 
     def of_type(self, kind):
         return [packet for packet in self.received if isinstance(packet, kind)]

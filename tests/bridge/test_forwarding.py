@@ -17,6 +17,7 @@ from broker.packet.message import Message
 from broker.packet.packets import Connect, Publish, SubscribeRequest
 from broker.queues.sink import StreamPublisher
 from tests.bridge.conftest import free_port, gauge, topic, wait_until
+from tests.bridge.remote import INVALID_PUBLISH
 from tests.end_to_end.mosquitto import READY, Subscriber
 from tests.end_to_end.paho import Paho
 from tests.end_to_end.process import ROOT
@@ -289,13 +290,12 @@ def test_no_client_can_use_the_client_id_of_a_bridge(site):
 
 
 def test_an_invalid_property_does_not_block_incoming_messages(site):
-    port = site.mosquitto()
+    remote = site.scripted()
     drops = Drops()
-    edge = site.bridged(port, topic("t", "in"), hooks=[drops])
-    site.wait_for_log("1 t")
-    local, remote = site.client(edge.port(), "t"), site.client(port)
-    remote.publish("t", "bad", 1, ResponseTopic="replies/#")  # mosquitto 2.0 passes this on
-    remote.publish("t", "good", 1)
+    edge = site.bridged(remote.port, topic("t", "in"), hooks=[drops])
+    wait_until(lambda: gauge(edge, "connected"))
+    local = site.client(edge.port(), "t")
+    site.thread.run(remote.send(INVALID_PUBLISH, Publish("t", b"good", 1, packet_id=2)))
     assert local.payloads(1) == [b"good"]
     assert drops.reasons == ["refused"]
 

@@ -17,6 +17,7 @@ from broker.packet.reader import PacketReader
 from tests.bridge.conftest import certificates as certificates
 from tests.bridge.conftest import loop_thread as loop_thread
 from tests.bridge.conftest import site as site
+from tests.bridge.remote import INVALID_PUBLISH
 from tests.end_to_end.running import LISTEN
 
 pytestmark = pytest.mark.asyncio
@@ -80,20 +81,13 @@ async def test_will_is_sent_only_on_request(site, version):
     assert watcher.payloads(1) == [b"sent"]
 
 
-async def test_limits_and_faults_of_single_messages(site):
+async def test_limits_of_the_server(site):
     port = site.mosquitto("message_size_limit 100", "max_packet_size 1000", "max_inflight_messages 2")
     connection = await connect(f"127.0.0.1:{port}", Connect("c"))
     answers = await asyncio.gather(*(connection.publish(Publish("x", b"", 2)) for _ in range(30)))
     assert {answer.reason_code for answer in answers} == {0}
     with pytest.raises(PacketTooLarge):
         await connection.publish(Publish("t", bytes(2000), 1))
-    await connection.subscribe([SubscribeRequest("t", 1)])
-    sender = site.client(port)
-    sender.publish("t", "bad", 1, ResponseTopic="replies/#")
-    sender.publish("t", "good", 1)
-    bad, good = await take(connection, 2)
-    assert isinstance(bad, InvalidPublish) and "response_topic" in str(bad.error)
-    assert good.payload == b"good"
     assert (await connection.publish(Publish("t", bytes(200), 1))).reason_code == 0x95
     await connection.close()
 
@@ -147,6 +141,15 @@ async def test_every_wait_ends_with_the_connection(answer, text, reason_code):
         errors = await asyncio.gather(*waits, return_exceptions=True)
         assert set(errors) == {await connection.wait_ended()}
         assert text in str(errors[0]) and errors[0].reason_code == reason_code
+
+
+async def test_an_invalid_message_does_not_end_the_connection():
+    async with scripted(CONNACK + INVALID_PUBLISH + encode(Publish("t", b"good"), V5)) as (address, _):
+        connection = await connect(address, Connect("c"))
+        bad, good = await take(connection, 2)
+        assert isinstance(bad, InvalidPublish) and "response_topic" in str(bad.error)
+        assert good.payload == b"good"
+        await connection.close()
 
 
 async def test_acknowledgement_with_a_reason_and_properties():
