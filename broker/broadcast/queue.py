@@ -54,7 +54,7 @@ class BroadcastQueue:
     ) -> Self:
         """Return a queue in Consul's key-value store. Open it with `async with`.
 
-        *url*, *token* and *ca_file* default to CONSUL_HTTP_ADDR, CONSUL_HTTP_TOKEN and CONSUL_CACERT.
+        *url*, *token* and *ca_file* override the CONSUL_* variables, which work as for Consul's own command.
         *timeout* is how many seconds any operation but `follow` may go without progress.
         """
         from broker.broadcast.consul.backend import ConsulBackend

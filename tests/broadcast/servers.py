@@ -28,7 +28,7 @@ def free_ports(count):
 class Consul:
     """The agent's process, with a urllib client that is independent of the code under test."""
 
-    def __init__(self, folder, *, durable=False, token="", **settings):
+    def __init__(self, folder, *, durable=False, unix=False, token="", **settings):
         self.program = shutil.which(INSTALLED) or require_tool(
             "consul", install="consul with tests/install.sh"
         )
@@ -55,6 +55,8 @@ class Consul:
             "log_level": "warn",
             "ports": ports,
         }
+        self.socket_url = f"unix://{folder}/s"
+        settings["addresses"] = {"http": f"127.0.0.1 {self.socket_url}"} if unix else {}
         (folder / "consul.json").write_text(json.dumps(settings))
         mode = ["-server", "-bootstrap", "-data-dir", folder / "data"] if durable else ["-dev"]
         self.command = [self.program, "agent", *mode, "-config-file", folder / "consul.json"]

@@ -103,7 +103,7 @@ def test_bad_arguments(bq, consul, command, cause):
 
 
 def test_missing_extra(bq, monkeypatch):
-    monkeypatch.setitem(sys.modules, "consul.aio", None)
+    monkeypatch.setitem(sys.modules, "aiohttp", None)
     status, _, errors = bq("status")
     assert status == 2 and "pip install '.[consul]'" in errors
 

@@ -2,13 +2,17 @@
 
 import asyncio
 import re
+import tempfile
 from pathlib import Path
 
 import pytest
+import trustme
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from broker import BrokerError, ConfigError, NotAuthorized
 from broker.broadcast import BroadcastQueue, NodeStatus, PublishTimeout, QueueUnavailable, ReceiverActive
-from broker.broadcast.consul.client import parse_address
+from broker.broadcast.consul.settings import parse_address
 from broker.errors import PacketTooLarge
 from tests.broadcast.receivers import following, receive, until
 from tests.broadcast.servers import Consul, Proxy
@@ -304,13 +308,84 @@ async def test_https(secure_consul, monkeypatch, tmp_path):
     assert await publish() == 1
 
 
+async def read_status(monkeypatch, variables):
+    with monkeypatch.context() as patch:
+        for name, value in variables.items():
+            patch.setenv(f"CONSUL_{name}", str(value))
+        async with BroadcastQueue.consul(timeout=60) as queue:
+            await queue.status()
+
+
+@run_async
+async def test_token_file(secure_consul, monkeypatch, tmp_path):
+    path = tmp_path / "token"
+    variables = {"HTTP_ADDR": secure_consul.url, "HTTP_TOKEN_FILE": path}
+    with pytest.raises(ConfigError, match=r"CONSUL_HTTP_TOKEN_FILE.*token"):
+        await read_status(monkeypatch, variables)
+    for contents, fallback in ((f"\ufeff{secure_consul.token}\r\n", "wrong"), ("\n", secure_consul.token)):
+        path.write_text(contents, "utf-8")
+        await read_status(monkeypatch, variables | {"HTTP_TOKEN": fallback})
+    with pytest.raises(NotAuthorized):
+        await read_status(monkeypatch, variables)
+
+
+@run_async
+async def test_client_certificate_server_name_and_unix_socket(monkeypatch):
+    with tempfile.TemporaryDirectory() as name:  # the path of a socket must be short
+        folder = Path(name)
+        (folder / "authorities").mkdir()
+        ca, own, cert, key = (folder / each for each in ("authorities/ca.pem", "own", "cert", "key"))
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(ca)
+        authority.issue_cert("server.dc1.consul").private_key_and_cert_chain_pem.write_to_path(own)
+        client = authority.issue_cert("client")
+        client.cert_chain_pems[0].write_to_path(cert)
+        client.private_key_pem.write_to_path(key)
+        files = {"ca_file": str(ca), "cert_file": str(own), "key_file": str(own)}
+        with Consul(folder, unix=True, verify_incoming_https=True, **files) as agent:
+            address = {"HTTP_ADDR": f"https://127.0.0.1:{agent.https_port}"}
+            identity = {"CLIENT_CERT": cert, "CLIENT_KEY": key}
+            server_name = {"TLS_SERVER_NAME": "server.dc1.consul"}
+            for variables in (
+                {"HTTP_ADDR": agent.socket_url},
+                address | identity | server_name | {"CACERT": ca},
+                address | identity | server_name | {"CAPATH": ca.parent},
+                address | identity | {"HTTP_SSL_VERIFY": "false"},
+            ):
+                await read_status(monkeypatch, variables)
+            for variables, error, text in (
+                ({"HTTP_ADDR": f"{agent.socket_url}-missing"}, QueueUnavailable, "s-missing"),
+                (address | identity | {"CACERT": ca}, QueueUnavailable, "certificate verify failed"),
+                (address | {"CLIENT_KEY": key}, ConfigError, "CONSUL_CLIENT_CERT"),
+                (address | identity | {"CLIENT_KEY": own}, ConfigError, "CONSUL_CLIENT_KEY"),
+                (address | {"HTTP_SSL_VERIFY": "perhaps"}, ConfigError, "CONSUL_HTTP_SSL_VERIFY"),
+            ):
+                with pytest.raises(error, match=text):
+                    await read_status(monkeypatch, variables)
+
+
+@run_async
+async def test_path_prefix_basic_authentication_and_namespace(monkeypatch):
+    seen = set()
+
+    async def handle(request):
+        scope = (request.query["ns"], request.query["partition"])
+        seen.add((request.path.partition("/kv/")[0], request.headers["Authorization"], *scope))
+        return web.Response(status=404, headers={"X-Consul-Index": "1"})
+
+    async with RawTestServer(handle, host="127.0.0.1") as proxy:
+        variables = {"HTTP_AUTH": "a:b", "NAMESPACE": "n", "PARTITION": "p"}
+        await read_status(monkeypatch, variables | {"HTTP_ADDR": proxy.make_url("/consul/")})
+    assert seen == {("/consul/v1", "Basic YTpi", "n", "p")}
+
+
 def test_address_parsing(monkeypatch):
-    assert parse_address(None) == ("http", "127.0.0.1", 8500)
+    assert str(parse_address(None)) == "http://127.0.0.1:8500"
     monkeypatch.setenv("CONSUL_HTTP_ADDR", "localhost:1234")
-    assert parse_address(None) == ("http", "localhost", 1234)
-    assert parse_address("https://[::1]/") == ("https", "[::1]", 443)
+    assert str(parse_address(None)) == "http://localhost:1234"
+    assert str(parse_address("https://[::1]/")) == "https://[::1]:443"
     monkeypatch.setenv("CONSUL_HTTP_SSL", "true")
-    assert parse_address(None) == ("https", "localhost", 1234)
-    for bad in ("", "unix:///consul.sock", "host:port", "http://host/ui", "http://[", "http://a:b@host"):
+    assert str(parse_address(None)) == "https://localhost:1234"
+    for bad in ("", "unix://", "host:port", "http://host/?a", "http://[", "http://a:b@host"):
         with pytest.raises(ConfigError, match="Consul address"):
             parse_address(bad)

@@ -18,7 +18,7 @@ OPTIONAL = {
     "cable/tokens.py": {"jwt"},
     "cli/serve.py": {"uvloop"},
     "cluster/connection.py": {"nats"},
-    "broadcast/consul/client.py": {"aiohttp", "consul"},
+    "broadcast/consul/client.py": {"aiohttp"},
 }
 
 

@@ -1,25 +1,19 @@
-"""Send single requests to Consul and translate its answers into values and exceptions.
-
-Requests use py-consul's HTTP layer, because its `txn.put()` omits the token and its other methods
-hide the status codes that decide whether to retry.
-"""
+"""Send single requests to Consul and translate its answers into values and exceptions."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
 import json
-import os
-import warnings
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import quote as quote_url
 
 from broker.broadcast.backend import QueueUnavailable
+from broker.broadcast.consul import settings
 from broker.diagnostics import quote
 from broker.errors import BrokerError, ConfigError, NotAuthorized, PacketTooLarge
 
-DEFAULT_PORT = 8500
 REQUEST_TIMEOUT_SECONDS = 5.0
 WATCH_SECONDS = 10
 WATCH_TIMEOUT_SECONDS = WATCH_SECONDS + 6
@@ -82,44 +76,18 @@ def operation(verb: str, key: str, value: bytes = b"", **fields: object) -> str:
     return json.dumps({"KV": {"Verb": verb, "Key": key, "Value": base64.b64encode(value).decode(), **fields}})
 
 
-def parse_address(url: str | None) -> tuple[str, str, int]:
-    """Return the scheme, host and port of *url*, or else of CONSUL_HTTP_ADDR or the local agent."""
-    if url is None:
-        url = os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1"
-    url = url.strip()
-    if "@" in url:
-        raise ConfigError("the Consul address must not contain credentials: set CONSUL_HTTP_TOKEN")
-    invalid = ConfigError(
-        f"invalid Consul address {quote(url)}: expected http://HOST:PORT or https://HOST:PORT"
-    )
-    try:
-        parts = urlsplit(url if "://" in url else f"//{url}")
-        default_port = {"http": 80, "https": 443, "": DEFAULT_PORT}[parts.scheme]
-        port = default_port if parts.port is None else parts.port
-    except (KeyError, ValueError):
-        raise invalid from None
-    host = parts.hostname
-    if not host or not port or " " in host or parts.path.strip("/") or parts.query:
-        raise invalid
-    use_tls = os.environ.get("CONSUL_HTTP_SSL", "").lower() in ("true", "1")
-    return parts.scheme or ("https" if use_tls else "http"), f"[{host}]" if ":" in host else host, port
-
-
 class ConsulClient:
     def __init__(self, url: str | None, token: str | None, ca_file: str | None) -> None:
-        self._scheme, self._host, self._port = parse_address(url)
-        self.url = f"{self._scheme}://{self._host}:{self._port}"
-        token = (os.environ.get("CONSUL_HTTP_TOKEN", "") if token is None else token).strip()
-        if not (token.isascii() and token.isprintable()):
-            raise ConfigError("the Consul token must consist of printable ASCII characters")
-        self._headers = {"X-Consul-Token": token} if token else {}
-        self._ca_file = os.fspath(ca_file) if ca_file else os.environ.get("CONSUL_CACERT")
+        self._address = settings.parse_address(url)
+        self.url = str(self._address)
+        self._headers = settings.read_credentials(token)
+        self._scope = settings.read_scope()
+        self._tls = settings.Tls(ca_file) if self._address.scheme == "https" else None
         self._http: Any = None
 
     def open(self) -> None:
         try:
             import aiohttp
-            from consul.aio import Consul
         except ImportError:
             raise ConfigError(
                 "the consul extra is missing: run pip install '.[consul]' in pybroker's source folder"
@@ -128,16 +96,13 @@ class ConsulClient:
             raise BrokerError("the broadcast queue is already open")
         self._request_errors = (aiohttp.ClientError, OSError, UnicodeError)
         self._connect_error = aiohttp.ClientConnectorError
-        verify = self._scheme == "https" and (self._ca_file or True)
-        try:
-            # py-consul passes arguments that aiohttp has deprecated. Each receiver's watch occupies a
-            # connection, so aiohttp's limit of 100 would starve the other requests.
-            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-                self._http = Consul(
-                    self._host, self._port, scheme=self._scheme, verify=verify, connections_limit=65535
-                ).http
-        except OSError as error:
-            raise ConfigError(f"cannot load Consul's CA file {self._ca_file!r}: {error}") from None
+        connector: aiohttp.BaseConnector
+        # Each receiver's watch occupies a connection, so a limit would starve the other requests.
+        if self._address.socket_path:
+            connector = aiohttp.UnixConnector(self._address.socket_path, limit=0)
+        else:
+            connector = aiohttp.TCPConnector(limit=0, ssl=self._tls.make_context() if self._tls else True)
+        self._http = aiohttp.ClientSession(connector=connector, headers=self._headers)
 
     async def close(self) -> None:
         http = self._http
@@ -189,20 +154,25 @@ class ConsulClient:
         if self._http is None:
             raise BrokerError("the broadcast queue is not open: use it inside `async with`")
         timeout = WATCH_TIMEOUT_SECONDS if "wait" in query else REQUEST_TIMEOUT_SECONDS
-        arguments = (lambda response: response, f"/v1/{path}", query)
         try:
-            async with asyncio.timeout(timeout):
-                if body is None:
-                    response = await self._http.get(*arguments, headers=self._headers)
-                else:
-                    response = await self._http.put(*arguments, headers=self._headers, data=body)
+            async with (
+                asyncio.timeout(timeout),
+                self._http.request(
+                    "GET" if body is None else "PUT",
+                    f"{self._address.base_url}/v1/{quote_url(path, safe='/:')}",
+                    params=query | self._scope,
+                    data=body,
+                    server_hostname=self._tls and self._tls.server_name,
+                ) as response,
+            ):
+                text = await response.text("utf-8")
         except TimeoutError:
             raise QueueUnavailable(f"Consul at {self.url} did not answer within {timeout:g} s") from None
         except self._request_errors as error:
             kind = ConnectFailed if isinstance(error, self._connect_error) else QueueUnavailable
             raise kind(f"cannot reach Consul at {self.url}: {error}") from error
         index = response.headers.get("X-Consul-Index", "")
-        answer = self._interpret(path, response.code, response.body, int(index) if index.isdecimal() else 0)
+        answer = self._interpret(path, response.status, text, int(index) if index.isdecimal() else 0)
         if body is None and not answer.index:
             raise BrokerError(f"{self.url} is not Consul's HTTP API: its answer has no X-Consul-Index")
         return answer
@@ -227,5 +197,6 @@ class ConsulClient:
         raise BrokerError(problem)
 
     def _denied(self, path: str, text: str) -> NotAuthorized:
-        advice = "check the token and its policy" if self._headers else "set CONSUL_HTTP_TOKEN"
+        has_token = settings.TOKEN_HEADER in self._headers
+        advice = "check the token and its policy" if has_token else "set CONSUL_HTTP_TOKEN"
         return NotAuthorized(f"Consul refused access to {path!r}: {quote(text.strip())}; {advice}")
