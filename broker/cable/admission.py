@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from broker.auth.authenticator import TOKEN
@@ -19,6 +21,8 @@ from broker.transport.base import Peer
 from broker.transport.http11 import Request
 from broker.web.http import credentials, find_token
 
+CLOSE_FRAME_START = b"\x88"
+
 
 class Applicant(Protocol):
     """What admission needs from a connection."""
@@ -34,6 +38,27 @@ class Applicant(Protocol):
     async def authenticate(
         self, connect: Connect, *, verified: bool, is_visitor: bool, rules: TopicRules | None
     ) -> GatewayClient: ...
+
+
+class DepartureWatch:
+    """A Reader that notices a client giving up during its login. It consumes no input.
+
+    Clients reconnect if the welcome takes a few seconds. Their abandoned calls would lengthen the queue.
+    """
+
+    read_state = True
+
+    def __init__(self, on_departure: Callable[[], None]) -> None:
+        self._on_departure = on_departure
+        self._has_commands = False
+
+    def take(self, data: bytes) -> bytes:
+        self._has_commands |= not data.startswith(CLOSE_FRAME_START)
+        return data
+
+    def on_readable(self) -> None:
+        if not self._has_commands:
+            asyncio.get_running_loop().call_soon(self._on_departure)
 
 
 class Admission:

@@ -14,6 +14,7 @@ from broker.errors import NotAuthorized
 from broker.web.json_text import dump
 
 PUBSUB_CHANNEL = "$pubsub"
+TURBO_CHANNEL = "Turbo::StreamsChannel"
 # Keys of a channel's state that name the streams for whispers and presence.
 WHISPER_KEY = "$w"
 PRESENCE_KEY = "$p"
@@ -23,6 +24,14 @@ _FIELD = re.compile(r"\{(\w+)\}")
 
 class ControllerError(Exception):
     """A controller failed to give an answer."""
+
+
+class CallNotSent(ControllerError):
+    """The application is overloaded or unreachable, so the broker or a proxy has given up a call."""
+
+
+class CallDiscarded(CallNotSent):
+    """A call was not sent because its connection has ended."""
 
 
 @dataclass(slots=True, eq=False)
@@ -40,6 +49,7 @@ class Connection:
         user_name: The name that ACLs and hooks see.
         state: The controller's own JSON values.
         channels: The state of each accepted identifier.
+        closed: Whether the connection has ended.
     """
 
     sid: str = field(repr=False)
@@ -53,6 +63,7 @@ class Connection:
     channels: dict[str, dict[str, Any]] = field(default_factory=dict)  # state of each accepted identifier
     transmissions: list[str] = field(default_factory=list)  # complete messages to send after `connect`
     client_id: str = field(init=False)  # for hooks and logs, where the sid must not appear
+    closed: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
         self.client_id = sid_digest(self.sid)
@@ -143,8 +154,13 @@ class Controller:
         """Accept or refuse a new connection. Not called for a restored session."""
 
     async def subscribe(self, channel: Channel) -> bool | None:
-        """Accept or refuse a subscription and choose its streams. The default uses `channel_streams`."""
+        """Accept or refuse a subscription and choose its streams.
+
+        The default serves the channels in `cable.channel_streams` and Turbo's signed streams.
+        """
         streams = list(_mapped_streams(channel))
+        if not streams and channel.name == TURBO_CHANNEL:
+            streams = [_require_signed_stream(channel)]
         if not streams:
             raise NotAuthorized("the channel is not listed in cable.channel_streams")
         channel.stream_from(streams[0], whisper=channel.settings.streams_whisper, presence=True)
@@ -163,7 +179,7 @@ class Controller:
 
 
 class PubSub(Controller):
-    """Serves the `$pubsub` channel, whichever controller serves the others."""
+    """Serves the subscriptions that need no application. See `choose_controller`."""
 
     async def subscribe(self, channel: Channel) -> None:
         settings = channel.settings
@@ -172,12 +188,35 @@ class PubSub(Controller):
             _check_public_access(settings, channel.connection)
             stream = channel.params.get("stream_name")
         else:
-            stream = verify_stream_name(signed, settings.streams_secret or settings.secret)
-            if stream is None:
-                raise NotAuthorized("the stream name is not signed with cable.streams_secret or cable.secret")
+            stream = _require_signed_stream(channel)
         if not isinstance(stream, str):
             raise NotAuthorized("stream_name must be a string")
         channel.stream_from(stream, whisper=signed is None or settings.streams_whisper, presence=True)
+
+
+PUBSUB = PubSub()
+
+
+def choose_controller(channel: Channel, controller: Controller) -> Controller:
+    """Return PUBSUB or *controller*.
+
+    Turbo may sign with a key that only Rails has, so a name that cannot be verified goes to the application.
+    """
+    if channel.name == TURBO_CHANNEL and controller.is_remote and _signed_stream(channel) is not None:
+        return PUBSUB
+    return PUBSUB if channel.name == PUBSUB_CHANNEL else controller
+
+
+def _signed_stream(channel: Channel) -> str | None:
+    secret = channel.settings.streams_secret or channel.settings.secret
+    return verify_stream_name(channel.params.get("signed_stream_name"), secret)
+
+
+def _require_signed_stream(channel: Channel) -> str:
+    stream = _signed_stream(channel)
+    if stream is None:
+        raise NotAuthorized("the stream name is not signed with cable.streams_secret or cable.secret")
+    return stream
 
 
 def _check_public_access(settings: Cable, connection: Connection) -> None:

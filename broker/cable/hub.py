@@ -7,7 +7,8 @@ import traceback
 from inspect import isawaitable
 from typing import Any, Protocol
 
-from broker.cable.controller import Controller, ControllerError
+from broker.cable.calls import CallQueue
+from broker.cable.controller import CallDiscarded, CallNotSent, Controller, ControllerError
 from broker.cable.presence import Presence
 from broker.cable.publications import RemoteDisconnect
 from broker.cable.sessions import Owner, Revocation, Sessions
@@ -30,6 +31,8 @@ class Revocable(Protocol):
 class Hub:
     """Holds the streams, sessions, presence sets and controller of one broker."""
 
+    is_clustered = False
+
     def __init__(self, core: Core, logs: Logs) -> None:
         self.core = core
         self.settings = core.config.cable
@@ -38,8 +41,9 @@ class Hub:
         self.timers = Timers()
         self.tokens = CableTokens(self.settings) if self.settings.token_secret else None
         self.controller = Controller()
+        self.calls = CallQueue(self.settings, core.budget)
         self.owners: dict[Revocable, Owner] = {}  # the connections that have been welcomed
-        self.errors = dict.fromkeys(("command", "subscription", "slow", "controller", "redis"), 0)
+        self.errors = dict.fromkeys(("command", "subscription", "slow", "controller", "unsent", "redis"), 0)
 
     def _make_state(self, logs: Logs) -> tuple[Streams, Presence, Sessions]:
         streams = Streams(self.core, logs if self.settings.history else None)
@@ -69,7 +73,10 @@ class Hub:
                 result = await wait_for_hook(result, self.core.config.capacity.hook_timeout)
             if method in ("connect", "subscribe") and not isinstance(result, bool | None):
                 raise ControllerError(f"must return True, False or None, got {type(result).__name__}")
-        except MqttError:
+        except (MqttError, CallDiscarded):
+            raise
+        except CallNotSent as error:
+            self.report("unsent", name, f"gave up a call: {error}", logging.WARNING)
             raise
         except Exception as error:
             self.report("controller", name, _describe(error), logging.ERROR)

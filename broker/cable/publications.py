@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any, NamedTuple, TypeVar
 
 from broker.cable.protocol import BROADCASTER, CONTROL_TYPES, EXCLUDE_PROPERTY, TYPE_PROPERTY, topic_for
@@ -65,8 +66,10 @@ def parse_publication(members: Any, prefix: str) -> Publication:
     except TopicNameInvalid as error:
         raise ValueError(str(error)) from None
     data = members.get("data")
+    if data is None:
+        raise ValueError('a publication needs "data"')
     if not isinstance(data, str | bytes):
-        raise ValueError('"data" must be a string; encode other values as JSON text')
+        data = json.dumps(data, ensure_ascii=False, separators=(",", ":"))
     meta = optional(members, "meta", dict)
     transient = optional(meta, "transient", bool)
     sid = optional(meta, "exclude_socket", str)

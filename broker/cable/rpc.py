@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 from weakref import WeakValueDictionary
 
-from broker.cable.controller import Channel, Connection, Controller, ControllerError
+from broker.cable.calls import check_wanted
+from broker.cable.controller import CallNotSent, Channel, Connection, Controller, ControllerError
 from broker.cable.extras import missing_extra
+from broker.cable.hub import Hub, logger
+from broker.cable.protocol import parse_object
 from broker.cable.publications import optional
 from broker.cable.signing import derive_key
-from broker.config import Config
 from broker.diagnostics import quote
 from broker.timing import sleep
 from broker.web.json_text import dump, is_json, parse
@@ -24,9 +27,23 @@ except ImportError as error:
 
 SUCCESS = 1
 REFUSAL = 2
+STATUS_NAMES = {"ERROR": 0, "SUCCESS": SUCCESS, "FAILURE": REFUSAL}  # Ruby's protobuf 3.21 writes these
 FIRST_RETRY_SECONDS = 0.05
+MAX_RETRY_SECONDS = 1.0
+WAIT_FACTOR = 10  # a call may remain unsent for this many times `cable.rpc_timeout`
+BUSY_STATUSES = (429, 502, 503)  # from a proxy whose application is overloaded or restarting
+STATUS_ADVICE = {
+    301: "use the final URL; Rails redirects plain HTTP if force_ssl is set",
+    401: "give both sides the same cable.secret or cable.rpc_key",
+    403: "Rails needs the URL's host in config.hosts",
+    404: "Rails needs http_rpc: true, and serves it at /_anycable",
+}
 # Shorter than the idle timeout of common servers: a call on a connection that is closing cannot be retried.
 KEEP_ALIVE_SECONDS = 1.5
+
+
+class Unreachable(Exception):
+    """No connection to the application could be made, so the request can safely be sent again."""
 
 
 class Reply:
@@ -36,6 +53,8 @@ class Reply:
         members = parse(body)
         if not isinstance(members, dict):
             raise ValueError("expected a JSON object")
+        if isinstance(name := members.get("status"), str):
+            members["status"] = STATUS_NAMES.get(name, name)
         self.status = optional(members, "status", int)
         self.error = optional(members, "error_msg", str)
         self.identity = optional(members, "identifiers", str)
@@ -54,9 +73,11 @@ class RpcController(Controller):
     authenticates = True
     is_remote = True
 
-    def __init__(self, config: Config) -> None:
-        self._settings = config.cable
-        self._maximum_reply_bytes = config.limits.maximum_outbound_bytes
+    def __init__(self, hub: Hub) -> None:
+        self._hub = hub
+        self._settings = hub.settings
+        self._maximum_reply_bytes = hub.core.config.limits.maximum_outbound_bytes
+        self._cancelled_disconnects = 0
         self._header_names = {name.lower() for name in self._settings.rpc_headers}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by sid
         self._http: aiohttp.ClientSession | None = None
@@ -68,20 +89,21 @@ class RpcController(Controller):
         if key := settings.rpc_key or derive_key(settings.secret, "rpc"):
             headers["Authorization"] = f"Bearer {key}"
         self._http = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(
-                limit=settings.rpc_concurrency, keepalive_timeout=KEEP_ALIVE_SECONDS
-            ),
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_SECONDS),
             headers=headers,
             cookie_jar=aiohttp.DummyCookieJar(),  # one client's cookie must not reach another's call
-            timeout=aiohttp.ClientTimeout(),
+            timeout=aiohttp.ClientTimeout(connect=settings.rpc_timeout / 2),
         )
+        self._cancelled_disconnects = 0
         async with self._http:
             yield
+        if count := self._cancelled_disconnects:
+            logger.warning("stopped with %d disconnect calls unfinished (capacity.grace_time)", count)
 
     async def connect(self, connection: Connection) -> bool:
         reply = await self._call("connect", connection, {}, {})
         connection.identity = reply.identity
-        connection.transmissions = reply.transmissions
+        connection.transmissions = [_add_sid(text, connection.sid) for text in reply.transmissions]
         return reply.status == SUCCESS
 
     async def subscribe(self, channel: Channel) -> bool:
@@ -96,7 +118,11 @@ class RpcController(Controller):
     async def disconnect(self, connection: Connection) -> None:
         states = {identifier: dump(state) for identifier, state in connection.channels.items()}
         request = {"identifiers": _identity(connection), "subscriptions": list(states)}
-        await self._call("disconnect", connection, states, request)
+        try:
+            await self._call("disconnect", connection, states, request)
+        except asyncio.CancelledError:
+            self._cancelled_disconnects += 1
+            raise
 
     async def _command(self, name: str, channel: Channel, data: str = "") -> bool:
         request = {
@@ -128,28 +154,47 @@ class RpcController(Controller):
         headers["REMOTE_ADDR"] = connection.address.rpartition(":")[0].strip("[]")
         async with self._locks.setdefault(connection.sid, asyncio.Lock()):
             env = {"url": connection.url, "headers": headers, "cstate": connection.state, "istate": state}
-            reply = await self._post(name, connection.sid, dump({**request, "env": env}).encode())
+            reply = await self._post(name, connection, dump({**request, "env": env}).encode())
             if reply.status not in (SUCCESS, REFUSAL):
                 raise ControllerError(f"the application reported an error: {quote(reply.error)}")
             _merge(connection.state, reply.connection_state)
             _merge(state, reply.channel_state)
             return reply
 
-    async def _post(self, name: str, sid: str, body: bytes) -> Reply:
-        seconds = self._settings.rpc_timeout
+    async def _post(self, name: str, connection: Connection, body: bytes) -> Reply:
+        """Wait for a slot and send the request. Try again while no connection can be made."""
+        clock = asyncio.get_running_loop().time
+        patience = WAIT_FACTOR * self._settings.rpc_timeout
         delay = FIRST_RETRY_SECONDS
-        cause = ""
+        async with self._hub.calls.slot(name, connection, len(body), patience):
+            # Nothing is lost if a connect fails early, because the client connects again.
+            deadline = clock() + (self._settings.rpc_timeout if name == "connect" else patience)
+            while True:
+                check_wanted(name, connection)
+                try:
+                    return await self._attempt(name, connection.sid, body)
+                except Unreachable as error:
+                    problem = str(error)
+                    if name != "disconnect" and clock() + delay > deadline:
+                        raise (ControllerError if name == "connect" else CallNotSent)(problem) from None
+                except CallNotSent as error:  # the call may have run, and only a disconnect can be repeated
+                    problem = str(error)
+                    if name != "disconnect" or clock() + delay > deadline:
+                        raise
+                self._hub.log.log(logging.WARNING, "unreachable", "", "%s (retrying)", problem)
+                await sleep(delay)
+                delay = min(2 * delay, MAX_RETRY_SECONDS)
+
+    async def _attempt(self, name: str, sid: str, body: bytes) -> Reply:
+        seconds = self._settings.rpc_timeout
         try:
             async with asyncio.timeout(seconds):
-                while True:
-                    try:
-                        return Reply(await self._post_once(name, sid, body))
-                    except aiohttp.ClientConnectorError as error:  # nothing was sent
-                        cause = f": {error}"
-                    await sleep(delay)
-                    delay *= 2
+                return Reply(await self._post_once(name, sid, body))
+        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+            raise Unreachable(f"cannot reach cable.rpc_url: {error}") from None
         except TimeoutError:
-            raise ControllerError(f"no answer within {seconds:g} s (cable.rpc_timeout){cause}") from None
+            advice = "raise cable.rpc_timeout, or lower cable.rpc_concurrency to the application's threads"
+            raise ControllerError(f"no answer within {seconds:g} s ({advice})") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise ControllerError(f"no valid response from cable.rpc_url: {quote(str(error))}") from None
 
@@ -159,13 +204,28 @@ class RpcController(Controller):
         headers = {"x-anycable-meta-sid": sid}
         async with self._http.post(url, data=body, headers=headers, allow_redirects=False) as response:
             if response.status != 200:
-                raise ControllerError(f"cable.rpc_url answered with HTTP status {response.status}")
+                raise _status_error(response.status)
             received = bytearray()
             async for chunk in response.content.iter_any():
                 received += chunk
                 if len(received) > self._maximum_reply_bytes:
                     raise ControllerError("the response is too large (limits.maximum_outbound_bytes)")
             return bytes(received)
+
+
+def _status_error(status: int) -> ControllerError:
+    problem = f"cable.rpc_url answered with HTTP status {status}"
+    if status in STATUS_ADVICE:
+        problem += f" ({STATUS_ADVICE[status]})"
+    return CallNotSent(problem) if status in BUSY_STATUSES else ControllerError(problem)
+
+
+def _add_sid(text: str, sid: str) -> str:
+    """Complete a `welcome` message. AnyCable's gem includes the sid only in its gRPC server."""
+    members = parse_object(text)
+    if members.get("type") != "welcome" or members.get("sid"):
+        return text
+    return dump({**members, "sid": sid})
 
 
 def _identity(connection: Connection) -> str:

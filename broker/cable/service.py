@@ -44,12 +44,14 @@ class CableService(WebService):
         if settings.rpc_url:
             from broker.cable.rpc import RpcController
 
-            controller = self.hub.controller = RpcController(core.config)
+            controller = self.hub.controller = RpcController(self.hub)
             self._clients.append(controller.running)
         if settings.redis_url:
             from broker.cable.redis_consumer import RedisConsumer
+            from broker.cable.redis_subscriber import RedisSubscriber
 
             self._clients.append(RedisConsumer(self.hub).running)
+            self._clients.append(RedisSubscriber(self.hub).running)
 
     async def load(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -81,6 +83,7 @@ class CableService(WebService):
             "cable/clients": len(hub.owners),
             "cable/sessions": len(hub.sessions),
             "cable/streams": len(hub.streams.by_topic),
+            "cable/calls/waiting": len(hub.calls),
             **{f"cable/errors/{kind}": count for kind, count in hub.errors.items()},
         }
 

@@ -9,8 +9,8 @@ import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from broker.cable.admission import Admission
-from broker.cable.controller import Connection, Controller, ControllerError
+from broker.cable.admission import Admission, DepartureWatch
+from broker.cable.controller import CallNotSent, Connection, Controller, ControllerError
 from broker.cable.hub import Hub
 from broker.cable.protocol import EXTENDED, SUBPROTOCOLS, CommandError, frame
 from broker.cable.sessions import Owner, Session
@@ -72,7 +72,7 @@ class CableSocket(WebSocket):
         self.needs_on_connect = False
         self.acl: object = None  # the claim of its AnyCable token
         self.lineage = self.digest
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: dict[asyncio.Task[None], str] = {}  # with their identifiers, oldest first
         self._after_drain: dict[Callable[[], None], None] = {}
         self._malformed = 0
         self._request_bytes = 0
@@ -90,8 +90,13 @@ class CableSocket(WebSocket):
         admission = Admission(self, request)
         self.accept(request, subprotocol)
         hub.timers.start(hub.core.config.limits.authentication_timeout, self._time_out)
+        if hub.controller.is_remote and not self._raw.has_unread():
+            self._raw.attach(DepartureWatch(self.close))
         try:
             self.info = (await admission.run()).info
+        except CallNotSent:
+            self.close_as_busy()
+            return
         except ControllerError as error:
             self.close(CloseCode.INTERNAL_ERROR, str(error))
             return
@@ -253,7 +258,8 @@ class CableSocket(WebSocket):
                 return
         match name:
             case "subscribe":
-                await self._start_task(subscription, subscription.subscribe(command))
+                earlier = (task for task, owner in reversed(self._tasks.items()) if owner == identifier)
+                await self._start_task(subscription, subscription.subscribe(command, next(earlier, None)))
             case "history":
                 await self._start_task(subscription, subscription.history(command))
             case "unsubscribe":
@@ -273,8 +279,8 @@ class CableSocket(WebSocket):
 
     async def _start_task(self, subscription: Subscription, work: Awaitable[None]) -> None:
         task = subscription.task = self._group.spawn(self._run_task(subscription, work))
-        self._tasks.append(task)
-        task.add_done_callback(self._tasks.remove)
+        self._tasks[task] = subscription.identifier
+        task.add_done_callback(self._tasks.pop)
         await sleep(0)  # unless the task has to wait, it ends before the next command
         if len(self._tasks) >= MAX_TASKS:
             await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -334,6 +340,10 @@ class CableSocket(WebSocket):
             self.report("slow", f"disconnected: {cause}")
             self.disconnect("too_slow", True)
 
+    def close_as_busy(self) -> None:
+        """Close without a `disconnect` message, so that the client keeps its sid and restores its session."""
+        self.close(CloseCode.TRY_AGAIN_LATER, "the application is busy or unreachable")
+
     def expel(self) -> None:
         """Close the connection, so that its client cannot come back without authenticating."""
         self.close()
@@ -353,6 +363,8 @@ class CableSocket(WebSocket):
         hub = self.hub
         for callback in (self._time_out, self._end_hold, self._ping, self._check_pong):
             hub.timers.cancel(callback)
+        self.connection.closed = True
+        hub.calls.discard(self.connection)
         hub.owners.pop(self, None)
         hub.sessions.close(self.connection.sid)
         hub.presence.connection_ended(self.digest)
@@ -364,6 +376,15 @@ class CableSocket(WebSocket):
     async def finish(self) -> None:
         if self._tasks:
             await asyncio.wait(self._tasks)
-        if self.owes_disconnect:
-            with suppress(MqttError, ControllerError):
-                await self.hub.call(self.hub.controller, "disconnect", self.connection)
+        if not self.owes_disconnect:
+            return
+        call = _tell_disconnected(self.hub, self.connection)
+        if self.hub.controller.is_remote:  # a queued call must not keep the client's place in the quotas
+            self._group.spawn(call)
+        else:
+            await call
+
+
+async def _tell_disconnected(hub: Hub, connection: Connection) -> None:
+    with suppress(MqttError, ControllerError):
+        await hub.call(hub.controller, "disconnect", connection)

@@ -10,12 +10,13 @@ from typing import Any, Protocol
 from broker.cable.broadcaster import publish
 from broker.cable.controller import (
     PRESENCE_KEY,
-    PUBSUB_CHANNEL,
+    PUBSUB,
     WHISPER_KEY,
+    CallNotSent,
     Channel,
     Connection,
     ControllerError,
-    PubSub,
+    choose_controller,
 )
 from broker.cable.hub import Hub
 from broker.cable.protocol import (
@@ -43,7 +44,6 @@ from broker.web.json_text import dump, string_value
 Command = dict[str, str]  # the JSON text of each member
 
 OVERHEAD_BYTES = 700  # of a subscription, and of each of its feeds
-PUBSUB = PubSub()
 
 
 class Subscriber(Recipient, Protocol):
@@ -59,6 +59,7 @@ class Subscriber(Recipient, Protocol):
     def report(self, kind: str, text: str) -> None: ...
     def save_session(self) -> None: ...
     def expel(self) -> None: ...
+    def close_as_busy(self) -> None: ...
 
 
 class Subscription:
@@ -85,10 +86,18 @@ class Subscription:
         self.is_held = False  # restored, and waiting for the client's `history` command
         self._restored_from = 0  # hash of the history request that ended the hold
         self.task: asyncio.Task[None] | None = None  # asks the controller or replays history
-        self._controller = PUBSUB if self._channel().name == PUBSUB_CHANNEL else hub.controller
+        self._controller = choose_controller(self._channel(), hub.controller)
 
     def _channel(self) -> Channel:
         return Channel(self._socket.connection, self.identifier, self.state, self._hub.settings)
+
+    async def _call(self, method: str, channel: Channel, *arguments: str) -> None:
+        """Call the controller. If the call cannot be sent, tell the client by closing its connection."""
+        try:
+            await self._hub.call(self._controller, method, channel, *arguments)
+        except CallNotSent:
+            self._socket.close_as_busy()
+            raise
 
     def _reply(self, kind: str) -> None:
         if not self.closed:
@@ -96,8 +105,16 @@ class Subscription:
 
     # ---- subscribing
 
-    async def subscribe(self, command: Command) -> None:
-        """Handle `subscribe`. A repeated one is confirmed again, because clients retry."""
+    async def subscribe(self, command: Command, previous: asyncio.Task[None] | None) -> None:
+        """Handle `subscribe`. A repeated one is confirmed again, because clients retry.
+
+        *previous* is the unfinished task of a closed subscription with the same identifier. It may still
+        owe the controller an `unsubscribe`, which has to come first.
+        """
+        if previous is not None:
+            await asyncio.wait([previous])
+        if self.closed:
+            return
         channel = self._channel()
         if self.accepted:
             self._reply("confirm_subscription")
@@ -120,19 +137,21 @@ class Subscription:
         """Ask the controller and the hooks, and answer the client. Return True if they accept."""
         is_remote = self._controller.is_remote
         try:
-            await self._hub.call(self._controller, "subscribe", channel)
+            await self._call("subscribe", channel)
+        except CallNotSent:
+            return False
         except (MqttError, ControllerError) as refusal:
             if not self.closed:
                 self._transmit(channel)
             self._reject(refusal, reply=not is_remote)
             return False
+        self._list_channel()
         try:
             self.accept(await self.authorize(channel.started_streams))
         except MqttError as refusal:
             self._reject(refusal, reply=True)
         if not self.accepted:
-            if self.identifier not in self._socket.subscriptions:  # otherwise a newer one has its place
-                await self._tell_unsubscribed()
+            await self._tell_unsubscribed()
             return False
         if not is_remote:
             self._reply("confirm_subscription")
@@ -182,8 +201,12 @@ class Subscription:
         if self.closed:
             return
         self.accepted = True
+        self._list_channel()
+
+    def _list_channel(self) -> None:
+        """Note that the controller must hear of this subscription's end, by `unsubscribe` or `disconnect`."""
         if self._controller is not PUBSUB:
-            socket.connection.channels[self.identifier] = self.state
+            self._socket.connection.channels[self.identifier] = self.state
 
     def _feed_size(self, name: str) -> int:
         return self._size + 2 * len(name)
@@ -244,7 +267,7 @@ class Subscription:
             raise CommandError('"data" must be a string')
         channel = self._channel()
         try:
-            await self._hub.call(self._controller, "perform", channel, data)
+            await self._call("perform", channel, data)
             await self._change_streams(channel)
         except ControllerError:
             return
@@ -324,7 +347,6 @@ class Subscription:
         self.close()
         if not self.accepted:
             return
-        socket.connection.channels.pop(self.identifier, None)
         if presence_topic is not None:
             self._hub.presence.leave(socket.digest, presence_topic)
         for topic_name in topics:
@@ -335,8 +357,13 @@ class Subscription:
 
     async def _tell_unsubscribed(self) -> Channel:
         channel = self._channel()
-        with suppress(MqttError, ControllerError):
-            await self._hub.call(self._controller, "unsubscribe", channel)
+        self._socket.connection.channels.pop(self.identifier, None)
+        try:
+            await self._call("unsubscribe", channel)
+        except CallNotSent:
+            self._list_channel()
+        except (MqttError, ControllerError):
+            pass
         return channel
 
     def _remove_feed(self, name: str) -> str:

@@ -73,13 +73,15 @@ class Cable(Section):
     rpc_headers: tuple[str, ...] = ("cookie",)
     """Request headers to pass to the application."""
     rpc_timeout: Timeout = 3
-    """Time allowed for one call, including its wait for a free connection."""
+    """Time that the application has to answer a call. A call may wait ten times as long for its turn."""
     rpc_concurrency: Positive = 28
     """Maximum number of concurrent calls to `rpc_url`."""
+    rpc_queue_size: Positive = 10_000
+    """Maximum number of connects, and of commands, that wait for their turn. Further clients get 1013."""
     redis_url: RedisUrl = field(default="", repr=False)
     """Read broadcasts from this Redis server. Needs the `redis` extra."""
     redis_stream: Name = "__anycable__"
-    """Key of the Redis stream."""
+    """Name of the Redis stream and of the pub/sub channel: AnyCable's `redis_channel`."""
     redis_group: Name = "bx"
     """Name of the consumer group."""
 

@@ -70,7 +70,7 @@ async def test_refused_requests_store_nothing():
             b"[" * 10_000,
             {"data": "x"},
             {**GOOD, "stream": ""},
-            {**GOOD, "data": {}},
+            {**GOOD, "data": None},
             {**GOOD, "data": "\ud800"},
             {**GOOD, "meta": 1},
             {**GOOD, "meta": {"broadcast_type": "disconnect"}},
@@ -161,3 +161,12 @@ async def test_broadcasts_wait_for_a_slow_mqtt_subscriber():
         received.remove(-1)
         assert received == list(range(100))
         await sending
+
+
+@pytest.mark.parametrize("data", [{"title": "é", "tags": [None]}, [1], {}, 1.5, False])
+@run_async
+async def test_data_may_be_any_json_value(data):
+    async with serve() as server:
+        client = await server.subscriber()
+        assert await server.post({"stream": "s", "data": data}) == 201
+        assert (await client.receive())["message"] == data

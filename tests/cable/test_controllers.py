@@ -167,7 +167,7 @@ async def test_rpc_requests_carry_the_merged_state():
     ]
     async with application(*replies) as (url, calls), serve(rpc_url=url, rpc_key="key") as server:
         client = await server.subscriber("A", query="q=1", headers={"Cookie": "c=1", **PROXIED})
-        assert client.first == {"type": "welcome"}
+        assert client.first == {"type": "welcome", "sid": calls[0]["http"]["x-anycable-meta-sid"]}
         assert (await client.receive())["message"] == {"type": "join", "id": "7", "info": [1]}
         assert not await client.subscribe()  # $pubsub is not passed on
         client.send("message", "A", data="stop")
@@ -210,9 +210,9 @@ async def test_rpc_errors_are_not_retried(failure, caplog):
 
 @run_async
 async def test_rpc_timeout(caplog):
-    async with application(None) as (url, _), serve(rpc_url=url, rpc_timeout=0.1) as server:
+    async with application(None) as (url, _), serve(rpc_url=url, rpc_timeout=0.2) as server:
         assert await (await server.connect(greeted=False)).close_code() == 1011
-        assert "cable.rpc_timeout" in caplog.text
+        assert "RpcController.connect" in caplog.text
 
 
 @run_async

@@ -46,6 +46,13 @@ class RedisServer:
         body = [{"stream": "s", "data": str(number)} for number in numbers]
         return self.call("XADD", KEY, "*", "payload", json.dumps(body))
 
+    def publish(self, *numbers):
+        """Broadcast as AnyCable's default adapter does."""
+        return self.call("PUBLISH", KEY, json.dumps([{"stream": "s", "data": each} for each in numbers]))
+
+    def subscribers(self):
+        return int(self.call("PUBSUB", "NUMSUB", KEY).split()[-1])
+
     def is_empty(self):
         return self.call("XLEN", KEY) == "0" and self.call("XPENDING", KEY, "bx") == "0"
 
@@ -74,6 +81,23 @@ async def test_broadcasts_bad_entries_and_a_restart_of_redis(redis, caplog):
         redis.broadcast(4)  # before the broker has created the group again
         assert await client.take(1) == [4]
         redis.call("XADD", KEY, "*", "payload", '{"command":"disconnect","payload":{"identifier":"ada"}}')
+        assert await client.receive() == goodbye("remote", False)
+
+
+@run_async
+async def test_channel_broadcasts_bad_messages_and_a_restart_of_redis(redis, caplog):
+    async with serve(redis_url=redis.url) as server:
+        client = await server.subscriber(query="username=ada")
+        await until(redis.subscribers)
+        redis.publish(1, 2)
+        redis.call("PUBLISH", KEY, "not JSON")
+        redis.call("-r", "250", "PUBLISH", KEY, '{"stream":"s","data":"3"}')
+        assert await client.take(252) == [1, 2] + [3] * 250
+        assert "dropped a broadcast" in caplog.text
+        redis.kill()
+        redis.start()
+        await until(redis.subscribers)
+        redis.call("PUBLISH", KEY, '{"command":"disconnect","payload":{"identifier":"ada"}}')
         assert await client.receive() == goodbye("remote", False)
 
 

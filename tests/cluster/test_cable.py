@@ -106,6 +106,26 @@ async def test_each_kind_of_broadcast_is_numbered_once_and_reaches_every_node(cl
 
 
 @run_async
+async def test_one_node_takes_the_redis_channel_and_another_follows_it(cluster, redis):  # noqa: F811
+    async with pair(cluster, {"cable.redis_url": redis.url}) as (a, b):
+        clients = [await a.subscriber(), await b.subscriber()]
+        await until(lambda: redis.subscribers() == 2)
+        for number in range(1, 6):
+            redis.publish(number)
+        for client in clients:
+            assert await client.take(5) == [1, 2, 3, 4, 5]
+        lease = f"{KEY}:bx:subscriber"
+        redis.call("SET", lease, "a dead node", "PX", "100")
+        await until(lambda: redis.call("GET", lease) != "a dead node")
+        redis.publish(6)
+        for client in clients:
+            assert await client.take(1) == [6]
+        await a.send(7)
+        for client in clients:
+            assert await client.take(1) == [7]
+
+
+@run_async
 async def test_simultaneous_bursts_longer_than_the_history_have_one_order(cluster):
     async with pair(cluster) as (a, b):
         clients = await asyncio.gather(a.subscriber(), b.subscriber())

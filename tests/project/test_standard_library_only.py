@@ -13,7 +13,7 @@ OPTIONAL = {
     "auth/hashes.py": {"argon2"},
     "auth/keys.py": {"cryptography", "jwt"},
     "auth/tokens.py": {"cryptography", "jwt"},
-    "cable/redis_consumer.py": {"redis"},
+    "cable/redis_reader.py": {"redis"},
     "cable/rpc.py": {"aiohttp"},
     "cable/tokens.py": {"jwt"},
     "cli/serve.py": {"uvloop"},

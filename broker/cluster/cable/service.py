@@ -27,6 +27,7 @@ FLUSH_SECONDS = 5  # how long a stopping node waits for its last writes
 class ClusterHub(Hub):
     presence: ClusterPresence
     sessions: ClusterSessions
+    is_clustered = True
 
     def __init__(self, node: Node, core: Core, logs: Logs) -> None:
         self._node = node

@@ -1,0 +1,127 @@
+"""The connection, retries and shutdown that the readers of Redis have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+from broker.cable.broadcaster import PendingPublication, stage
+from broker.cable.extras import missing_extra
+from broker.cable.hub import Hub, logger
+from broker.cable.protocol import BROADCASTER
+from broker.cable.publications import RemoteDisconnect, parse_body
+from broker.errors import ConfigError, MqttError
+from broker.hook.base import ClientInfo
+from broker.hook.cancellation import cancel_task
+from broker.timing import sleep
+
+try:
+    from redis.asyncio import ConnectionPool, Redis
+    from redis.asyncio.retry import Retry
+    from redis.backoff import NoBackoff
+    from redis.exceptions import RedisError, ResponseError
+except ImportError as error:
+    raise missing_extra("redis", "redis_url") from error
+
+__all__ = ["BATCH_SIZE", "SOCKET_TIMEOUT_SECONDS", "RedisError", "RedisReader", "ResponseError"]
+
+BATCH_SIZE = 100  # broadcasts that share a commit
+SOCKET_TIMEOUT_SECONDS = 10
+START_WAIT_SECONDS = 2
+FIRST_RETRY_SECONDS = 0.1
+MAX_RETRY_SECONDS = 5.0
+
+
+class RedisReader:
+    """Runs a subclass's `_connect` and `_consume`, and starts again after any error."""
+
+    maximum_delay = MAX_RETRY_SECONDS
+
+    def __init__(self, hub: Hub, source: str) -> None:
+        """*source* names the stream or the channel in the log."""
+        self._hub = hub
+        self._key = hub.settings.redis_stream
+        self._subject = f"cable.redis_url ({source})"
+        self._info = ClientInfo(
+            BROADCASTER,
+            user_name=BROADCASTER,
+            address="redis",
+            local=False,
+            authenticated=True,
+            protocol="cable",
+        )
+        self._redis = self._make_client()  # reports a bad URL before the broker starts
+        self._delay = FIRST_RETRY_SECONDS
+        self._busy = asyncio.Lock()  # held while broadcasts are being stored
+
+    async def _connect(self) -> None:
+        """Make Redis keep or send the broadcasts from now on."""
+        raise NotImplementedError
+
+    async def _consume(self) -> None:
+        """Handle broadcasts until an error occurs."""
+        raise NotImplementedError
+
+    async def _close(self) -> None:
+        await self._redis.connection_pool.disconnect()
+
+    def _make_client(self) -> Any:
+        try:
+            pool = ConnectionPool.from_url(
+                self._hub.settings.redis_url,
+                socket_timeout=SOCKET_TIMEOUT_SECONDS,
+                socket_connect_timeout=SOCKET_TIMEOUT_SECONDS,
+                retry=Retry(NoBackoff(), 0),  # a hidden retry would skip the entries of a lost reply
+                protocol=2,
+            )
+        except ValueError:  # its text may contain a part of the password
+            raise ConfigError("cable.redis_url is invalid; expected redis://:PASSWORD@HOST:PORT/DB") from None
+        return Redis(connection_pool=pool)
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        self._redis = self._make_client()  # a restarted broker may run in another event loop
+        self._busy = asyncio.Lock()
+        tried = asyncio.Event()
+        task = asyncio.create_task(self._run(tried))
+        try:
+            with suppress(TimeoutError):  # broadcasts from before `_connect` never arrive
+                await asyncio.wait_for(tried.wait(), START_WAIT_SECONDS)
+            yield
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._busy.acquire(), self._hub.core.config.capacity.grace_time)
+        finally:
+            while not task.done():  # the library's own timeouts can swallow a cancellation
+                cancel_task(task)
+                await asyncio.wait([task], timeout=FIRST_RETRY_SECONDS)
+            await self._close()
+
+    async def _run(self, tried: asyncio.Event) -> None:
+        while True:
+            try:
+                await self._connect()
+                tried.set()
+                await self._consume()
+            except (RedisError, OSError, MqttError) as error:
+                self._hub.report("redis", self._subject, f"{error} (retrying)", logging.WARNING)
+            except Exception:
+                logger.exception("unexpected error while reading from Redis")
+            tried.set()
+            await sleep(self._delay)
+            self._delay = min(2 * self._delay, self.maximum_delay)
+
+    def _reset_delay(self) -> None:
+        self._delay = FIRST_RETRY_SECONDS
+
+    async def _stage(self, body: bytes) -> list[PendingPublication]:
+        """Take the publications in *body*, or run its remote command. Raise ValueError or MqttError."""
+        if len(body) > self._hub.maximum_body_size:
+            raise ValueError("it is too large (limits.maximum_packet_size, or a cluster's max_payload)")
+        parsed = parse_body(body, self._hub.settings.topic_prefix)
+        if isinstance(parsed, RemoteDisconnect):
+            await self._hub.disconnect(parsed)
+            return []
+        return await stage(self._hub.streams, parsed, self._info)

@@ -1,0 +1,132 @@
+"""Reads broadcasts from a Redis pub/sub channel, as AnyCable's default `redis` adapter sends them.
+
+Redis sends each message to every node of a cluster, but only one of them may number it. That node holds a
+lease in Redis, so that nodes without `cable.redis_url` take no part in the choice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from broker.cable.hub import Hub
+from broker.cable.redis_reader import BATCH_SIZE, SOCKET_TIMEOUT_SECONDS, RedisError, RedisReader
+from broker.errors import MqttError
+from broker.timing import monotonic
+
+POLL_SECONDS = 0.5  # an idle subscriber renews the lease this often
+PING_SECONDS = 5
+LEASE_MS = 3000
+RELEASE_TIMEOUT_SECONDS = 1
+
+# Takes or renews the lease unless another node has it. A duration of 0 gives it up.
+LEASE_SCRIPT = """
+if (redis.call('GET', KEYS[1]) or ARGV[1]) ~= ARGV[1] then return 0 end
+if ARGV[2] == '0' then redis.call('DEL', KEYS[1]) return 0 end
+redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+return 1
+"""
+
+
+class RedisSubscriber(RedisReader):
+    """Redis keeps nothing of a channel, so a broadcast that cannot be taken at once is lost."""
+
+    maximum_delay = 0.5  # broadcasts are lost until the next attempt
+
+    def __init__(self, hub: Hub) -> None:
+        super().__init__(hub, "pub/sub")
+        self._lease_key = f"{self._key}:{hub.settings.redis_group}:subscriber"
+        self._name = secrets.token_hex(8)
+        self._subscription: Any = None
+        self._heard_at = 0.0
+
+    async def _connect(self) -> None:
+        # After an error, the library may already have subscribed again and received broadcasts.
+        is_new = self._subscription is None
+        if is_new:
+            self._subscription = self._redis.pubsub()
+        await self._subscription.subscribe(self._key)
+        if is_new:
+            await self._receive(SOCKET_TIMEOUT_SECONDS)  # the confirmation
+
+    async def _unsubscribe(self) -> None:
+        subscription = self._subscription
+        self._subscription = None
+        if subscription is not None:
+            await subscription.aclose()
+
+    async def _close(self) -> None:
+        with suppress(RedisError, OSError):
+            async with asyncio.timeout(RELEASE_TIMEOUT_SECONDS):
+                await self._unsubscribe()
+                if self._hub.is_clustered:
+                    await self._set_lease(0)
+        await super()._close()
+
+    async def _consume(self) -> None:
+        pinged_at = self._heard_at = monotonic()
+        while True:
+            bodies = await self._receive(POLL_SECONDS)
+            now = monotonic()
+            if now - self._heard_at > PING_SECONDS + SOCKET_TIMEOUT_SECONDS and pinged_at > self._heard_at:
+                await self._unsubscribe()
+                raise TimeoutError("Redis does not answer a ping")
+            if now - max(self._heard_at, pinged_at) > PING_SECONDS:
+                pinged_at = now
+                await self._subscription.ping()
+            async with self._busy:
+                if await self._is_responsible():
+                    await self._handle(bodies)
+            self._reset_delay()
+
+    async def _receive(self, seconds: float) -> list[bytes]:
+        """Wait up to *seconds* for any reply, and return the broadcasts that have arrived."""
+        bodies: list[bytes] = []
+        size = 0
+        while len(bodies) < BATCH_SIZE and size < self._hub.maximum_body_size:
+            message = await self._subscription.get_message(timeout=seconds)
+            if message is None:
+                break
+            self._heard_at = monotonic()
+            if message["type"] == "subscribe":
+                break
+            if message["type"] == "message":
+                bodies.append(message["data"])
+                size += len(message["data"])
+            seconds = 0
+        return bodies
+
+    async def _is_responsible(self) -> bool:
+        if not self._hub.is_clustered:
+            return True
+        try:
+            self._hub.check_available()
+        except MqttError as error:
+            template = "leaving the Redis channel to other nodes: %s"
+            self._hub.log.log(logging.WARNING, "lease", "", template, error)
+            return await self._set_lease(0)
+        return await self._set_lease(LEASE_MS)
+
+    async def _set_lease(self, milliseconds: int) -> bool:
+        return bool(await self._redis.eval(LEASE_SCRIPT, 1, self._lease_key, self._name, milliseconds))
+
+    async def _handle(self, bodies: list[bytes]) -> None:
+        """Append the broadcasts in order, and then wait for their common commit."""
+        staged = []
+        for body in bodies:
+            with self._refusals():
+                staged += await self._stage(body)
+        for pending in staged:
+            with self._refusals():
+                await pending.wait()
+
+    @contextmanager
+    def _refusals(self) -> Iterator[None]:
+        try:
+            yield
+        except (ValueError, MqttError) as error:
+            self._hub.report("redis", "Redis channel", f"dropped a broadcast: {error}", logging.WARNING)
