@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -16,6 +15,7 @@ from broker.errors import MqttError, QuotaExceeded, StoreUnavailable, TopicNameI
 from broker.packet.message import Message, as_message
 from broker.queue_storage import Log, Logs, Record
 from broker.queue_storage.registry import PRIVATE
+from broker.timing import sleep
 from broker.topic.name import MAXIMUM_LENGTH
 
 LOG_PREFIX: Final = PRIVATE + "bridge/"
@@ -133,7 +133,7 @@ class Backlog(TopicSink):
                     target = self._rules.translate(message.topic_name)
                     if target is not None and target.rule is rule:
                         self._add_retained(message)
-                await asyncio.sleep(0)
+                await sleep(0)
 
     async def add_changed(self) -> None:
         """Append the current value of each retained topic that changed while the link was down."""
@@ -147,7 +147,7 @@ class Backlog(TopicSink):
                     self._add_retained(Message(topic_name))
                 self._forget_change(topic_name)
             if count % TOPICS_PER_STEP == 0:
-                await asyncio.sleep(0)
+                await sleep(0)
 
     def _add_retained(self, message: Message) -> None:
         context = self._context

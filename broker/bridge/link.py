@@ -27,6 +27,7 @@ from broker.mqtt_client.connection import FIRST_FAILURE_CODE
 from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
 from broker.queue_storage import Logs
+from broker.timing import sleep
 
 STABLE_SECONDS: Final = 10.0  # a connection that lasts this long resets the back-off
 TICK_SECONDS: Final = 0.25
@@ -128,9 +129,9 @@ class Link:
                         delay = settings.retry_delay
                     break
             if self._may_blame_message:
-                await asyncio.sleep(min(settings.retry_delay, QUICK_RETRY_SECONDS))
+                await sleep(min(settings.retry_delay, QUICK_RETRY_SECONDS))
             else:
-                await asyncio.sleep(delay * random.uniform(0.5, 1))
+                await sleep(delay * random.uniform(0.5, 1))
                 delay = max(settings.retry_delay, min(2 * delay, settings.maximum_retry_delay))
 
     async def _attempt(self, dialer: Dialer) -> None:
@@ -199,7 +200,7 @@ class Link:
 
     async def _tick(self, sender: Sender) -> None:
         while True:
-            await asyncio.sleep(TICK_SECONDS)
+            await sleep(TICK_SECONDS)
             sender.tick()
             await self.backlog.trim()
 

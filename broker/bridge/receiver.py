@@ -36,6 +36,7 @@ from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Pubcomp, Publish
 from broker.packet.properties import copied
 from broker.store.journal import FutureWaiter
+from broker.timing import sleep
 from broker.topic.name import check_topic_name
 
 MAX_RETRY_DELAY_SECONDS: Final = 1.0
@@ -104,9 +105,9 @@ class Receiver:
                 topic = quote(pending[0].topic_name)
                 context.incoming_problem = f"cannot take incoming messages, the first on {topic}: {failure}"
                 context.warn("receive", f"{context.incoming_problem}; retrying")
-                await asyncio.sleep(min(context.settings.retry_delay, MAX_RETRY_DELAY_SECONDS))
+                await sleep(min(context.settings.retry_delay, MAX_RETRY_DELAY_SECONDS))
             context.incoming_problem = ""
-            await asyncio.sleep(0)
+            await sleep(0)
 
     async def _publish(self, pending: deque[Incoming]) -> BaseException | None:
         """Publish the messages in one commit. Remove those before the first failure, and return it."""
