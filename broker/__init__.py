@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from broker.hook.dedup import Dedup
     from broker.management import SessionInfo, SubscriptionInfo
     from broker.message_log.hook import MessageLog
+    from broker.queues.remote import RemoteQueues
 else:  # type checkers would accept any name from a module that has __getattr__
     _LAZY_CLASSES = {
         "AclFile": "broker.acl.hook",
@@ -84,6 +85,7 @@ else:  # type checkers would accept any name from a module that has __getattr__
         "BroadcastQueue": "broker.broadcast",
         "Dedup": "broker.hook.dedup",
         "MessageLog": "broker.message_log.hook",
+        "RemoteQueues": "broker.queues.remote",
         "SessionInfo": "broker.management",
         "SubscriptionInfo": "broker.management",
     }
@@ -144,6 +146,7 @@ __all__ = [
     "Queues",
     "QuotaExceeded",
     "ReasonCode",
+    "RemoteQueues",
     "SessionActive",
     "SessionInfo",
     "Store",

@@ -47,6 +47,7 @@ def drop_explanations(config: Config) -> dict[str, str]:
         "hook_failed": "an on_publish_deliver hook failed",
         "store_failed": "the message could not be written to disk (store.path, message_log.path)",
         "no_shared_member": f"no member of the shared subscription could take the message ({queue})",
+        "queue_trimmed": "a queue deleted messages that were not acknowledged (queues.overflow, maximum_age)",
         "log_trimmed": "messages left the cluster's log before this node read them (cluster.log_bytes)",
         "bridge_offline": "it is not queued while the bridge is down (limits.queue_qos_0, queue_offline)",
         "bridge_full": "the bridge's backlog is full (bridges.maximum_bytes, bridges.maximum_messages)",

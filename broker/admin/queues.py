@@ -11,11 +11,11 @@ from broker.admin.streams import LOG_FIELDS, ORDER, SEARCH, TRIM_FIELDS, TRIM_SC
 from broker.queue_storage import Cursor, Logs, QueueClient
 from broker.queues.api import Queues
 from broker.queues.descriptions import describe_client
-from broker.queues.names import QUEUE
+from broker.queues.names import QUEUE, dead_log_name
 from broker.queues.service import QueueService
 from broker.timing import sleep
 
-QUEUE_SCHEMA = record(**LOG_FIELDS, consumers=INTEGER, lag=INTEGER)
+QUEUE_SCHEMA = record(**LOG_FIELDS, consumers=INTEGER, lag=INTEGER, dead_letters=INTEGER)
 CURSOR = record(
     name=STRING, acked_index=INTEGER, outstanding_index=array(INTEGER), ack_floor=INTEGER, lag=INTEGER
 )
@@ -30,9 +30,7 @@ CLIENT = record(
 
 def cursor_lag(cursor: Cursor) -> int:
     """Return the number of stored messages that the consumer has not acknowledged."""
-    log = cursor.log
-    gaps = sum(log.oldest <= offset < cursor.acked for offset in cursor.outstanding)
-    return gaps + max(0, log.newest - max(cursor.acked, log.oldest - 1))
+    return cursor.count_unread(cursor.log.newest + 1)
 
 
 async def lags_by_queue(logs: Logs) -> dict[str, list[int]]:
@@ -78,7 +76,15 @@ class QueueRoutes(LogRoutes):
         for cursor in self._logs.clients.cursors_on(lags):
             lags[cursor.log.name].append(cursor_lag(cursor))
         pairs = zip(queues, lags.values(), strict=True)
-        return [queue | {"consumers": len(own), "lag": max(own, default=0)} for queue, own in pairs]
+        return [
+            queue
+            | {"consumers": len(own), "lag": max(own, default=0), "dead_letters": self._count_dead(queue)}
+            for queue, own in pairs
+        ]
+
+    def _count_dead(self, queue: Json) -> int:
+        log = self._logs.get(dead_log_name(queue["name"]))
+        return 0 if log is None or log.name == QUEUE + queue["name"] else log.newest + 1 - log.oldest
 
     @route("GET", f"{API}/queue-clients", page_of(CLIENT), SEARCH, *PAGING, scope="shared")
     async def list_queue_clients(self, search: str, limit: int, cursor: str) -> Json:

@@ -13,6 +13,7 @@ from broker.admin.bridges import BridgeRoutes
 from broker.admin.capacity import CapacityRoutes
 from broker.admin.clients import ClientRoutes
 from broker.admin.controls import Controls
+from broker.admin.dead_letters import DeadLetterRoutes
 from broker.admin.drops import DropHistory
 from broker.admin.explain import Explainer
 from broker.admin.guard import authorize
@@ -100,6 +101,7 @@ class AdminService(Service):
                 ClientRoutes(core, self._broker, self._pager),
                 MessageRoutes(core, self._broker, self._pager),
                 QueueRoutes(queues, self._pager),
+                DeadLetterRoutes(queues),
                 StreamRoutes(queues, self._pager),
                 BridgeRoutes(core),
                 Explainer(core, queues, self._drops),

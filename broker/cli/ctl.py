@@ -26,7 +26,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from broker.cli import ctl_bridges, ctl_capacity, ctl_trace
+from broker.cli import ctl_bridges, ctl_capacity, ctl_dead, ctl_trace
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
 from broker.errors import ConfigError
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 MAX_COLUMN_WIDTH = 60
 LOOPBACK_FOR_WILDCARD = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
+PATHS = {"consumers": "/queue-clients"}  # where the API has another name
 
 # The summary and the columns of each list.
 LISTS = {
@@ -50,6 +51,7 @@ LISTS = {
     "subscriptions": ("list the subscriptions", "client_id filter qos"),
     "retained": ("list the retained messages", "topic qos size payload"),
     "queues": ("list the queues and their lag", "name messages bytes consumers lag"),
+    "consumers": ("list the clients and groups of the queues", "name persistent active queues lag"),
     "streams": ("list the streams", "name messages bytes"),
 }
 
@@ -65,6 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_action("status", "show the statistics", _status)
     add_action("capacity", ctl_capacity.SUMMARY, partial(ctl_capacity.show_capacity, _table))
     ctl_bridges.add_actions(add_action, _table)
+    ctl_dead.add_actions(add_action, _table)
     add_action("nodes", "list the nodes of the cluster", _nodes)
     for name, (summary, _) in LISTS.items():
         add = add_action(name, summary, _list).add_argument
@@ -81,9 +84,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("client", metavar="ID", help="the client ID")
     add("--delete-session", action="store_true", help="also delete its subscriptions and queued messages")
     trim = add_action("trim", "delete the oldest messages of a queue or stream", _trim)
-    for action in (trim, add_action("delete", "delete a queue or stream with its messages", _delete)):
-        action.add_argument("kind", choices=("queue", "stream"))
-        action.add_argument("name", metavar="NAME", help="the name of the queue, or the topic of the stream")
+    trim.add_argument("kind", choices=("queue", "stream"))
+    trim.add_argument("name", metavar="NAME", help="the name of the queue, or the topic of the stream")
+    add = add_action("delete", "delete a queue, a stream, or a consumer's cursors", _delete).add_argument
+    add("kind", choices=("queue", "stream", "consumer"))
+    add("name", metavar="NAME", help="the name of the queue, the topic, or a client ID or $share/GROUP")
     add = trim.add_mutually_exclusive_group(required=True).add_argument
     add("--keep", metavar="N", type=_count, help="keep this many of the newest messages")
     add("--before", metavar="INDEX", type=int, help="delete the messages below this index")
@@ -115,7 +120,7 @@ def run(args: argparse.Namespace) -> int:
 
     settings = load(args.config).http
     url = args.url if "://" in args.url else _url_of(args.url or settings.listen or str(DEFAULT_HTTP_PORT))
-    with closing(RemoteBroker(url, settings.token, args.cafile)) as broker:
+    with closing(RemoteBroker(url, settings.token or settings.read_token, args.cafile)) as broker:
         if args.action == "trace":
             ctl_trace.follow(_escape, broker, args)
             return 0
@@ -161,12 +166,23 @@ def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     query = {name: getattr(args, name) for name in ("search", "filter", "client") if name in args}
     if getattr(args, "largest", False):
         query["order"] = "largest"
-    items = list(islice(broker.items(f"/{args.action}", **query), args.limit))
+    items = list(islice(broker.items(PATHS.get(args.action, f"/{args.action}"), **query), args.limit))
+    if args.action == "consumers":
+        items = [item | _summarize_cursors(item) for item in items]
     if "order" not in query:
         items.sort(key=lambda item: item[columns[0]])
     if items and "node" in items[0]:
         columns.append("node")
     return items, [] if args.json else _table(items, columns)
+
+
+def _summarize_cursors(consumer: Mapping[str, Any]) -> dict[str, Any]:
+    cursors = consumer["subscribed_to"]
+    return {
+        "active": consumer["session"] is not None,
+        "queues": ",".join(cursor["name"] for cursor in cursors),
+        "lag": sum(cursor["lag"] for cursor in cursors),
+    }
 
 
 def _disconnect(broker: RemoteBroker, args: argparse.Namespace) -> Output:
@@ -183,7 +199,8 @@ def _trim(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 
 
 def _delete(broker: RemoteBroker, args: argparse.Namespace) -> Output:
-    broker.call("DELETE", f"/{args.kind}s/{_path_segment(args.name)}")
+    path = PATHS.get(f"{args.kind}s", f"/{args.kind}s")
+    broker.call("DELETE", f"{path}/{_path_segment(args.name)}")
     return {args.kind: args.name}, [f"deleted the {args.kind} {args.name}"]
 
 

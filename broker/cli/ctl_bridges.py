@@ -27,8 +27,8 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     action.add_argument("bridge", metavar="BRIDGE", help="the name of the bridge")
     add = action.add_mutually_exclusive_group().add_argument
     add("--show", metavar="INDEX", type=_index, help="print this message with its whole payload")
-    add("--retry", metavar="INDEX|all", type=_index_or_all, help="move to the end of the backlog")
-    add("--delete", metavar="INDEX|all", type=_index_or_all, help="delete for good")
+    add("--retry", metavar="INDEX|all", type=index_or_all, help="move to the end of the backlog")
+    add("--delete", metavar="INDEX|all", type=index_or_all, help="delete for good")
 
 
 def _index(text: str) -> int:
@@ -37,7 +37,7 @@ def _index(text: str) -> int:
     return int(text)
 
 
-def _index_or_all(text: str) -> int:
+def index_or_all(text: str) -> int:
     return 0 if text == "all" else _index(text)
 
 

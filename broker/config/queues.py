@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Literal, NamedTuple
 
+from broker.config.limits import Default
 from broker.config.schema import (
     BYTES,
     DAY,
@@ -27,6 +28,8 @@ QUEUE_NAME_RULE = '1 to 255 printable ASCII characters without space + # , or ",
 FILTERS = 'Topic Filters like "sensors/#"'
 RULES = 'rules like "shop/+/order=orders" (filter=queue)'
 RETENTION_RULES = 'rules like "audit/#=0:1GiB:30d" (filter=messages:bytes:age)'
+DEFAULT_IN_FLIGHT = Default(100)
+DEFAULT_MAXIMUM_DELIVERIES = Default(5)
 
 
 class RetentionRule(NamedTuple):
@@ -105,20 +108,23 @@ class Queues(Section):
     """How long a queue keeps a message."""
     retention_for: RetentionRules = ()
     """Overrides those three limits for queues whose name matches a filter. The first match applies."""
-    overflow: Literal["drop_oldest", "reject"] = "drop_oldest"
-    """What a publish to a full queue does."""
-    in_flight: PositiveUInt16 = 100
-    """Unacknowledged messages per subscription, unless the subscriber asks for another number."""
+    overflow: Literal["keep_jobs", "drop_oldest", "reject"] = "keep_jobs"
+    """Which messages a full queue may delete: all that no group still needs, any, or only those that every
+    consumer has acknowledged. If that leaves no room, the publish is refused."""
+    in_flight: PositiveUInt16 = DEFAULT_IN_FLIGHT
+    """Unacknowledged messages per subscription, unless the subscriber asks for another number. Unless this is
+    set, an MQTT member of a group gets fewer while the backlog is short."""
     ack_wait: Interval = 30
-    """Redeliver a message that a Python subscriber has not acknowledged after this time. 0 never does."""
+    """Redeliver a message that a Python subscriber or a member of a group has not answered. 0 never does."""
     reject_delay: Interval = 1
     """Delay before a rejected message is delivered again."""
-    maximum_deliveries: Count = 0
-    """Move a message to the queue `<name>.dead` after this many unacknowledged deliveries."""
+    maximum_deliveries: Count = DEFAULT_MAXIMUM_DELIVERIES
+    """Move a message to the queue `<name>.dead` after this many attempts. Unless this is set, it applies only
+    to groups, and counts only the attempts that a worker never answered."""
     cursor_interval: Interval = 0.1
     """How often acknowledgements are written to the store. 0 writes each one."""
     transient_retention: Age = DAY
-    """Delete a transient client and its cursors this long after its registration, once it is inactive."""
+    """Delete a transient client and its cursors once it has been idle this long and has no MQTT session."""
     expiry: Age = 0
     """Delete a queue after this long without messages, subscribers or cursors. 0 never does."""
     properties: bool = True
@@ -128,7 +134,8 @@ class Queues(Section):
     maximum_clients: Count = 100_000
     """Number of registered clients and groups."""
     maximum_total_bytes: OptionalSize = 8192 * MIB
-    """Stored size of all queues together. Publishes beyond it are refused."""
+    """Stored size of all queues together. Near it, finished messages are deleted. Beyond it, publishes
+    are refused."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)

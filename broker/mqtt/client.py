@@ -560,6 +560,19 @@ class Client:
         context.stats.publish_sent += run.count
         return True
 
+    @property
+    def takes_encoded(self) -> bool:
+        context = self._context
+        if self.needs_own_encoding or context.fast_lane is no_fast_lane:
+            return False
+        return not (context.journal.delivery_gate_batch or self.output.gate)
+
+    def publish_encoded(self, packets: bytes, count: int) -> None:
+        self._context.stats.publish_sent += count
+        if self.cached_info is not None:
+            self.cached_info.publish_sent += count
+        self.output.put(packets, count)
+
     def _encode_publish(
         self,
         message: Message,

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from broker.errors import QuotaExceeded, SessionActive
 from broker.queue_storage.cursor import Cursor, validate_start
 from broker.queue_storage.lease import Leases
 from broker.queue_storage.log import Log
+from broker.queue_storage.policy import Unread
 from broker.queue_storage.storage import LogStorage
 from broker.store.base import Row, RowEncoder, Table
 
 CLIENT_OVERHEAD_BYTES = 400  # the Python objects of a client
 CURSOR_OVERHEAD_BYTES = 400
+GROUP_PREFIX = "$share/"  # of the name of a group
 
 
 @dataclass(eq=False, slots=True)
@@ -48,12 +50,15 @@ class QueueClients:
         self._maximum = maximum
         self._clients: dict[str, QueueClient] = {}
         self._cursors: dict[str, set[Cursor]] = {}  # by log name
-        self._trimmable: set[str] = set()  # logs whose cursors have changed since `_trim_acknowledged`
+        self._trimmable: set[str] = set()  # logs whose cursors have changed since `trim_finished`
         self._moved: set[Cursor] = set()
         self._flush_timer: asyncio.TimerHandle | None = None
         leases.on_release = self.flush
-        if not storage.is_durable:
-            storage.on_full = self._trim_acknowledged
+        # Takes a log, the number of its deleted records that a client had not acknowledged, and that client.
+        self.on_unread_deleted: Callable[[Log, int, str], None] = lambda log, count, client_name: None
+        storage.on_full = self.trim_finished
+        storage.first_unread = self.first_unread
+        storage.report_unread = self.report_unread
 
     def __iter__(self) -> Iterator[QueueClient]:
         return iter(tuple(self._clients.values()))
@@ -109,13 +114,6 @@ class QueueClients:
         self._storage.budget.release(client.memory_cost)
         self._delete(Table.QUEUE_CLIENT, client.row_id)
         return True
-
-    def expire_transient(self, retention_seconds: float) -> None:
-        """Delete the transient clients that are older than that and have no active session."""
-        deadline = self._storage.wall() - retention_seconds
-        for client in self:
-            if not client.persistent and client.defined_at < deadline and not self._leases.get(client.name):
-                self.unregister(client.name)
 
     def _add_client(self, client: QueueClient) -> None:
         self._clients[client.name] = client
@@ -185,20 +183,43 @@ class QueueClients:
         cursor = client.cursors[log.name] = Cursor(row_id, client.name, log, start, self._on_cursor_moved)
         self._cursors.setdefault(log.name, set()).add(cursor)
         self._storage.budget.reserve(CURSOR_OVERHEAD_BYTES)
+        self._trimmable.add(log.name)
         log.is_provisional = False
+        log.known_protected = None
         return cursor
 
-    def _trim_acknowledged(self) -> None:
-        """Delete the records that every cursor has acknowledged, from logs that drop records when full.
+    # ---- finished and unread records
 
-        Without a store, memory can run out before any log reaches its own limit.
+    def first_unread(self, log: Log, only_groups: bool = False) -> Unread | None:
+        """Return the position of the slowest cursor in *log*, or None if it has no cursor."""
+        cursors = self.cursors_on([log.name])
+        positions = (
+            Unread(cursor.ack_floor + 1, cursor.client_name)
+            for cursor in cursors
+            if not only_groups or cursor.client_name.startswith(GROUP_PREFIX)
+        )
+        return min(positions, default=None)
+
+    def report_unread(self, log: Log, end: int) -> None:
+        """Report the loss, if there is one, of the records below offset *end*, which are about to go."""
+        cursors = self.cursors_on([log.name])
+        without_cursor = (0 if log.readers else end - log.oldest, "")  # streams may read it instead
+        losses = ((cursor.count_unread(end), cursor.client_name) for cursor in cursors)
+        count, client_name = max(losses, default=without_cursor)
+        if count:
+            self.on_unread_deleted(log, count, client_name)
+
+    def trim_finished(self) -> None:
+        """Delete the records that every cursor has acknowledged, from the logs that have a size limit.
+
+        The room that all logs share can run out before any of them reaches its own limit.
         """
         while self._trimmable:
-            if cursors := self._cursors.get(self._trimmable.pop()):
-                slowest = min(cursors, key=lambda cursor: cursor.ack_floor)
-                retention = slowest.log.retention
-                if (retention.maximum_bytes or retention.maximum_messages) and not retention.reject:
-                    slowest.log.trim_cached(slowest.ack_floor + 1)
+            for cursor in self.cursors_on([self._trimmable.pop()])[:1]:
+                log = cursor.log
+                unread = self.first_unread(log)
+                if unread is not None and (log.retention.maximum_bytes or log.retention.maximum_messages):
+                    log.trim_finished(unread.offset)
 
     # ---- the store
 
@@ -214,8 +235,8 @@ class QueueClients:
         self._moved.clear()
 
     def _on_cursor_moved(self, cursor: Cursor) -> None:
+        self._trimmable.add(cursor.log.name)
         if not self._storage.is_durable:
-            self._trimmable.add(cursor.log.name)
             return
         self._moved.add(cursor)
         if not self._cursor_interval:

@@ -37,6 +37,12 @@ class Cursor:
         """The highest offset up to which everything is acknowledged."""
         return min(self.acked, min(self.outstanding, default=self.next_offset) - 1)
 
+    def count_unread(self, end: int) -> int:
+        """Return how many of the stored records below offset *end* are not acknowledged."""
+        oldest = self.log.oldest
+        gaps = sum(oldest <= offset < min(self.acked, end) for offset in self.outstanding)
+        return gaps + max(0, end - max(self.acked + 1, oldest))
+
     def deliver(self, lease: Lease, offset: int) -> int:
         """Record a delivery and return how often *offset* has now been delivered.
 
@@ -53,6 +59,20 @@ class Cursor:
         if offset < self.acked:
             self._on_change(self)
         return count
+
+    def deliver_new(self, lease: Lease, count: int) -> None:
+        """Like `deliver` for the next *count* offsets."""
+        self.deliver(lease, self.next_offset)
+        self.outstanding.update(dict.fromkeys(range(self.next_offset, self.next_offset + count - 1), 1))
+        self.next_offset += count - 1
+
+    def ack_each(self, lease: Lease, offsets: list[int]) -> None:
+        """Like `ack` for each of these outstanding offsets."""
+        self._check(lease)
+        for offset in offsets:
+            del self.outstanding[offset]
+        self.acked = max(self.acked, *offsets)
+        self._on_change(self)
 
     def ack(self, lease: Lease, offset: int) -> bool:
         """Acknowledge *offset*. Return False if it was not outstanding."""

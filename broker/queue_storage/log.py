@@ -15,12 +15,13 @@ import logging
 import math
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
-from broker.queue_storage.policy import LogPolicy
+from broker.queue_storage.policy import LogPolicy, Unread, check_fits
 from broker.queue_storage.storage import (
     RECORD_OVERHEAD_BYTES,
     TRIM_STEP_BYTES,
@@ -37,6 +38,7 @@ logger = logging.getLogger("broker.store")
 
 RETENTION_SLACK = 1.1  # an append triggers retention once a limit is exceeded by this factor
 READ_RECORDS = 512
+NO_OFFSET = 1 << 62  # later than every record
 
 
 class Log:
@@ -78,6 +80,8 @@ class Log:
         # or a burst above the limit would be dropped before a reader that keeps up could see it.
         self._unseen: list[LogPoint] = []
         self._is_trimming = False
+        # The first record that the size limits must spare, as last seen. None asks the cursors again.
+        self.known_protected: Unread | None = None
 
     @property
     def size(self) -> int:
@@ -332,9 +336,49 @@ class Log:
 
     # ---- retention
 
-    async def trim(self, before_offset: int) -> None:
-        """Delete the records below *before_offset*."""
-        await self._drop_in_steps(await self._find(LogPoint(before_offset, 0, 0)), self._drop_before)
+    def check_room(self, count: int, size: int) -> None:
+        """Raise QuotaExceeded unless *count* more records of *size* bytes fit, after deleting what may go."""
+        retention = self.retention
+        check_fits(self.name, retention, 1, size // count)  # retention must not drop a new record at once
+        if not retention.exceeded_limit(
+            self.staged_newest + 1 - self.oldest + count, self.staged_size + size
+        ):
+            return
+        known = self.known_protected
+        if known is None or retention.exceeded_limit(*self._extent(known.offset, count, size)):
+            offset, client_name = self._first_protected()
+            extent = self._extent(offset, count, size)
+            if retention.exceeded_limit(*extent):
+                self.trim_finished(offset)  # which also makes the size exact
+                check_fits(self.name, retention, *extent, client_name)
+
+    def _first_protected(self) -> Unread:
+        retention = self.retention
+        unread = None
+        if retention.reject or retention.keeps_jobs:
+            unread = self.storage.first_unread(self, not retention.reject)
+        self.known_protected = unread or Unread(self.oldest if retention.reject else NO_OFFSET, "")
+        return self.known_protected
+
+    def _extent(self, offset: int, count: int, size: int) -> tuple[int, int]:
+        """Return the records and bytes from *offset* on, with *count* more of *size* bytes.
+
+        If only the store knows the position of *offset*, the records before it are taken to be average.
+        """
+        if offset == NO_OFFSET:
+            return 0, 0
+        offset = max(offset, self.oldest)
+        point = self._find_in_memory(LogPoint(offset, 0, 0))
+        if point is None:
+            deletable = self.size * (offset - self.oldest) // (self.newest + 1 - self.oldest)
+        else:
+            deletable = point.position - self._start_position
+        return self.staged_newest + 1 - offset + count, self.staged_size - deletable + size
+
+    async def trim(self, before_offset: int, *, is_moved: bool = False) -> None:
+        """Delete the records below *before_offset*. With *is_moved*, they live on elsewhere."""
+        drop = self._drop_before if is_moved else self._drop_and_report
+        await self._drop_in_steps(await self._find(LogPoint(before_offset, 0, 0)), drop)
 
     async def evict(self, size: int) -> tuple[int, int]:
         """Delete the oldest records with at least *size* bytes. Return the records and bytes deleted."""
@@ -374,54 +418,78 @@ class Log:
             offset - self.oldest <= TRIM_STEP_RECORDS and position - self._start_position <= TRIM_STEP_BYTES
         )
 
-    def trim_cached(self, before_offset: int) -> None:
-        """Like `trim`, but do nothing if that would need the store."""
+    def trim_finished(self, before_offset: int) -> None:
+        """Like `trim`, without waiting. What needs the store is deleted in the background."""
+        if before_offset <= self.oldest:
+            return
         point = self._find_in_memory(LogPoint(before_offset, 0, 0))
-        if point is not None:
+        if point is not None and self._is_one_trim(point.offset, point.position):
             self._drop_seen_before(point)
+        elif self.storage.is_readable and not self._is_trimming:
+            self._is_trimming = True
+            self.storage.spawn(self._trim_in_background(partial(self.trim, before_offset)))
 
     async def enforce_retention(self) -> None:
         """Delete old records until the log is within its limits."""
-        await self._drop_in_steps(await self._find(self._retention_point()), self._drop_seen_before)
+        point = await self._find(self._size_point())
+        if point.offset > self.oldest and (protected := self._first_protected().offset) < point.offset:
+            point = await self._find(LogPoint(protected, 0, 0))
+        await self._drop_in_steps(max(point, await self._find(self._age_point())), self._drop_seen_before)
 
     def _drop_seen_before(self, point: LogPoint) -> None:
-        self._drop_before(min([point, *self._unseen]))
+        self._drop_and_report(min([point, *self._unseen]))
 
-    def _retention_point(self) -> LogPoint:
+    def _drop_and_report(self, point: LogPoint) -> None:
+        if self.retention.reports_unread and point.offset > self.oldest:
+            self.storage.report_unread(self, point.offset)
+        self._drop_before(point)
+
+    def _size_point(self) -> LogPoint:
         retention = self.retention
         offset = self.oldest
-        position = timestamp_ms = 0
-        if retention.maximum_messages and not retention.reject:
+        position = 0
+        if retention.maximum_messages:
             offset = max(offset, self.newest + 1 - retention.maximum_messages)
-        if retention.maximum_bytes and not retention.reject:
+        if retention.maximum_bytes:
             position = max(0, self._end_position - retention.maximum_bytes)
-        if retention.maximum_age:
-            timestamp_ms = int(max(0, self.storage.wall() - retention.maximum_age) * 1000)
-        return LogPoint(offset, position, timestamp_ms)
+        return LogPoint(offset, position, 0)
+
+    def _age_point(self) -> LogPoint:
+        maximum_age = self.retention.maximum_age
+        timestamp_ms = int(max(0, self.storage.wall() - maximum_age) * 1000) if maximum_age else 0
+        return LogPoint(self.oldest, 0, timestamp_ms)
 
     def _is_overfull(self) -> bool:
         retention = self.retention
         if 0 < retention.maximum_age * RETENTION_SLACK * 1000 < self.last_ms - self._oldest_ms:
             return True
-        return not retention.reject and (
+        return (
             0 < retention.maximum_messages * RETENTION_SLACK < self.newest + 1 - self.oldest
             or 0 < retention.maximum_bytes * RETENTION_SLACK < self.size
-        )
+        ) and self._first_protected().offset > self.oldest
+
+    def _find_retention_point_in_memory(self) -> LogPoint | None:
+        point = self._find_in_memory(self._size_point())
+        protected = self._first_protected().offset
+        if point is not None and protected < point.offset:
+            point = self._find_in_memory(LogPoint(protected, 0, 0))
+        by_age = self._find_in_memory(self._age_point())
+        return None if point is None or by_age is None else max(point, by_age)
 
     def _trim_if_overfull(self) -> None:
         if self._is_trimming or not self._is_overfull():
             return
-        point = self._find_in_memory(self._retention_point())
+        point = self._find_retention_point_in_memory()
         if point is not None and self._is_one_trim(point.offset, point.position):
             self._drop_seen_before(point)
         elif self.storage.is_readable:
             self._is_trimming = True
-            self.storage.spawn(self._trim_in_background())
+            self.storage.spawn(self._trim_in_background(self.enforce_retention))
 
-    async def _trim_in_background(self) -> None:
+    async def _trim_in_background(self, trim: Callable[[], Awaitable[None]]) -> None:
         oldest = self.oldest
         try:
-            await self.enforce_retention()
+            await trim()
         except StoreUnavailable:
             return  # the periodic enforcement retries and logs the error
         finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from broker.errors import QuotaExceeded
 
@@ -15,9 +16,25 @@ class Retention:
     maximum_messages: int = 0
     maximum_bytes: int = 0
     maximum_age: float = 0
-    reject: bool = False  # refuse appends at the message and byte limits instead of dropping old records
+    # At the message and byte limits, old records are dropped. These two refuse appends rather than drop:
+    reject: bool = False  # a record that any cursor needs, or any record if there is no cursor
+    keeps_jobs: bool = False  # a record that a group needs
+    reports_unread: bool = False  # deleting a record that a cursor needs is a loss
     expiry: float = 0  # delete the log after this long without records, readers or cursors
     is_always_recorded: bool = False  # the settings ask for this stream, so it does not depend on readers
+
+    def exceeded_limit(self, count: int, size: int) -> str:
+        """Return the setting that this many records and bytes exceed, or ""."""
+        if 0 < self.maximum_messages < count:
+            return f"maximum_messages = {self.maximum_messages}"
+        return f"maximum_bytes = {self.maximum_bytes}" if 0 < self.maximum_bytes < size else ""
+
+
+class Unread(NamedTuple):
+    """The oldest offset that some cursor has not acknowledged."""
+
+    offset: int
+    client_name: str
 
 
 @dataclass(eq=False, slots=True)
@@ -45,3 +62,15 @@ class LogPolicy:
         else:
             return
         raise QuotaExceeded(f"{reason} ({setting})", reason_string=reason)
+
+
+def check_fits(name: str, retention: Retention, count: int, size: int, client_name: str = "") -> None:
+    """Raise QuotaExceeded if a log cannot have *count* records of *size* bytes, which *client_name* needs."""
+    if limit := retention.exceeded_limit(count, size):
+        reason = "the queue is full" if count > 1 else "the message is larger than the queue"
+        cause = (
+            f"; {client_name!r:.100} has not acknowledged its messages" if client_name and count > 1 else ""
+        )
+        raise QuotaExceeded(
+            f"cannot append to {name!r:.100}: {reason} ({limit}){cause}", reason_string=reason
+        )

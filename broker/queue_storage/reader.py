@@ -58,6 +58,16 @@ class Reader:
             log.watch(self._notify)
         return records
 
+    def peek(self, limit: int) -> list[Record]:
+        """Return up to *limit* of the records that `take` has in memory. Add to `position` to pass them."""
+        log = self.log
+        if self.closed or log.deleted or self._loading is not None or self.position < log.oldest:
+            return []
+        if not self._page:
+            return log.read_tail(self.position, limit) or []
+        index = self.position - self._page[0].offset
+        return self._page[index : index + limit]
+
     async def read(self, limit: int = READ_RECORDS) -> list[Record]:
         """Wait for records. Return an empty list once the reader is closed or the log is deleted."""
         if self._ready is None:

@@ -6,14 +6,14 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from broker.errors import Conflict, QuotaExceeded, StoreUnavailable
+from broker.errors import Conflict, StoreUnavailable
 from broker.packet.message import Message
 from broker.queue_storage.appends import Append, Appender
 from broker.queue_storage.clients import QueueClients
 from broker.queue_storage.history import StreamHistory
 from broker.queue_storage.lease import Leases
 from broker.queue_storage.log import Log
-from broker.queue_storage.policy import LogPolicy, Retention
+from broker.queue_storage.policy import LogPolicy, check_fits
 from broker.queue_storage.session_states import SessionStates
 from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
 from broker.store.base import Table
@@ -27,6 +27,7 @@ logger = logging.getLogger("broker.store")
 PRIVATE = "#"
 
 LOGS_PER_STEP = 200  # retention yields to the event loop after this many
+TRIM_FINISHED_FROM = 0.9  # of the total limit; early, because deleting from the store takes a moment
 
 
 class Logs:
@@ -264,12 +265,9 @@ class Logs:
         clock_offset = self._journal.clock_offset
         encoded = [first] + [encode_record(message, timestamp_ms, clock_offset) for message in messages[1:]]
         size = sum(map(len, encoded))
-        if log.retention.reject:
-            count = log.staged_newest + 1 - log.oldest + len(messages)
-            check_fits(log.name, log.retention, count, log.staged_size + size)
-        else:
-            check_fits(log.name, log.retention, len(messages), size)
-        log.policy.check_room(0, size)
+        check_fits(log.name, log.retention, len(messages), size)
+        log.check_room(len(messages), size)
+        self._check_total(log.policy, 0, size)
         self._storage.check_room(size, size + len(messages) * RECORD_OVERHEAD_BYTES)
         return self._appender.stage_run(log, messages, timestamp_ms, encoded)
 
@@ -329,17 +327,20 @@ class Logs:
                 new_logs += 1
                 memory += LOG_OVERHEAD_BYTES + len(name)
                 check_fits(name, policy.retention_for(name), 1, size)
-            elif log.retention.reject:
-                check_fits(name, log.retention, log.staged_newest + 2 - log.oldest, log.staged_size + size)
-            else:  # older records make room, but retention must not drop this one immediately
-                check_fits(name, log.retention, 1, size)
+            else:
+                log.check_room(1, size)
             new_bytes += size
-            policy.check_room(new_logs, new_bytes)
+            self._check_total(policy, new_logs, new_bytes)
             needs[policy] = (new_logs, new_bytes)
         if is_live:
             self._storage.check_memory(memory)
         else:
             self._storage.check_room(size * len(names), memory)
+
+    def _check_total(self, policy: LogPolicy, new_logs: int, size: int) -> None:
+        if 0 < policy.maximum_total_bytes * TRIM_FINISHED_FROM < policy.size + size:
+            self.clients.trim_finished()
+        policy.check_room(new_logs, size)
 
     # ---- retention
 
@@ -365,14 +366,3 @@ class Logs:
         if log.readers or (has_records and log.records_count_as_use) or self.clients.has_cursor_on(log.name):
             log.used_at = now
         return 0 < log.retention.expiry <= now - log.used_at and not log.deleted
-
-
-def check_fits(name: str, retention: Retention, count: int, size: int) -> None:
-    if 0 < retention.maximum_messages < count:
-        limit = f"maximum_messages = {retention.maximum_messages}"
-    elif 0 < retention.maximum_bytes < size:
-        limit = f"maximum_bytes = {retention.maximum_bytes}"
-    else:
-        return
-    reason = "the queue is full" if count > 1 else "the message is larger than the queue"
-    raise QuotaExceeded(f"cannot append to {name!r:.100}: {reason} ({limit})", reason_string=reason)

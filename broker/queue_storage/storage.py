@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from broker.errors import QuotaExceeded, StoreError, StoreUnavailable
 from broker.futures import cancel_and_wait
+from broker.queue_storage.policy import Unread
 from broker.store.base import LogPoint, Row, Table
 from broker.store.budget import ByteBudget, Shortage
 from broker.store.chunks import Record, decode_chunk
@@ -76,6 +77,9 @@ class LogStorage:
         self.tail_bytes = 0  # committed records only
         self.tails: OrderedDict[CachedTail, None] = OrderedDict()  # least recently appended first
         self.on_full: Callable[[], None] = lambda: None  # may free memory to avoid a refusal
+        # These two take a queue's log; see the methods of the same names in `QueueClients`.
+        self.first_unread: Callable[[Any, bool], Unread | None] = lambda log, only_groups: None
+        self.report_unread: Callable[[Any, int], None] = lambda log, end: None
         # Called with a stream's log when its records or readers change, and whether that is a use of it.
         self.on_history_change: Callable[[Any, bool], None] = lambda log, is_used: None
         self._shortage = shortage

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Iterable
+from datetime import timedelta
 from itertools import count
 
-from broker.embedding.arguments import check_text, wrong_type
-from broker.embedding.program import build_message
-from broker.errors import ClientIdentifierNotValid, PacketTooLarge, TopicNameInvalid
+from broker.embedding.arguments import check_text
+from broker.errors import PacketTooLarge, TopicNameInvalid
 from broker.packet.packets import Properties
 from broker.queue_storage import QueueClient
+from broker.queues.arguments import build_job, check_client_name, check_group, check_index, queue_log_names
+from broker.queues.dead_letters import DeadLetter, read_dead_letters, retry_dead_letters
 from broker.queues.descriptions import ClientDescription, QueueDescription, describe_client, describe_log
 from broker.queues.feed import PROGRAM
 from broker.queues.local import (
@@ -19,9 +21,9 @@ from broker.queues.local import (
     QueueSession,
     StreamSubscription,
     in_broker_loop,
-    queue_log_names,
 )
 from broker.queues.names import (
+    DELAYS,
     QUEUE,
     ReadOptions,
     parse_in_flight,
@@ -32,7 +34,7 @@ from broker.queues.names import (
 from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
 from broker.queues.sink import ProgramAppend
-from broker.topic.name import MAXIMUM_LENGTH, check_topic_name
+from broker.topic.name import check_topic_name
 
 
 class LogAdministration:
@@ -76,7 +78,7 @@ class LogAdministration:
         """Delete the messages below index *before*, acknowledged or not. Return their number."""
         self._check()
         await self._logs.refresh()
-        _check_index("before", before)
+        check_index("before", before)
         log = self._logs.get(self._log_name(name))
         if log is None:
             return 0
@@ -131,22 +133,18 @@ class Queues(LogAdministration):
         *,
         properties: Properties | None = None,
         expect: int | None = None,
+        delay: float | timedelta | None = None,
     ) -> dict[str, int]:
         """Append *message* to all of *queues* or to none. Return its index in each, once it is stored.
 
         *client* names the publisher, and *properties* are as in `Broker.publish`. With *expect*, append only
         if that is the newest index of the one queue, or else raise Conflict. Also raise TopicNameInvalid,
         PacketTooLarge, QuotaExceeded or StoreUnavailable.
+
+        With *delay*, the message is stored now and joins the queues later. Its indexes are returned as 0.
         """
         self._check()
-        _check_client_name(client)
-        if expect is not None:
-            _check_index("expect", expect)
-        names = [name.removeprefix(QUEUE) for name in queue_log_names(queues)]
-        if not names:
-            raise TopicNameInvalid("publish needs at least one queue")
-        built = build_message(QUEUE + ",".join(names), message, 1, False, properties)
-        built.client_id = client
+        names, built = build_job(client, queues, message, properties, expect, delay)
         core = self._service.core
         maximum = core.config.limits.maximum_packet_size
         if len(built.payload) > maximum:
@@ -156,6 +154,8 @@ class Queues(LogAdministration):
         source = ProgramAppend(client, expect)
         await self._service.publish(source, built)
         assert source.result is not None
+        if source.result.logs[0].name.startswith(DELAYS):
+            return dict.fromkeys(names, 0)
         return dict(zip(names, source.result.offsets, strict=True))
 
     def subscribe(
@@ -179,10 +179,8 @@ class Queues(LogAdministration):
         Entering the session raises SessionActive if the client has another one, and MqttError if *epoch* is
         given and differs from the queue's.
         """
-        _check_client_name(client)
-        check_text("group", group)
-        if any(character in group for character in "/+#\0"):
-            raise ValueError(f"invalid group {group!r:.60}: it cannot contain / + # or U+0000")
+        check_client_name(client)
+        check_group(group)
         if ack_wait is None:
             ack_wait = self._service.core.config.queues.ack_wait
         elif not ack_wait >= 0:
@@ -193,6 +191,31 @@ class Queues(LogAdministration):
         return QueueSession(
             LocalFeed(self._service, client, ack_wait), queue_log_names(queues), group, options
         )
+
+    # ---- dead letters
+
+    @in_broker_loop
+    async def dead_letters(
+        self, queue: str, *, start: int = 1, limit: int = 100
+    ) -> builtins.list[DeadLetter]:
+        """Return up to *limit* dead letters of a queue, oldest first, beginning at the offset *start*."""
+        self._check()
+        self._log_name(queue)
+        await self._logs.refresh()
+        return await read_dead_letters(self._logs, queue, start, limit)
+
+    @in_broker_loop
+    async def retry_dead_letters(
+        self, queue: str, *, index: int | None = None, consumer: str | None = None
+    ) -> int:
+        """Give dead letters back, each to the consumer for which it failed. Return their number.
+
+        *index* and *consumer* select some of them. Raise QuotaExceeded if the queue fills up meanwhile.
+        """
+        self._check(writing=True)
+        self._log_name(queue)
+        await self._logs.refresh()
+        return await retry_dead_letters(self._logs, queue, index, consumer)
 
     # ---- clients
 
@@ -205,7 +228,7 @@ class Queues(LogAdministration):
     ) -> ClientDescription:
         """Create a client that belongs to *user_name*, or change `persistent` of an existing one."""
         self._check()
-        _check_client_name(name)
+        check_client_name(name)
         if user_name is not None:
             check_text("user_name", user_name)
         owner = user_name or PROGRAM
@@ -276,16 +299,3 @@ class Streams(LogAdministration):
         feed = LocalFeed(self._service, f"$local/stream-{next(self._numbers)}", ack_wait=0)
         options = ReadOptions(parse_start("start", start), epoch=epoch)
         return StreamSubscription(feed, [stream_target(topic_name)], options)
-
-
-def _check_client_name(name: str) -> None:
-    check_text("client", name)
-    if not 0 < len(name.encode()) <= MAXIMUM_LENGTH or "\0" in name:
-        raise ClientIdentifierNotValid(
-            f"invalid client name {name!r:.60}: expected 1 to 65535 bytes without U+0000"
-        )
-
-
-def _check_index(argument: str, value: object) -> None:
-    if type(value) is not int:
-        raise wrong_type(argument, "an index", value)

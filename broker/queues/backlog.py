@@ -48,7 +48,16 @@ class Backlog:
         self.dropped: tuple[int, int] | None = None  # lost offsets that no subscriber was told of yet
         self._read_ahead()
 
-    def pop(self) -> Record | None:
+    @property
+    def size(self) -> int:
+        """About how many records wait."""
+        return self._cursor.log.newest + 1 - self._cursor.next_offset + len(self._returned)
+
+    @property
+    def has_returned(self) -> bool:
+        return bool(self._returned)
+
+    def pop(self, only_returned: bool = False) -> Record | None:
         """Return the next record if it is in memory. The caller must deliver it to the cursor."""
         while self._returned:
             offset = self._returned[0]
@@ -63,6 +72,8 @@ class Backlog:
                 self._rereader.seek(1)  # frees its page
             if record is not None:
                 return record
+        if only_returned:
+            return None
         if self._ahead:
             record = self._ahead.popleft()
             self._budget.release(record.size + RECORD_OVERHEAD_BYTES)
@@ -75,6 +86,16 @@ class Backlog:
         if record.offset > self._cursor.next_offset:
             self.note_dropped(self._cursor.next_offset, record.offset - 1)
         return record
+
+    def peek_new(self, limit: int) -> list[Record]:
+        """Return some of the records that `pop` would, if they are new and follow the cursor directly."""
+        if self._returned or self.dropped or self._reads_ahead:
+            return []
+        return self._reader.peek(limit) if self._reader.position == self._cursor.next_offset else []
+
+    def skip(self, count: int) -> None:
+        """Pass over that many records from `peek_new`."""
+        self._reader.position += count
 
     def put_back(self, offset: int) -> None:
         heapq.heappush(self._returned, offset)

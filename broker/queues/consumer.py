@@ -1,25 +1,32 @@
-"""Hand out the records of one cursor, and apply acknowledgements, rejections and dead-lettering."""
+"""Hand out the records of one cursor, and apply acknowledgements, retries and dead-lettering."""
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
+from math import inf
 
+from broker.config.limits import Default
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError
 from broker.packet.message import Message
 from broker.queue_storage import Cursor, Lease, Logs, Record
+from broker.queues.attempts import SUSPECT_AFTER_LOSSES, AttemptHistory, Attempts, chances_left
 from broker.queues.backlog import Backlog
-from broker.queues.messages import MessageBuilder, dead_letter
-from broker.queues.names import QUEUE, Target, dead_log_name
-from broker.queues.policy import QueuePolicy
+from broker.queues.messages import MessageBuilder, dead_letter, delayed, read_retry, retry_copy
+from broker.queues.names import GROUP, QUEUE, Target, dead_log_name, delay_log_name
+from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 
 MAX_SKIPS_PER_TAKE = 256  # expired or refused records passed over before the event loop gets a turn
+MAX_RESTING_RECORDS = 10_000  # with this many waiting for a retry, no new record is delivered
 DEAD_LETTER_RETRY_SECONDS = 1.0
+BACKLOG_SHARE = 8  # a group's members together get ahead of their work by one part in this many
 
 
 @dataclass(eq=False, slots=True)
@@ -31,7 +38,8 @@ class Member:
     wake: Callable[[Member], None]  # tells the feed that `take` may succeed again
     qos: int = 1
     in_flight: int | None = None  # as requested
-    ack_wait: float = 0
+    requested_ack_wait: float | None = None  # by an MQTT subscriber
+    ack_wait: float = 0  # for each record, if the subscriber pulls them
     consumer: Consumer | None = None
     cursor: Cursor | None = None  # the last one used; a stream's position exists only here
     window: int = 0
@@ -40,9 +48,23 @@ class Member:
     assigned: dict[int, Assignment] = field(default_factory=dict)
     may_receive: Callable[[str], bool] | None = None  # takes a topic; None if nothing is restricted
     is_barred: bool = False  # it may not take part in its group
+    is_internal: bool = False  # the broker's own, which no hook or limit concerns
+    progress: Progress | None = None  # set for an MQTT member of a group
+    held_alone: Assignment | None = None  # it gets nothing else while this is current
 
     def may_read(self, topic_name: str) -> bool:
         return self.may_receive is None or (self.may_receive(topic_name) and not self.is_barred)
+
+
+@dataclass(eq=False, slots=True)
+class Progress:
+    """How a member is getting on with jobs that were pushed to it. `overdue.py` acts on this."""
+
+    oldest_since: float = 0.0  # when it can have begun the oldest job that it holds
+    answered_at: float = -inf
+    is_stalled: bool = False
+    extra_jobs: int = 0  # beyond its window, to find out whether it still works
+    withdrawn: list[Assignment] = field(default_factory=list)  # offered to others while it is stalled
 
 
 @dataclass(eq=False, slots=True)
@@ -56,7 +78,6 @@ class Assignment:
     redelivered: int  # earlier deliveries
     dropped: tuple[int, int] | None
     generation: int
-    dead_reason: str = ""  # set once the record is bound for the dead-letter queue
 
     @property
     def is_current(self) -> bool:
@@ -71,7 +92,10 @@ class ConsumerContext:
     core: Core
     logs: Logs
     warnings: LogLimiter
-    deadlines: dict[Assignment, float] = field(default_factory=dict)  # when to call `Consumer.time_out`
+    deadlines: dict[Assignment, float] = field(default_factory=dict)  # the ends of `ack_wait`
+    delays: dict[Assignment, float] = field(default_factory=dict)  # answered, but still in a window
+    attempts: AttemptHistory = field(default_factory=AttemptHistory)
+    watched: dict[Consumer, None] = field(default_factory=dict)  # groups, and those with resting records
 
 
 class Consumer:
@@ -85,13 +109,18 @@ class Consumer:
         self._settings = context.core.config.queues
         self._policy = policy
         self._is_stream = is_stream
+        self.is_group = cursor.client_name.startswith(GROUP)
         self.log = cursor.log
         self.cursor = cursor
         self.lease = lease
         self.members: dict[Member, None] = {}  # the least recently served comes first
+        self.longest_job_seconds = 0.0  # of the recent jobs of pushed members
         self._assigned: dict[int, Assignment] = {}
-        self._builder = MessageBuilder(cursor.log, self._settings.properties)
+        self.builder = MessageBuilder(cursor.log, self._settings.properties)
         self._backlog = self._new_backlog()
+        self._resting: list[tuple[float, int]] = []  # a heap of the times and offsets of retries
+        self._due: deque[int] = deque()  # retries that take turns with the other records
+        self._is_retry_turn = True
         self._is_exhausted = False  # the backlog has run empty since it last reported new records
         self._known_oldest = 0
         self._generation = 0  # grows when earlier assignments can no longer be acknowledged
@@ -102,21 +131,48 @@ class Consumer:
     # ---- members
 
     def add(self, member: Member) -> None:
+        """Add *member*, or apply its new options and restart its `ack_wait`."""
         member.consumer = self
         member.cursor = self.cursor
         member.window = min(member.in_flight or self._settings.in_flight, self._policy.in_flight)
         self.members[member] = None
+        if member.progress is not None:
+            self._context.watched[self] = None
+            self.reclaim(member)
+            member.progress.oldest_since = self._core.clock()
         member.wake(member)
 
     def remove(self, member: Member) -> None:
         """Remove *member* and offer its unacknowledged records to the others."""
         del self.members[member]
         member.consumer = None
-        if member.assigned:
-            for offset in tuple(member.assigned):
-                self._unassign(offset)
-                self._backlog.put_back(offset)
-            self.wake()
+        self.withdraw(list(member.assigned.values()))
+        if member.progress is not None:
+            member.progress = Progress()
+
+    def room(self, member: Member) -> int:
+        """Return how many more records *member* may hold now.
+
+        A job that has been pushed to a busy worker cannot go to an idle one. So unless a window was asked
+        for, a member gets ahead of its work only while the backlog is long.
+        """
+        if member.held_alone is not None and member.held_alone.is_current:
+            return 0
+        progress = member.progress
+        window = member.window
+        if progress is not None:
+            if progress.is_stalled:
+                window = progress.extra_jobs
+            elif member.in_flight is None and isinstance(self._settings.in_flight, Default):
+                share = self._backlog.size // (BACKLOG_SHARE * self.count_workers())
+                window = min(window, 1 + share + progress.extra_jobs)
+        return window - len(member.assigned)
+
+    def is_assigned(self, offset: int) -> bool:
+        return offset in self._assigned
+
+    def count_workers(self) -> int:
+        return len(self.members)
 
     def wake(self) -> None:
         for member in self.members:
@@ -129,7 +185,7 @@ class Consumer:
             self.wake()
             return
         self._is_exhausted = False
-        for member in islice((each for each in self.members if len(each.assigned) < each.window), wanted):
+        for member in islice((each for each in self.members if self.room(each) > 0), wanted):
             member.wake(member)
         asyncio.get_running_loop().call_soon(self._wake_unless_exhausted)  # runs after those members
 
@@ -139,28 +195,93 @@ class Consumer:
 
     def close(self) -> None:
         self._generation += 1
+        for offset in (*self._due, *(offset for _, offset in self._resting)):
+            if offset in self.cursor.outstanding:
+                self._backlog.put_back(offset)
+        self._due.clear()
+        self._resting.clear()
         self._backlog.close()
+        if not self.members:
+            self._context.watched.pop(self, None)
 
     # ---- delivering
 
     def take(self, member: Member) -> Assignment | None:
         """Return the member's next message, or None if there is none yet or its window is full."""
-        if not member.may_read(self.log.name):
+        if member.may_receive is not None and not member.may_read(self.log.name):
             return None  # the records wait for another member, or for the permission to return
         if self._known_oldest != self.log.oldest:
             self.discard_dropped()
         for _ in range(MAX_SKIPS_PER_TAKE):
-            if len(member.assigned) >= member.window or member.is_draining:
+            if self.room(member) <= 0 or member.is_draining:
                 return None
-            record = self._backlog.pop()
+            record = self._pop_in_turns() if self._due or self._resting else self._backlog.pop()
             if record is None:
                 self._is_exhausted = True
+                return None
+            if record.offset in self.cursor.outstanding and member.assigned and self._must_go_alone(record):
+                self._backlog.put_back(record.offset)
+                self._wake_idle()
                 return None
             assignment = self._assign(member, record)
             if assignment is not None:
                 return assignment
         asyncio.get_running_loop().call_soon(self.wake)
         return None
+
+    def peek_run(self, member: Member, limit: int) -> list[Record]:
+        """Return new records that `assign_run` may give to *member* together, or none if `take` decides."""
+        if self._due or self._resting or self._known_oldest != self.log.oldest or member.is_draining:
+            return []
+        if len(self.members) > 1 and self._backlog.size < member.window * len(self.members):
+            return []  # the members take turns
+        limit = min(limit, self.room(member))
+        return self._backlog.peek_new(limit) if limit > 1 and member.may_read(self.log.name) else []
+
+    def assign_run(self, member: Member, records: list[Record]) -> list[Assignment]:
+        """Assign the first records from `peek_run`, which the caller encodes and sends unchanged."""
+        self._backlog.skip(len(records))
+        self.cursor.deliver_new(self.lease, len(records))
+        if member.progress is not None and not member.assigned:
+            member.progress.oldest_since = self._core.clock()
+        generation = self._generation
+        assigned = {
+            each.offset: Assignment(self, member, each, each.message, 0, None, generation) for each in records
+        }
+        self._assigned.update(assigned)
+        member.assigned.update(assigned)
+        return list(assigned.values())
+
+    def _pop_in_turns(self) -> Record | None:
+        """Alternate between retries and other records, so that neither keeps the workers to itself."""
+        due = self._due
+        is_full = len(due) + len(self._resting) >= MAX_RESTING_RECORDS
+        record = None
+        if not (due and self._is_retry_turn):
+            record = self._backlog.pop(only_returned=is_full)
+        self._is_retry_turn = record is not None
+        while record is None and due and not self._backlog.has_returned:
+            self._backlog.put_back(due.popleft())
+            record = self._backlog.pop(only_returned=True)
+        return record or self._backlog.pop(only_returned=is_full)
+
+    def _wake_idle(self) -> None:
+        for member in self.members:
+            if not member.assigned:
+                member.wake(member)
+
+    def _must_go_alone(self, record: Record) -> bool:
+        """Return True if the next failure of *record* must not be mistaken for that of another."""
+        deliveries = self.cursor.outstanding.get(record.offset, 0)
+        if not deliveries or self._is_stream:
+            return False
+        attempts = self._context.attempts.get(self.cursor, record.offset)
+        left = self._chances_left(deliveries, attempts)
+        losses = deliveries - attempts.answered
+        return left is not None and left > 0 and losses > 0 and (left == 1 or losses >= SUSPECT_AFTER_LOSSES)
+
+    def _chances_left(self, deliveries: int, attempts: Attempts) -> int | None:
+        return chances_left(self._settings.maximum_deliveries, self.is_group, deliveries, attempts)
 
     def retake(self, member: Member, record: Record) -> Assignment | None:
         """Assign a record that a resumed session has in flight. Return None if it must not be resent."""
@@ -172,23 +293,20 @@ class Consumer:
         return self._assign(member, record)
 
     def _assign(self, member: Member, record: Record) -> Assignment | None:
-        core = self._core
         offset = record.offset
+        goes_alone = offset in self.cursor.outstanding and self._must_go_alone(record)
         earlier = self.cursor.deliver(self.lease, offset) - 1
+        if record.message.properties and (retry := read_retry(record.message)):
+            if retry.consumer != self.cursor.client_name:
+                self.cursor.ack(self.lease, offset)
+                return None
+            earlier += retry.deliveries
         dropped = self._backlog.dropped
-        built = self._builder.build(record, member.qos, earlier, dropped)
-        is_readable = member.may_read(built.topic_name)
-        if built.expires_at is not None and built.expires_at <= core.clock():
-            core.dropped(member.client_id, built, "expired")
-            message = None
-        elif not is_readable:
-            core.dropped(member.client_id, built, "not_authorized")
-            message = built if member.target.group else None  # skipping would lose it for the whole group
-        elif core.hooks.inspects_delivery:
-            built.changed()  # drops the preset encoding, since a hook may modify the message
-            message = core.router.apply_delivery_hooks(member.client_id, built)
-        else:
-            message = built
+        built = self.builder.build(record, member.qos, earlier, dropped)
+        is_readable = member.may_receive is None or member.may_receive(built.topic_name)
+        message: Message | None = built
+        if built.expires_at is not None or not is_readable or self._core.hooks.inspects_delivery:
+            message = self._screen(member, built, is_readable)
         if message is None and offset == member.mark:
             pairs = [("offset", str(offset)), ("epoch", self.log.epoch), ("skipped", "true")]
             message = Message(self.log.name, b"", member.qos, False, {"user_property": pairs})
@@ -196,31 +314,74 @@ class Consumer:
             self.cursor.ack(self.lease, offset)
             return None
         assignment = Assignment(self, member, record, message, earlier, dropped, self._generation)
+        if member.progress is not None and not member.assigned:
+            member.progress.oldest_since = self._core.clock()
         self._assigned[offset] = member.assigned[offset] = assignment
-        if not is_readable and member.target.group:
-            self.dead_letter(assignment, "not_authorized")
+        if (earlier or not is_readable) and (reason := self._dead_reason(assignment, is_readable)):
+            self.dead_letter(assignment, reason)
             return None
-        if 0 < self._settings.maximum_deliveries <= earlier and not self._is_stream:
-            self.dead_letter(assignment, "maximum_deliveries")
-            return None
+        if goes_alone:
+            member.held_alone = assignment
         self._backlog.dropped = None
         if member.ack_wait:
-            self._context.deadlines[assignment] = core.clock() + member.ack_wait
+            self._context.deadlines[assignment] = self._core.clock() + member.ack_wait
         if len(self.members) > 1:
             del self.members[member]
             self.members[member] = None
         return assignment
+
+    def _screen(self, member: Member, message: Message, is_readable: bool) -> Message | None:
+        """Apply expiry, permissions and hooks. Return None if the record is to be skipped."""
+        core = self._core
+        if member.is_internal:
+            return message
+        if message.expires_at is not None and message.expires_at <= core.clock():
+            core.dropped(member.client_id, message, "expired")
+            return None
+        if not is_readable:
+            core.dropped(member.client_id, message, "not_authorized")
+            return message if self.is_group else None  # skipping would lose it for the whole group
+        if core.hooks.inspects_delivery:
+            message.changed()  # drops the preset encoding, since a hook may modify the message
+            return core.router.apply_delivery_hooks(member.client_id, message)
+        return message
+
+    def _dead_reason(self, assignment: Assignment, is_readable: bool) -> str:
+        if self._is_stream or assignment.member.is_internal:
+            return ""
+        if not is_readable and self.is_group:
+            return "not_authorized"
+        attempts = self._context.attempts.get(self.cursor, assignment.record.offset)
+        left = self._chances_left(assignment.redelivered, attempts)
+        return attempts.dead_reason or ("maximum_deliveries" if left is not None and left <= 0 else "")
 
     def _unassign(self, offset: int) -> None:
         assignment = self._assigned.pop(offset, None)
         if assignment is not None:
             member = assignment.member
             del member.assigned[offset]
-            self._context.deadlines.pop(assignment, None)
-            if len(member.assigned) + 1 >= member.window:
-                member.wake(member)
+            context = self._context
+            if context.deadlines:
+                context.deadlines.pop(assignment, None)
+            if context.delays:
+                context.delays.pop(assignment, None)
+            member.wake(member)
 
     # ---- settling
+
+    def note_answer(self, assignment: Assignment) -> None:
+        """Call this before applying the answer of a member that has `progress`."""
+        member = assignment.member
+        progress = member.progress
+        if progress is None or member.consumer is not self:
+            return
+        now = progress.answered_at = self._core.clock()
+        if progress.is_stalled or progress.extra_jobs:
+            self.reclaim(member)
+            progress.extra_jobs = 0
+        if next(iter(member.assigned.values()), assignment) is assignment or not assignment.is_current:
+            self.longest_job_seconds = max(now - progress.oldest_since, 0.9 * self.longest_job_seconds)
+            progress.oldest_since = now
 
     def ack(self, assignment: Assignment) -> bool:
         """Acknowledge the record, even if it was redelivered since. Return False if not outstanding."""
@@ -229,75 +390,191 @@ class Consumer:
         offset = assignment.record.offset
         self._unassign(offset)
         was_outstanding = self.cursor.ack(self.lease, offset)
+        if assignment.redelivered:
+            self._context.attempts.forget(self.cursor, offset)
         if self._policy.write_every_ack:
             self._context.logs.clients.flush()
         return was_outstanding
+
+    def ack_run(self, member: Member, assignments: list[Assignment]) -> None:
+        """Like `note_answer` and `ack` for each of the MQTT member's *assignments*."""
+        self.note_answer(assignments[0])
+        offsets = []
+        for assignment in assignments:
+            offset = assignment.record.offset
+            is_usual = member.assigned.get(offset) is assignment and offset in self.cursor.outstanding
+            if is_usual and not assignment.redelivered:
+                del member.assigned[offset], self._assigned[offset]
+                offsets.append(offset)
+            else:
+                self.note_answer(assignment)
+                self.ack(assignment)
+        if offsets:
+            self.cursor.ack_each(self.lease, offsets)
+            member.wake(member)
+        if self._policy.write_every_ack:
+            self._context.logs.clients.flush()
 
     def ack_all(self, assignment: Assignment) -> None:
         """Acknowledge every record up to this one. In a group, only the member's own records count."""
         if assignment.generation != self._generation:
             return
         last = assignment.record.offset
-        if not assignment.member.target.group:
+        if not self.is_group:
             self.cursor.ack_all(self.lease, last)
         for offset, earlier in tuple(assignment.member.assigned.items()):
             if offset < last:
                 self.ack(earlier)
         self.ack(assignment)
 
-    def requeue(self, assignment: Assignment, delay: float) -> None:
-        """Deliver the record again after *delay* seconds. It occupies the member's window until then."""
-        if delay:
-            self._context.deadlines[assignment] = self._core.clock() + delay
-        else:
-            self._unassign(assignment.record.offset)
-            self._backlog.put_back(assignment.record.offset)
-            self.wake()
+    def extend(self, assignment: Assignment, seconds: float) -> bool:
+        """Give a pulling member *seconds* from now. Return False if it no longer holds the record."""
+        if not assignment.is_current or assignment in self._context.delays:
+            return False
+        if assignment in self._context.deadlines:
+            self._context.deadlines[assignment] = self._core.clock() + seconds
+        return True
 
-    def reject(self, assignment: Assignment, requeue: bool) -> bool:
-        """Redeliver or dead-letter the record. Return False if the member no longer holds it."""
+    def reject(self, assignment: Assignment, requeue: bool, delay: float | None = None) -> bool:
+        """Redeliver or dead-letter the record. Return False if the member no longer holds it.
+
+        A *delay* replaces `queues.reject_delay`, and is stored.
+        """
         if not assignment.is_current:
             return False
-        if requeue and not self._is_stream:
-            self.requeue(assignment, self._settings.reject_delay)
-        else:
+        if not requeue or self._is_stream:
             self.dead_letter(assignment, "rejected")
+        elif delay and self._policy is DEFAULT_POLICY:
+            self._postpone(assignment, delay)
+        else:
+            self._attempts_of(assignment).answered += 1
+            self.requeue(assignment, self._settings.reject_delay if delay is None else delay)
         return True
+
+    def release(self, assignment: Assignment) -> None:
+        """Take back a record that the member has not started, without counting that delivery."""
+        if assignment.is_current:
+            attempts = self._attempts_of(assignment)
+            attempts.answered += 1
+            attempts.excused += 1
+            self.requeue(assignment, 0)
+
+    def _attempts_of(self, assignment: Assignment) -> Attempts:
+        return self._context.attempts.edit(self.cursor, assignment.record.offset)
+
+    def requeue(self, assignment: Assignment, delay: float) -> None:
+        """Deliver the record again after *delay* seconds. A lone window of one keeps the order meanwhile."""
+        if not delay:
+            self._put_back(assignment)
+            self.wake()
+        elif self._is_stream or (assignment.member.window == 1 and not self.is_group):
+            self._hold(assignment, delay)
+        else:
+            self._unassign(assignment.record.offset)
+            self._context.watched[self] = None
+            heapq.heappush(self._resting, (self._core.clock() + delay, assignment.record.offset))
+
+    def _hold(self, assignment: Assignment, delay: float) -> None:
+        """Leave an answered record in the member's window until `end_hold`."""
+        self._context.deadlines.pop(assignment, None)
+        self._context.delays[assignment] = self._core.clock() + delay
+
+    def end_hold(self, assignment: Assignment) -> None:
+        if reason := self._context.attempts.get(self.cursor, assignment.record.offset).dead_reason:
+            self.dead_letter(assignment, reason)
+        else:
+            self._put_back(assignment)
+
+    def _put_back(self, assignment: Assignment) -> None:
+        self._unassign(assignment.record.offset)
+        self._backlog.put_back(assignment.record.offset)
+
+    def withdraw(self, assignments: list[Assignment]) -> None:
+        """Offer a member's unanswered records to all members. The first is the one that it was working on."""
+        is_blamed = not self._is_stream
+        for assignment in assignments:
+            if assignment not in self._context.delays and not self._is_stream:
+                attempts = self._attempts_of(assignment)
+                attempts.failures += is_blamed
+                attempts.excused += not is_blamed
+                is_blamed = False
+            self._put_back(assignment)
+        if assignments:
+            self.wake()
+
+    def reclaim(self, member: Member) -> None:
+        """Leave a stalled member the records that no other has taken, since it still has them."""
+        progress = member.progress
+        assert progress is not None
+        for assignment in progress.withdrawn:
+            offset = assignment.record.offset
+            is_free = offset in self.cursor.outstanding and offset not in self._assigned
+            if is_free and assignment.generation == self._generation:
+                self._assigned[offset] = member.assigned[offset] = assignment
+        progress.withdrawn.clear()
+        progress.is_stalled = False
+        member.wake(member)
+
+    def sweep(self, now: float) -> None:
+        """Release the retries that are due, and apply windows that have grown with the backlog."""
+        while self._resting and self._resting[0][0] <= now:
+            self._due.append(heapq.heappop(self._resting)[1])
+        if self._due or self._backlog.size:
+            self.wake()
+        if not (self.is_group or self._resting or self._due):
+            del self._context.watched[self]
+
+    # ---- moving records to other logs
 
     def dead_letter(self, assignment: Assignment, reason: str) -> None:
         """Copy the record to the dead-letter queue and acknowledge it. A stream just skips it."""
-        logs = self._context.logs
         queue = self.log.name.removeprefix(QUEUE)
         dead_log = dead_log_name(queue)
         if self._is_stream or dead_log == self.log.name:
             self.ack(assignment)
             return
-        message = dead_letter(queue, assignment.record, reason)
-        assignment.dead_reason = reason
+        self._attempts_of(assignment).dead_reason = reason
+        message = dead_letter(queue, assignment.record, reason, self.cursor.client_name)
+        if self._try_move(assignment, dead_log, message, DEAD_LETTER_RETRY_SECONDS):
+            text = "message %d of %s is a dead letter for %s (%s); see `pybroker ctl dead`"
+            details = (assignment.record.offset, self.log.name, quote(self.cursor.client_name), reason)
+            self._context.warnings.log(logging.WARNING, "dead", dead_log, text, *details)
+
+    def _postpone(self, assignment: Assignment, delay: float) -> None:
+        """Replace the record with a delayed copy for this consumer, so that it does not hold the cursor."""
+        self._attempts_of(assignment).answered += 1
+        excused = self._context.attempts.get(self.cursor, assignment.record.offset).excused
+        deliveries = assignment.redelivered + 1 - excused
+        copy = retry_copy(assignment.record.message, self.cursor.client_name, deliveries)
+        message = delayed(copy, self._core.wall() + delay, [self.log.name])
+        self._try_move(assignment, delay_log_name(delay), message, delay)
+
+    def _try_move(self, assignment: Assignment, log_name: str, message: Message, retry_delay: float) -> bool:
         try:
-            logs.check_append([dead_log], message)
+            self._context.logs.check_append([log_name], message)
         except MqttError as error:
-            self._retry_dead_letter(assignment, dead_log, error)
-        else:
-            self._move(assignment, dead_log, message)
+            self._handle_failed_move(assignment, log_name, error, retry_delay)
+            return False
+        self.move(assignment, [log_name], message)
+        return True
 
-    def _retry_dead_letter(self, assignment: Assignment, dead_log: str, error: BaseException) -> None:
+    def _handle_failed_move(
+        self, assignment: Assignment, log_name: str, error: BaseException, retry_delay: float
+    ) -> None:
         text = "cannot move a message to %s, retrying: %s"
-        self._context.warnings.log(logging.WARNING, "dead letter", dead_log, text, dead_log, error)
-        self.requeue(assignment, DEAD_LETTER_RETRY_SECONDS)
+        self._context.warnings.log(logging.WARNING, "move", log_name, text, log_name, error)
+        if self.is_group:
+            self.requeue(assignment, retry_delay)
+        else:
+            self._hold(assignment, retry_delay)
 
-    def _move(self, assignment: Assignment, dead_log: str, message: Message) -> None:
+    def move(self, assignment: Assignment, log_names: list[str], message: Message) -> None:
+        """Append *message* to other logs, whatever their limits, and acknowledge the record."""
         logs = self._context.logs
-        logs.append([dead_log], message, owned=True)
+        logs.append(log_names, message, owned=True)
+        self._context.attempts.forget(self.cursor, assignment.record.offset)
         self.ack(assignment)
         logs.clients.flush()  # the copy and the acknowledgement commit together
-
-    def time_out(self, assignment: Assignment) -> None:
-        """Handle the end of `ack_wait` or of a delay."""
-        if assignment.dead_reason:
-            self.dead_letter(assignment, assignment.dead_reason)
-        else:
-            self.requeue(assignment, 0)
 
     # ---- jumps
 

@@ -6,14 +6,14 @@ import asyncio
 import functools
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Generic, Self, TypeVar, cast
 
-from broker.embedding.arguments import check_text, wrong_type
 from broker.errors import BrokerError, LeaseLost
+from broker.queues.arguments import queue_log_names
 from broker.queues.consumer import Assignment, Member
 from broker.queues.feed import Feed
-from broker.queues.names import QUEUE, ReadOptions, Target, parse_start, queue_log_name
+from broker.queues.names import QUEUE, ReadOptions, Target, format_seconds, parse_start
 from broker.queues.service import QueueService
 from broker.threads import call_in_loop
 from broker.timing import sleep
@@ -37,16 +37,6 @@ def in_broker_loop(method: Method) -> Method:
         return await self._service.in_loop(method(self, *args, **kwargs))
 
     return cast(Method, forward)
-
-
-def queue_log_names(queues: object) -> list[str]:
-    """Return the distinct log names of one queue name or several. Raise TypeError or TopicNameInvalid."""
-    if isinstance(queues, bytes) or not isinstance(queues, Iterable):
-        raise wrong_type("queues", "a queue name or a list of names", queues)
-    names = [queues] if isinstance(queues, str) else list(queues)
-    for name in names:
-        check_text("a queue name", name)
-    return [queue_log_name(name) for name in dict.fromkeys(names)]
 
 
 class StreamRecord:
@@ -76,7 +66,7 @@ class StreamRecord:
 
 
 class QueueDelivery(StreamRecord):
-    """A queue message to acknowledge or reject. Both raise LeaseLost once the session has ended.
+    """A queue message to acknowledge, retry or reject. Its methods raise LeaseLost after its session's end.
 
     Attributes:
         queue (str): The name of the queue.
@@ -125,6 +115,22 @@ class QueueDelivery(StreamRecord):
         """
         self._check_open()
         return self._assignment.consumer.reject(self._assignment, requeue)
+
+    @in_broker_loop
+    async def retry(self, delay: float | timedelta | None = None) -> bool:
+        """Deliver the message to this consumer again after *delay*, or else after `queues.reject_delay`.
+
+        A *delay* survives a restart. Return False if the message has been acknowledged or has timed out.
+        """
+        seconds = None if delay is None else float(format_seconds("delay", delay))
+        self._check_open()
+        return self._assignment.consumer.reject(self._assignment, True, seconds)
+
+    @in_broker_loop
+    async def extend(self) -> bool:
+        """Start `ack_wait` again. Return False if the message has been acknowledged or has timed out."""
+        self._check_open()
+        return self._assignment.consumer.extend(self._assignment, self._assignment.member.ack_wait)
 
 
 class LocalFeed(Feed):

@@ -13,6 +13,7 @@ from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized, SessionActive
 from broker.queue_storage import Cursor, Lease, Leases, Log, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
+from broker.queues.expiry import TransientClients
 from broker.queues.feed import PROGRAM, Feed
 from broker.queues.names import (
     GROUP,
@@ -25,6 +26,7 @@ from broker.queues.names import (
     Target,
     refusal,
 )
+from broker.queues.overdue import check_members
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 
 logger = logging.getLogger("broker.queues")
@@ -38,6 +40,7 @@ class Membership:
         self._logs = context.logs
         self._policies = policies
         self._consumers: dict[Cursor, Consumer] = {}
+        self._transient = TransientClients(context.core, context.logs.clients)
         self._lease_users: Counter[Lease] = Counter()
         self._feeds: dict[str, dict[Member, Feed]] = {}  # of the connected members, by log name
         self._waiting: dict[Member, Feed] = {}  # connected members without a consumer
@@ -82,8 +85,8 @@ class Membership:
         await self._logs.sync()
         return True
 
-    async def expire_transient(self, retention_seconds: float) -> None:
-        self._logs.clients.expire_transient(retention_seconds)
+    async def expire_transient(self) -> None:
+        self._transient.expire({lease.name for lease in self._logs.leases})
 
     # ---- joining
 
@@ -115,6 +118,7 @@ class Membership:
             self._feeds.setdefault(cursor.log.name, {})[member] = feed
             self._waiting.pop(member, None)
             member.in_flight = options.in_flight
+            member.requested_ack_wait = options.ack_wait
             member.mark = options.mark
             member.is_barred = not feed.may_join(member.target)
             consumer.add(member)
@@ -131,7 +135,8 @@ class Membership:
         self._waiting[member] = feed
         if self._may_resume(member):
             with suppress(MqttError):  # another session is active, or a limit is reached
-                self.join(feed, [(member, ReadOptions(in_flight=member.in_flight))])
+                options = ReadOptions(in_flight=member.in_flight, ack_wait=member.requested_ack_wait)
+                self.join(feed, [(member, options)])
 
     def _may_resume(self, member: Member) -> bool:
         log_name = member.target.log_name
@@ -208,8 +213,8 @@ class Membership:
     def _registration(self, feed: Feed, target: Target) -> tuple[bool | None, str | None]:
         """Return `persistent` and the User Name for the client that reads *target*."""
         persistent, user_name, _ = feed.registration()
-        if target.group:  # one persistent member makes the group persistent, and no user owns it
-            persistent = persistent or None
+        if target.group:  # it keeps its place until it is deleted, and no user owns it
+            persistent = True
             user_name = None
         if self._policies.get(target.log_name, DEFAULT_POLICY).persistent:
             persistent = True
@@ -257,6 +262,7 @@ class Membership:
         if not self._lease_users[lease]:
             del self._lease_users[lease]
             lease.release()
+            self._transient.mark_used(lease.name)
 
     # ---- housekeeping
 
@@ -273,8 +279,14 @@ class Membership:
             self.rejoin(self._waiting[member], member)
 
     def sweep(self, now: float) -> None:
-        for assignment in [each for each, due in self._context.deadlines.items() if due <= now]:
-            assignment.consumer.time_out(assignment)
+        context = self._context
+        for assignment in [each for each, due in context.deadlines.items() if due <= now]:
+            assignment.consumer.withdraw([assignment])
+        for assignment in [each for each, due in context.delays.items() if due <= now]:
+            assignment.consumer.end_hold(assignment)
+        for consumer in tuple(context.watched):
+            check_members(context, consumer, now)
+            consumer.sweep(now)
         for member in tuple(self._waiting):
             self._retry(member)
 

@@ -1,13 +1,24 @@
-"""Build the messages that subscribers and dead-letter queues receive from log records."""
+"""Build the messages that subscribers get, and the copies of records that move between logs."""
 
 from __future__ import annotations
 
-from broker.packet.message import Message
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from broker.packet.message import ENCODED_TOPICS, Message
 from broker.packet.properties import Place, properties_size, property_block
+from broker.packet.wire import varint_bytes
 from broker.queue_storage import Log, Record
-from broker.queues.names import QUEUE, dead_log_name
+from broker.queues.names import DELAY_PROPERTY, INTEGER, QUEUE, dead_log_name
 
 MAX_PRESET_BYTES = 4096  # presetting copies the payload, which only an MQTT 5 subscriber needs
+OFFSET_PAIR_BYTES = 11  # without the digits
+BLOCK_LENGTHS = tuple(map(varint_bytes, range(400)))  # enough for the longest name of a queue
+
+DEAD_FIELDS = ("dead-queue", "dead-index", "dead-reason", "dead-consumer")
+# The broker's own notes on a stored record. Each is the last User Property, and no subscriber sees it.
+RETRY = "$retry"
+DUE = "$due"
 
 Pairs = list[tuple[str, str]]
 
@@ -30,6 +41,8 @@ class MessageBuilder:
 
     def build(self, record: Record, qos: int, redelivered: int, dropped: tuple[int, int] | None) -> Message:
         stored = record.message
+        if stored.properties and read_retry(stored):
+            stored = without_pairs(stored, RETRY)
         topic_name = self._log_name if stored.topic_name.startswith(QUEUE) else stored.topic_name
         message = Message(
             topic_name, stored.payload, qos, False, stored.properties, stored.client_id, stored.expires_at
@@ -44,7 +57,7 @@ class MessageBuilder:
             pairs.append(("redelivered", str(redelivered)))
         if dropped:
             pairs.append(("dropped", f"{dropped[0]}-{dropped[1]}"))
-        if stored.properties or redelivered or dropped or record.size > MAX_PRESET_BYTES:
+        if record.message.properties or redelivered or dropped or record.size > MAX_PRESET_BYTES:
             _add_pairs(message, pairs)
             return message
         # The general encoder would cost more than the rest of the delivery.
@@ -52,6 +65,30 @@ class MessageBuilder:
         message.properties = {"user_property": pairs}
         message.preset(wire, record.size + self._properties_size)
         return message
+
+    def encode_run(self, records: list[Record], first_packet_id: int, is_v5: bool) -> bytes:
+        """Return what `build` would give for first deliveries of plain records, as QoS 1 PUBLISH packets."""
+        topic = ENCODED_TOPICS[self._log_name]
+        parts: list[bytes] = []
+        block = b"\0" if is_v5 else b""
+        has_pairs = is_v5 and self._add_properties
+        length = -1
+        head = b""
+        for packet_id, (offset, _, timestamp_ms, _, stored) in enumerate(records, first_packet_id):
+            if has_pairs:
+                if timestamp_ms != self._timestamp_ms:
+                    self._set_timestamp(timestamp_ms)
+                digits = b"%d" % offset
+                size = OFFSET_PAIR_BYTES + len(digits) + len(self._shared_wire)
+                block = b"%b\x26\0\x06offset\0%c%b%b" % (
+                    BLOCK_LENGTHS[size], len(digits), digits, self._shared_wire,
+                )  # fmt: skip
+            payload = stored.payload
+            if len(block) + len(payload) != length:
+                length = len(block) + len(payload)
+                head = b"\x32" + varint_bytes(len(topic) + 2 + length) + topic
+            parts += (head, packet_id.to_bytes(2, "big"), block, payload)
+        return b"".join(parts)
 
     def _set_timestamp(self, timestamp_ms: int) -> None:
         text = str(timestamp_ms)
@@ -61,16 +98,68 @@ class MessageBuilder:
         self._shared_wire = self._encoded_epoch + encoded + self._encoded_queue
 
 
-def dead_letter(queue: str, record: Record, reason: str) -> Message:
+def dead_letter(queue: str, record: Record, reason: str, consumer: str) -> Message:
     """Return the copy of *record* for the dead-letter queue of *queue*.
 
     An ordinary topic is kept, so that `can_read` protects the copy as it does the original.
     """
-    message = record.message.with_()
+    message = without_pairs(record.message, RETRY)
     if message.topic_name.startswith(QUEUE):
         message.topic_name = dead_log_name(queue)
-    _add_pairs(message, [("dead-queue", queue), ("dead-index", str(record.offset)), ("dead-reason", reason)])
+    _add_pairs(message, list(zip(DEAD_FIELDS, (queue, str(record.offset), reason, consumer), strict=True)))
     return message
+
+
+def read_dead_letter(message: Message) -> tuple[Message, dict[str, str]]:
+    """Return the original message, and the User Properties that `dead_letter` has added."""
+    fields = {name: value for name, value in _pairs(message) if name in DEAD_FIELDS}
+    return without_pairs(message, *DEAD_FIELDS), fields
+
+
+class Retry(NamedTuple):
+    consumer: str
+    deliveries: int  # of the records that this one replaces
+
+
+def retry_copy(message: Message, consumer: str, deliveries: int) -> Message:
+    """Return a copy that every reader of its queue skips, except *consumer*."""
+    copy = without_pairs(message, RETRY)
+    _add_pairs(copy, [(RETRY, f"{deliveries} {consumer}")])
+    return copy
+
+
+def read_retry(message: Message) -> Retry | None:
+    pairs = _pairs(message)
+    if not pairs or pairs[-1][0] != RETRY:
+        return None
+    deliveries, _, consumer = pairs[-1][1].partition(" ")
+    return Retry(consumer, int(deliveries)) if INTEGER.fullmatch(deliveries) else None
+
+
+def delayed(message: Message, due: float, log_names: Sequence[str]) -> Message:
+    """Return the copy that waits for Unix time *due*, and is then appended to these logs."""
+    copy = without_pairs(message, DELAY_PROPERTY)
+    _add_pairs(copy, [(DUE, f"{due:.3f} {','.join(name.removeprefix(QUEUE) for name in log_names)}")])
+    return copy
+
+
+def read_delayed(message: Message) -> tuple[Message, float, list[str]]:
+    """Return the arguments of `delayed`."""
+    due, _, names = _pairs(message)[-1][1].partition(" ")
+    return without_pairs(message, DUE), float(due), [QUEUE + name for name in names.split(",")]
+
+
+def without_pairs(message: Message, *names: str) -> Message:
+    """Return a copy without the User Properties of these names."""
+    properties = dict(message.properties)
+    if pairs := [pair for pair in properties.pop("user_property", ()) if pair[0] not in names]:
+        properties["user_property"] = pairs
+    return message.with_(properties=properties)
+
+
+def _pairs(message: Message) -> Pairs:
+    pairs: Pairs = message.properties.get("user_property", [])
+    return pairs
 
 
 def _add_pairs(message: Message, pairs: Pairs) -> None:

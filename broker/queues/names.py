@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +23,10 @@ from broker.topic.name import has_wildcard, split_share
 QUEUE = "$queue/"
 STREAM = "$stream/"
 GROUP = "$share/"
+DELAYS = "$queue/@delay/"  # no client can name these logs; see delays.py
+DELAY_PROPERTY = "queue-delay"
+MAX_DELAY_SECONDS = 366 * 24 * 3600
+MIN_DELAY_LOG_SECONDS = 0.5
 NEVER_STREAMS = (STREAM, GROUP, "$SYS/", "$channels/")  # channel requests are private
 MAX_QUEUES_PER_PUBLISH = 1000
 MAX_IN_FLIGHT = 65535
@@ -70,6 +75,7 @@ class ReadOptions:
     epoch: str | None = None
     in_flight: int | None = None
     mark: int | None = None
+    ack_wait: float | None = None
 
 
 def refusal(kind: type[MqttError], text: str) -> MqttError:
@@ -91,6 +97,11 @@ def queue_log_name(name: str, error: type[MqttError] = TopicNameInvalid) -> str:
 def dead_log_name(queue: str) -> str:
     """Return the log of the dead-letter queue. A long name is cut so that the result stays valid."""
     return f"{QUEUE}{queue[:250]}.dead"
+
+
+def delay_log_name(seconds: float) -> str:
+    """Return the log for the longest wait that does not exceed *seconds*."""
+    return f"{DELAYS}{2.0 ** math.floor(math.log2(max(seconds, MIN_DELAY_LOG_SECONDS))):.12g}"
 
 
 def parse_queue_topic(topic_name: str) -> tuple[str, ...]:
@@ -188,7 +199,8 @@ def parse_options(properties: Properties, target: Target, filter_start: Start | 
     seek = parse_start("seek", given.get("seek"))
     in_flight = parse_in_flight(given.get("in-flight"))
     mark = _parse_mark(given["mark"]) if target.is_stream and "mark" in given else None
-    return ReadOptions(filter_start or start, seek, given.get("epoch"), in_flight, mark)
+    ack_wait = parse_seconds("ack-wait", given.get("ack-wait"))
+    return ReadOptions(filter_start or start, seek, given.get("epoch"), in_flight, mark, ack_wait)
 
 
 def _parse_mark(text: str) -> int:
@@ -213,3 +225,26 @@ def parse_expect(properties: Properties) -> int | None:
                 raise bad_option("expect", value, "the queue's newest index")
             return int(value)
     return None
+
+
+def parse_seconds(name: str, text: str | None) -> float | None:
+    if text is None:
+        return None
+    if not (NUMBER.fullmatch(text) and float(text) <= MAX_DELAY_SECONDS):
+        raise bad_option(name, text, f"0 to {MAX_DELAY_SECONDS} seconds")
+    return float(text)
+
+
+def parse_delay(properties: Properties) -> float | None:
+    """Return the `queue-delay` User Property of a PUBLISH or an acknowledgement."""
+    return parse_seconds(DELAY_PROPERTY, dict(properties.get("user_property", ())).get(DELAY_PROPERTY))
+
+
+def format_seconds(argument: str, value: object) -> str:
+    """Return a number of seconds or a timedelta as a User Property. Raise TypeError or ValueError."""
+    seconds = value.total_seconds() if hasattr(value, "total_seconds") else value
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise TypeError(f"{argument} must be seconds or a timedelta, not {type(value).__name__}")
+    if not 0 <= seconds <= MAX_DELAY_SECONDS:
+        raise ValueError(f"{argument} must be from 0 to {MAX_DELAY_SECONDS} seconds, got {seconds!r}")
+    return f"{seconds:.3f}"

@@ -36,9 +36,22 @@ def queue_limits(settings: Queues, policies: Mapping[str, QueuePolicy]) -> LogPo
         if policies.get(log_name, DEFAULT_POLICY).keep_all:
             return Retention()
         _, messages, size, age = _first_match(rules, log_name.removeprefix(QUEUE)) or default
-        return Retention(messages, size, age, reject=settings.overflow == "reject", expiry=settings.expiry)
+        return Retention(
+            messages,
+            size,
+            age,
+            reject=settings.overflow == "reject",
+            keeps_jobs=settings.overflow == "keep_jobs",
+            reports_unread=True,
+            expiry=settings.expiry,
+        )
 
     return LogPolicy(retention_for, settings.maximum_queues, settings.maximum_total_bytes, "queues")
+
+
+def delay_limits(settings: Queues) -> LogPolicy:
+    """Return the limits of the logs in which delayed jobs wait."""
+    return LogPolicy(maximum_total_bytes=settings.maximum_total_bytes, section="queues")
 
 
 def stream_limits(settings: Streams) -> LogPolicy:

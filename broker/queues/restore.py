@@ -15,6 +15,8 @@ from broker.queues.names import QUEUE, parse_filter, parse_in_flight
 from broker.queues.session_feed import SessionFeed, SessionMember, Unacknowledged
 from broker.session.delivery import WAIT_PUBACK, WAIT_PUBREC, Delivery
 
+UNSTORED_PACKET_IDS = 20_000  # more than a session sends between two commits
+
 
 async def restore_feed(feed: SessionFeed, stored: RestoredState, logs: Logs, membership: Membership) -> None:
     """Apply what `SessionFeed` stored. Deliveries get their messages back from the logs."""
@@ -22,6 +24,8 @@ async def restore_feed(feed: SessionFeed, stored: RestoredState, logs: Logs, mem
         if _restore_member(feed, json.loads(part), logs, membership) is None:
             logs.session_states.save_part(feed.client_id, topic_filter, None)
     state = json.loads(stored.value)
+    if "last_packet_id" in state:
+        feed.last_packet_id = (int(state["last_packet_id"]) + UNSTORED_PACKET_IDS) % MAX_PACKET_ID
     for packet_id in state["releasing"]:
         _restore_delivery(feed, packet_id, 2, None)
     offsets = defaultdict(list)
@@ -50,6 +54,7 @@ def _restore_member(
         return None
     member = feed.member_for(subscription, parse_filter(subscription.topic_filter)[0])
     member.in_flight = parse_in_flight(entry["in_flight"])
+    member.requested_ack_wait = entry.get("ack_wait")
     if not member.target.is_stream:
         member.cursor = membership.registered_cursor(member)
     elif (log := logs.get(member.target.log_name)) is not None:

@@ -6,23 +6,26 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from math import inf
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from broker.core.service import Service
+from broker.core.service import Problem, Service
 from broker.core.state import Core
-from broker.diagnostics import LogLimiter
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import BrokerError
 from broker.packet.message import Message
-from broker.queue_storage import Logs
+from broker.queue_storage import Log, Logs
 from broker.queue_storage.storage import LogStorage
 from broker.queues.consumer import ConsumerContext
 from broker.queues.membership import Membership
-from broker.queues.names import QUEUE, STREAM
-from broker.queues.policy import QueuePolicy, queue_limits, stream_limits
+from broker.queues.names import DELAYS, QUEUE, STREAM
+from broker.queues.policy import QueuePolicy, delay_limits, queue_limits, stream_limits
 from broker.queues.provider import QueueProvider
 from broker.queues.sink import LogSink, ProgramAppend
 from broker.queues.status import StatusTopics
 from broker.threads import await_in_loop, running_loop
+
+if TYPE_CHECKING:
+    from broker.queues.delays import Delays
 
 logger = logging.getLogger("broker.queues")
 
@@ -30,6 +33,7 @@ T = TypeVar("T")
 
 RETENTION_INTERVAL_SECONDS = 60.0
 STATUS_INTERVAL_SECONDS = 1.0
+RECENT_LOSS_SECONDS = 60.0
 
 
 class QueueService(Service):
@@ -41,6 +45,7 @@ class QueueService(Service):
         self.policies: dict[str, QueuePolicy] = {}  # by log name
         self.logs = self._make_logs()
         self.logs.set_policy(QUEUE, queue_limits(settings, self.policies))
+        self.logs.set_policy(DELAYS, delay_limits(settings))
         self.logs.set_policy("", stream_limits(core.config.streams))
         self.logs.on_change = self._log_changed
         # A prefix that the configuration uses for ordinary topics keeps that meaning.
@@ -49,7 +54,10 @@ class QueueService(Service):
         self.has_queues = QUEUE in self._prefixes
         self.has_streams = settings.enabled
 
-        context = ConsumerContext(core, self.logs, LogLimiter(logger, core.clock))
+        context = self._context = ConsumerContext(core, self.logs, LogLimiter(logger, core.clock))
+        self.logs.clients.on_unread_deleted = self._report_unread
+        self._last_loss = (-inf, "")
+        self._delays: Delays | None = None
         self.membership = self._make_membership(context)
         self._provider = QueueProvider(context, self.membership, self._prefixes)
         self._status = StatusTopics(core, self.logs)
@@ -80,6 +88,23 @@ class QueueService(Service):
         self._sink.log_changed(log_name)
         self.membership.log_changed(log_name)
 
+    def _report_unread(self, log: Log, count: int, client_name: str) -> None:
+        stats = self.core.stats
+        stats.dropped["queue_trimmed"] += count
+        stats.drops += count
+        unread = f"{quote(client_name)} had not acknowledged" if client_name else "no consumer had read"
+        text = f"deleted {count} messages of {log.name} that {unread}"
+        self._last_loss = (self.core.clock(), text)
+        self._context.warnings.log(
+            logging.WARNING, "unread", log.name,
+            "%s: the queue was trimmed, or reached a limit of [queues] [queue_trimmed]", text,
+        )  # fmt: skip
+
+    def problems(self) -> Iterator[Problem]:
+        lost_at, text = self._last_loss
+        if self.core.clock() - lost_at < RECENT_LOSS_SECONDS:
+            yield Problem(f"the broker has {text}", "queues")
+
     async def load(self) -> None:
         self.loop = asyncio.get_running_loop()
         await self.logs.start()
@@ -95,6 +120,8 @@ class QueueService(Service):
             close()
         self._provider.scheduler.stop()
         try:
+            if self._delays is not None:
+                await self._delays.stop()
             await self.logs.stop()
         finally:
             self.loop = None
@@ -107,6 +134,12 @@ class QueueService(Service):
 
     def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None]]:
         self.membership.sweep(now)
+        if self._delays is None and self.logs.under(DELAYS):
+            from broker.queues.delays import Delays
+
+            self._delays = Delays(self._context, self.membership)
+        if self._delays is not None and self.loop is not None:
+            yield from self._delays.sweep()
         if now >= self._due["dropped"]:
             self._due["dropped"] = now + STATUS_INTERVAL_SECONDS
             self.membership.discard_dropped()
@@ -123,7 +156,7 @@ class QueueService(Service):
             self._due[name] = next_due
 
     async def _enforce_retention(self) -> None:
-        await self.membership.expire_transient(self.core.config.queues.transient_retention)
+        await self.membership.expire_transient()
         await self.logs.enforce_retention()
         self.membership.discard_dropped()
 

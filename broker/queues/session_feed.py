@@ -7,18 +7,24 @@ unacknowledged deliveries, and on reconnect each is either assigned again or wit
 from __future__ import annotations
 
 import json
+import logging
+import os
 from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
-from broker.errors import ReasonCode
+from broker.diagnostics import quote
+from broker.errors import MqttError, ReasonCode
 from broker.packet.enums import Version
+from broker.packet.packets import NO_PROPERTIES, Properties
+from broker.packet.raw import MAX_PACKET_ID
 from broker.queue_storage import Log, Reader, Record
-from broker.queues.consumer import Assignment, ConsumerContext, Member
+from broker.queues.consumer import Assignment, ConsumerContext, Member, Progress
 from broker.queues.feed import Feed, Registration
 from broker.queues.membership import Membership
-from broker.queues.names import ReadOptions, Target, bad_option
+from broker.queues.names import QUEUE, ReadOptions, Target, bad_option, parse_delay
 from broker.queues.scheduler import Scheduler
+from broker.session.context import SessionClient
 from broker.session.delivery import DONE, WAIT_PUBCOMP, Delivery
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.topic.subscription import Subscription
@@ -26,6 +32,9 @@ from broker.topic.subscription import Subscription
 REQUEUE_CODES = (ReasonCode.QUOTA_EXCEEDED, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR)
 MEMBER_OVERHEAD_BYTES = 3000  # the Python objects of a member with its own consumer
 LOW_MEMORY_RETRY_SECONDS = 0.1
+MAX_RUN_MESSAGES = 256
+MAX_RUN_BYTES = 64 << 10
+MQTT_5 = Version.MQTT_5
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -56,11 +65,16 @@ class SessionFeed(Feed):
         self._membership = membership
         self._scheduler = scheduler
         self.members: dict[str, SessionMember] = {}  # by Topic Filter
-        # The members that their subscriptions alone cannot restore: streams, and those with `in-flight`.
+        # The members that their subscriptions alone cannot restore: streams, and those with options.
         self._stateful: dict[SessionMember, None] = {}
         self.in_flight: dict[Delivery, Unacknowledged | None] = {}  # None: only PUBCOMP is missing
         self.persistent_option: str | None = None  # `queue-persistent` of the current connection
+        hooks = context.core.hooks
+        self._may_send_runs = not (hooks.inspects_delivery or hooks.observes_each_message)
         self._is_blocked = False  # sending stopped because the session had no room
+        # A worker may acknowledge a job of an earlier connection on this one. That must not settle another
+        # job, so the Packet Identifiers of queues neither restart nor begin where a previous session's did.
+        self.last_packet_id = int.from_bytes(os.urandom(2)) % MAX_PACKET_ID
         session.ensure_optional().source = self
 
     def registration(self) -> Registration:
@@ -99,6 +113,8 @@ class SessionFeed(Feed):
         member.is_draining = False
         self.save_member(member)
         self.save()
+        if not is_new:
+            self._context.logs.clients.flush()  # the SUBACK then confirms that earlier answers are stored
 
     def member_for(self, subscription: Subscription, target: Target) -> SessionMember:
         """Return the member for a filter, creating it without a consumer if necessary."""
@@ -107,6 +123,8 @@ class SessionFeed(Feed):
             member = SessionMember(
                 target, self.client_id, self.wake, subscription.qos, subscription=subscription
             )
+            if target.group:
+                member.progress = Progress()
             permissions = self._context.core.router.read_permissions
             if permissions is not None:
                 member.may_receive = partial(permissions.allows, self.session)
@@ -124,7 +142,7 @@ class SessionFeed(Feed):
             self.save()
 
     def _remove_if_drained(self, member: SessionMember) -> None:
-        rejected = self._context.deadlines
+        rejected = self._context.delays
         if member.target.is_stream or all(each in rejected for each in member.assigned.values()):
             self._remove(member)
 
@@ -211,6 +229,8 @@ class SessionFeed(Feed):
         ):
             self._is_blocked = True
             return 0
+        if len(self._ready) == 1 and (cost := self._send_run(client)):
+            return cost
         assignment = self.take()
         if assignment is None:
             return 0
@@ -225,14 +245,17 @@ class SessionFeed(Feed):
             consumer.ack(assignment)
         elif qos:
             delivery = Delivery(message, qos, False, options.identifiers)
+            if not self.in_flight and not member.target.is_stream:
+                session.ensure_inflight().continue_after(self.last_packet_id)
             session.track(delivery)
+            self.last_packet_id = delivery.packet_id
             self.in_flight[delivery] = Unacknowledged(member, consumer.log, assignment.record, assignment)
             batch = 0
             if self.save(qos == 2) and qos == 2:  # a crash must not resend it under another packet ID
                 batch = self._context.core.journal.require_commit(-1, consumer.log.name)
             if not client.publish(message, qos, False, options.identifiers, delivery.packet_id, False, batch):
                 session.abandon(delivery)
-                self.acknowledged(delivery, ReasonCode.PACKET_TOO_LARGE)
+                self.acknowledged(delivery, ReasonCode.PACKET_TOO_LARGE, NO_PROPERTIES)
             message.forget_frames()
         elif client.publish(message, 0, False, options.identifiers):
             consumer.ack(assignment)
@@ -242,7 +265,71 @@ class SessionFeed(Feed):
             consumer.dead_letter(assignment, "packet_too_large")
         return message.size + limits.overhead
 
-    def acknowledged(self, delivery: Delivery, reason_code: int) -> None:
+    def _send_run(self, client: SessionClient) -> int:
+        """Send several plain messages of a queue at QoS 1 as `send_one` would, or return 0."""
+        member = cast(SessionMember, next(iter(self._ready)))
+        consumer = member.consumer
+        if consumer is None or member.target.is_stream or not self._may_send_runs:
+            return 0
+        options = member.subscription.options
+        if options.qos != 1 or options.no_local or options.identifiers or not client.takes_encoded:
+            return 0
+        session = self.session
+        inflight = session.ensure_inflight()
+        if not self.in_flight:
+            inflight.continue_after(self.last_packet_id)
+        slots = min(inflight.window - inflight.used_slots, inflight.count_free_ids(), MAX_RUN_MESSAGES)
+        records = consumer.peek_run(member, slots)
+        overhead = session.context.overhead
+        room = min(MAX_RUN_BYTES, session.context.maximum_queued_bytes // 2 - session.message_bytes)
+        cost = 0
+        for count, record in enumerate(records):
+            message = record.message
+            is_plain = not message.properties and message.expires_at is None
+            if not (is_plain and message.topic_name.startswith(QUEUE) and cost + record.size < room):
+                del records[count:]
+                break
+            cost += message.size + overhead
+        if not records:
+            return 0
+        packets = consumer.builder.encode_run(records, inflight.next_packet_id(), session.version is MQTT_5)
+        log = consumer.log
+        for assignment in consumer.assign_run(member, records):
+            delivery = Delivery(assignment.message, 1, False)  # `attached` builds the message for a resend
+            inflight.start(delivery)
+            self.in_flight[delivery] = Unacknowledged(member, log, assignment.record, assignment)
+        self.last_packet_id = inflight.last_packet_id
+        session.reserve_bytes(cost)
+        self.save()
+        client.publish_encoded(packets, len(records))
+        return cost
+
+    def acknowledged_run(self, deliveries: list[Delivery]) -> None:
+        runs: dict[SessionMember, list[Assignment]] = {}
+        for delivery in deliveries:
+            sent = self.in_flight.get(delivery)
+            if (
+                sent is None
+                or sent.assignment is None
+                or sent.member.target.is_stream
+                or sent.member.is_draining
+            ):
+                self.acknowledged(delivery, 0, NO_PROPERTIES)
+            else:
+                del self.in_flight[delivery]
+                runs.setdefault(sent.member, []).append(sent.assignment)
+        for member, assignments in runs.items():
+            if member.consumer is assignments[0].consumer is assignments[-1].consumer:
+                assignments[0].consumer.ack_run(member, assignments)
+                continue
+            for assignment in assignments:  # its queue has been deleted meanwhile
+                assignment.consumer.ack(assignment)
+        if runs:
+            self.save()
+            if self._is_blocked:
+                self.resume()
+
+    def acknowledged(self, delivery: Delivery, reason_code: int, properties: Properties) -> None:
         if self._is_blocked:
             self.resume()
         try:
@@ -257,16 +344,32 @@ class SessionFeed(Feed):
         assignment = sent.assignment
         if sent.member.target.is_stream and sent.member in self._stateful:
             self.save_member(sent.member)
+        if sent.member.progress is not None:
+            assignment.consumer.note_answer(assignment)
         if reason_code < 0x80:
             assignment.consumer.ack(assignment)
+        elif reason_code in REQUEUE_CODES:
+            self._retry(assignment, properties)
         elif reason_code != ReasonCode.PACKET_TOO_LARGE:
-            assignment.consumer.reject(assignment, reason_code in REQUEUE_CODES)
+            assignment.consumer.reject(assignment, False)
         elif assignment.is_current:
             assignment.consumer.dead_letter(assignment, "packet_too_large")
         if is_stored and delivery.qos == 2:
             self._context.logs.clients.flush()  # PUBREL waits for this, so a crash cannot repeat the message
         if sent.member.is_draining:
             self._remove_if_drained(sent.member)
+
+    def _retry(self, assignment: Assignment, properties: Properties) -> None:
+        if ("queue-unstarted", "true") in properties.get("user_property", ()):
+            assignment.consumer.release(assignment)
+            return
+        try:
+            delay = parse_delay(properties)
+        except MqttError as error:
+            delay = None
+            text = "client %s asked for a retry with an %s"
+            self._context.warnings.log(logging.WARNING, "delay", "", text, quote(self.client_id), error)
+        assignment.consumer.reject(assignment, True, delay)
 
     # ---- the store (read by `restore.py`)
 
@@ -279,7 +382,7 @@ class SessionFeed(Feed):
 
     def save_member(self, member: SessionMember) -> None:
         """Store one subscription by itself, so that a message costs the same however many there are."""
-        if not member.target.is_stream and member.in_flight is None:
+        if not member.target.is_stream and member.in_flight is None and member.requested_ack_wait is None:
             self._delete_member_state(member)
             return
         self._stateful[member] = None
@@ -312,11 +415,14 @@ class SessionFeed(Feed):
             elif delivery.qos == 2:
                 releasing.append(delivery.packet_id)
         subscriptions = [_describe(member) for member in numbers]
-        return _to_json({"subscriptions": subscriptions, "deliveries": deliveries, "releasing": releasing})
+        state = {"subscriptions": subscriptions, "deliveries": deliveries, "releasing": releasing}
+        return _to_json({**state, "last_packet_id": self.last_packet_id})
 
 
 def _describe(member: SessionMember) -> dict[str, object]:
     entry: dict[str, object] = {"filter": member.subscription.topic_filter, "in_flight": member.in_flight}
+    if member.requested_ack_wait is not None:
+        entry["ack_wait"] = member.requested_ack_wait
     if member.cursor is not None:
         entry["epoch"] = member.cursor.log.epoch
         if member.target.is_stream:

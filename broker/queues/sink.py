@@ -18,12 +18,23 @@ from broker.hook.base import ClientInfo, Hold, Origin
 from broker.packet.message import Message
 from broker.packet.properties import EncodedProperties
 from broker.queue_storage import Append, Logs
-from broker.queues.names import QUEUE, parse_expect, parse_queue_topic, refusal
+from broker.queues.messages import delayed
+from broker.queues.names import (
+    DELAYS,
+    QUEUE,
+    InvalidOption,
+    delay_log_name,
+    parse_delay,
+    parse_expect,
+    parse_queue_topic,
+    refusal,
+)
 from broker.queues.policy import QueuePolicy
 from broker.topic.match import match
 
 MAX_CACHED_TOPICS = 10_000
 MAX_CACHED_TOPIC_LENGTH = 300
+MAX_DELAYED_NAMES_LENGTH = 60_000  # they are stored in one User Property
 POSITION_BLOCK = b"\x26\0\x06offset\0%c%b\x26\0\x05epoch\0%c%b"  # two encoded User Properties
 
 
@@ -141,7 +152,24 @@ class LogSink(TopicSink):
             message.qos == 2 or message.retain or core.hooks.on_taken.is_handled or core.config.bridges
         )
         if has_earlier_step and not _is_best_effort(message):
-            self._logs.check_append(names, _stored_form(message, names), _expected_index(source, message))
+            self._logs.check_append(*self._plan_append(source, message, names))
+
+    def _plan_append(
+        self, source: Source, message: Message, names: Sequence[str], is_accepted: bool = False
+    ) -> tuple[Sequence[str], Message, int | None]:
+        """Return the logs, the record and the expected index. A delayed job goes to another log first."""
+        expect = _expected_index(source, message)
+        stored = _stored_form(message, names)
+        delay = parse_delay(message.properties) if message.topic_name.startswith(QUEUE) else None
+        if not delay:
+            return names, stored, expect
+        if expect is not None or any(name in self._policies for name in names):
+            raise refusal(InvalidOption, "a delay cannot be combined with expect, or used in this queue")
+        if sum(map(len, names)) > MAX_DELAYED_NAMES_LENGTH:
+            raise refusal(InvalidOption, "the list of queues is too long for a delayed message")
+        if not is_accepted:
+            self._logs.check_append(names, stored)  # when it is due, it can no longer be refused
+        return [delay_log_name(delay)], delayed(stored, self._core.wall() + delay, names), None
 
     def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:
         if type(source) is StreamPublisher and source.transient:
@@ -156,8 +184,8 @@ class LogSink(TopicSink):
         try:
             if is_release and any(name.startswith(QUEUE) for name in names):
                 journal.check_writable()
-            expect = _expected_index(source, message)
-            append = self._logs.append(names, _stored_form(message, names), expect=expect, owned=is_release)
+            logs, stored, expect = self._plan_append(source, message, names, is_release)
+            append = self._logs.append(logs, stored, expect=expect, owned=is_release)
         except MqttError as error:
             if is_release and isinstance(error, Conflict):  # PUBCOMP has no failure code
                 self._core.publishing.report_refusal(source, message, error)
@@ -236,6 +264,8 @@ def _remove_position(properties: dict[str, Any]) -> None:
 
 def position_properties(append: Append) -> dict[str, Any]:
     """Return the User Properties of the acknowledgement."""
+    if append.logs[0].name.startswith(DELAYS):  # it has no index yet
+        return {"user_property": [("delayed", "true")]}
     if len(append.logs) == 1:
         index = str(append.offsets[0])
         epoch = append.logs[0].epoch

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from broker.packet.message import Message
-from broker.packet.packets import Pubrel
+from broker.packet.packets import Properties, Pubrel
 from broker.session.delivery import Delivery
 from broker.session.flow_control import FlowControl
 from broker.session.runs import QueuedRun, RunRecorder
@@ -38,6 +38,13 @@ class SessionClient(Protocol):
 
     def publish_queued_run(self, session: Any) -> bool:
         """Send the front of the session's queue as a run, or return False. Requires `session.can_send`."""
+
+    @property
+    def takes_encoded(self) -> bool:
+        """True if `publish_encoded` would have the same effect as `publish` for each message."""
+
+    def publish_encoded(self, packets: bytes, count: int) -> None:
+        """Send *count* QoS 1 PUBLISH packets that are in flight already."""
 
     def send(self, packet: Pubrel, after: int = 0) -> None:
         """Send a control packet, which is never dropped. See `publish` for *after*."""
@@ -74,8 +81,11 @@ class DeliverySource(Protocol):
     def resume(self) -> None:
         """The session may have room again. Must not send from within this call."""
 
-    def acknowledged(self, delivery: Delivery, reason_code: int) -> None:
+    def acknowledged(self, delivery: Delivery, reason_code: int, properties: Properties) -> None:
         """A delivery of the session, not necessarily this source's, has advanced or ended."""
+
+    def acknowledged_run(self, deliveries: list[Delivery]) -> None:
+        """Like `acknowledged`, for each of these QoS 1 deliveries with a plain PUBACK."""
 
     def close(self) -> None:
         """The session has ended."""

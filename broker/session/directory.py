@@ -34,6 +34,9 @@ class SessionDirectory(Protocol):
     def claim(self, client_id: str, user_name: str | None) -> AbstractAsyncContextManager[None]:
         """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError."""
 
+    async def has_session(self, client_id: str) -> bool:
+        """Return True if any node has a session with this ClientID that has not expired."""
+
     def attach_recorder(self, session: Session) -> None:
         """Begin storing a session, within `claim`. Call this after setting its expiry interval."""
 

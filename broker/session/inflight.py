@@ -136,6 +136,11 @@ class Inflight:
             self._unused_to = min(ahead, default=MAX_PACKET_ID + 1)
         return self._unused_to - self.last_packet_id - 1
 
+    def continue_after(self, packet_id: int) -> None:
+        """Look for the next free packet ID after this one."""
+        self.last_packet_id = packet_id
+        self._unused_to = 0
+
     def next_packet_id(self) -> int:
         """Return the next packet ID. It is valid only if `count_free_ids` has just returned at least 1."""
         return self.last_packet_id + 1

@@ -17,7 +17,7 @@ from typing import Final
 from broker.errors import ReasonCode
 from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
-from broker.packet.packets import Pubrel
+from broker.packet.packets import NO_PROPERTIES, Properties, Pubrel
 from broker.packet.raw import MAX_PACKET_ID
 from broker.session.context import NEVER, SessionClient, SessionContext, SessionRecorder
 from broker.session.delivery import DONE, WAIT_PUBACK, WAIT_PUBCOMP, Delivery
@@ -348,11 +348,11 @@ class Session(SessionQueue):
             self.abandon(delivery)
             source = self.optional.source
             if source is not None:
-                source.acknowledged(delivery, ReasonCode.PACKET_TOO_LARGE)
+                source.acknowledged(delivery, ReasonCode.PACKET_TOO_LARGE, NO_PROPERTIES)
         return True
 
     def abandon(self, delivery: Delivery) -> None:
-        """End an in-flight delivery without an acknowledgement."""
+        """End an in-flight delivery without telling the DeliverySource or refilling the window."""
         self.inflight.finish(delivery)
         self._release(delivery)
 
@@ -380,7 +380,7 @@ class Session(SessionQueue):
                 if delivery.record is not None:
                     delivery.record.update_delivery(delivery)
             if source is not None:
-                source.acknowledged(delivery, ReasonCode.NOT_AUTHORIZED)
+                source.acknowledged(delivery, ReasonCode.NOT_AUTHORIZED, NO_PROPERTIES)
         return withdrawn + self._pop_queued_on(topic_names)
 
     def _publishes_to_resend(self) -> list[Delivery]:
@@ -388,7 +388,9 @@ class Session(SessionQueue):
 
     # ---- acknowledgements from the client
 
-    def acknowledge(self, packet_id: int, packet: PacketType, reason_code: int) -> Delivery | None:
+    def acknowledge(
+        self, packet_id: int, packet: PacketType, reason_code: int, properties: Properties = NO_PROPERTIES
+    ) -> Delivery | None:
         """Apply a PUBACK, PUBREC or PUBCOMP and refill the window. See `Inflight.acknowledge`."""
         if packet_id not in self.inflight.entries:
             self.expand_runs()
@@ -403,7 +405,7 @@ class Session(SessionQueue):
             delivery.record.update_delivery(delivery)
         source = self.optional.source
         if source is not None:
-            source.acknowledged(delivery, reason_code)
+            source.acknowledged(delivery, reason_code, properties)
         return delivery
 
     def complete(self, delivery: Delivery) -> None:
@@ -414,7 +416,7 @@ class Session(SessionQueue):
             self.send_pending()
         source = self.optional.source
         if source is not None:
-            source.acknowledged(delivery, 0)
+            source.acknowledged(delivery, 0, NO_PROPERTIES)
 
     # ---- deliveries that a DeliverySource stores itself
 

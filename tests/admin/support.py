@@ -63,3 +63,16 @@ class Site(Running):
                 await self.broker.publish(topic_name, payload, **options)
 
         self.run(publish())
+
+    def reject_all(self, queue, group, count):
+        """Make dead letters of the group's next jobs, and return their indexes."""
+
+        async def reject():
+            async with self.broker.queues.subscribe("worker", queue, group=group) as session:
+                jobs = [await anext(session) for _ in range(count)]
+                for job in jobs:
+                    await job.reject(requeue=False)
+            await self.broker.queues.publish("test", "sync", b"")  # commits after the dead letters
+            return [job.index for job in jobs]
+
+        return self.run(reject())

@@ -124,3 +124,28 @@ def test_settings():
     with pytest.raises(ConfigError, match="16 or more") as caught:
         Http(token="hunter2")
     assert "hunter2" not in str(caught.value)
+
+
+def test_dead_letters_and_consumers(site, ctl):
+    port = site.http_port
+    site.publish_all(["$queue/a/b?"] * 3, "\x1b[2J", qos=1)
+    site.reject_all("a/b?", "mailers", 3)
+    site.reject_all("a/b?", "audit", 3)
+
+    def listed(*flags):
+        letters = json.loads(ctl(port, "dead", "a/b?", "--json", *flags))
+        return sorted((each["consumer"].removeprefix("$share/"), each["index"]) for each in letters)
+
+    assert len(listed()) == 6 and len(listed("--limit", 2)) == 2
+    row = ctl(port, "dead", "a/b?").splitlines()[1].split()
+    assert row[:3] + row[4:] == ["1", "$share/mailers", "rejected", "4", r"\x1b[2J"]
+    assert "moved 1 " in ctl(port, "dead", "a/b?", "--retry", 2, "--consumer", "$share/audit")
+    assert listed("--consumer", "$share/audit") == [("audit", 1), ("audit", 3)]
+    assert site.reject_all("a/b?", "audit", 1) == [4]
+    assert "moved 6 " in ctl(port, "dead", "a/b?", "--retry", "all")
+    assert listed() == []
+    assert ctl(port, "dead", "nothing", status=1) == "pybroker: there is no queue 'nothing'\n"
+
+    assert ctl(port, "delete", "consumer", "$share/audit") == "deleted the consumer $share/audit\n"
+    assert ctl(port, "consumers").splitlines()[1].split()[:4] == ["$share/mailers", "yes", "no", "a/b?"]
+    assert "audit" not in ctl(port, "consumers")

@@ -183,6 +183,31 @@ def test_trim_and_delete(start, browser, tmp_path, kind, prefix, width):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("width", [1280, 375])
+def test_dead_letters(start, browser, tmp_path, width):
+    from playwright.sync_api import expect
+
+    site = start()
+    site.publish_all(["$queue/mail"] * 3, MARKUP, qos=1)
+    site.reject_all("mail", "mailers", 3)
+    page = browser.new_page(viewport={"width": width, "height": 800})
+    page.on("dialog", lambda question: question.accept())
+    page.goto(f"{site.broker.http_address}/#queues")
+    page.locator("#queue-list").get_by_role("button", name="3", exact=True).click()
+    rows = page.locator("#dead-list tbody tr")
+    expect(rows).to_have_count(3)
+    expect(rows.first).to_contain_text(MARKUP)
+    page.screenshot(path=tmp_path / "dialog.png")
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+    rows.nth(1).get_by_role("button", name="Retry").click()
+    expect(rows).to_have_count(2)
+    page.get_by_role("button", name="Retry all").click()
+    expect(page.locator("#dead-dialog")).to_contain_text("Retried 2.")
+    expect(page.locator("#dead-dialog")).to_contain_text("There are no dead letters.")
+    page.close()
+
+
+@pytest.mark.full
 def test_sign_in_and_lost_connection(start, browser):
     from playwright.sync_api import expect
 

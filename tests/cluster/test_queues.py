@@ -183,6 +183,7 @@ def test_group_divides_the_work_between_nodes(cluster):
 
 
 def test_group_member_gives_back_rejects_and_seeks(cluster):
+    cluster.settings["queues.in_flight"] = 100
     a, b = cluster.node(), cluster.node()
     a.run(fill(a.broker, "q", 4))
     one, two = a.connect("one", receive_maximum=2), b.connect("two")
@@ -554,3 +555,50 @@ def test_history_gives_way_on_every_node(cluster):
         return is_small and [stream.name for stream in streams] == ["followed", "s/4", "s/5"]
 
     wait_for(lambda: is_within_limits(a) and is_within_limits(b))
+
+
+def test_delays_limits_and_dead_letters_across_nodes(cluster):
+    cluster.settings["queues.maximum_messages"] = 10
+    a, b = cluster.node(), cluster.node()
+    worker = b.connect("worker")
+    worker.subscribe(GROUP, qos=1)
+    assert a.run(a.broker.queues.publish("p", "q", "later", delay=0.7)) == {"q": 0}
+    a.stop()
+    (job,) = receive(worker, 1, payload=b"later")
+    worker.ack(job, 0x80)
+    a = cluster.node()
+    wait_for(lambda: a.run(a.broker.queues.retry_dead_letters("q")), "the dead letter")
+    (job,) = receive(worker, 1, payload=b"later")
+    with pytest.raises(QuotaExceeded, match="share/g"):
+        for _ in range(12):
+            a.run(a.broker.queues.publish("p", "q", "x"))
+    assert a.run(a.broker.queues.describe("q")).oldest <= offsets([job])[0]
+
+
+def test_hung_worker_gives_its_job_to_another_node(cluster):
+    cluster.settings["queues.ack_wait"] = 0.3
+    a, b = cluster.node(), cluster.node()
+    hung, healthy = a.connect("hung"), b.connect("healthy")
+    hung.subscribe(GROUP, qos=1)
+    a.run(fill(a.broker, "q", 1))
+    (job,) = receive(hung, 1)
+    healthy.subscribe(GROUP, qos=1)
+    assert offsets(receive(healthy, 1)) == [1]
+    hung.ack(job)
+    wait_for(lambda: a.run(progress(a.broker, "$share/g")) == (1, []), "the late acknowledgement")
+
+
+def test_transient_cursor_lasts_as_long_as_its_session(cluster):
+    cluster.settings["queues.transient_retention"] = 0
+    a, b = cluster.node(), cluster.node()
+    for name, options in (("kept", KEPT), ("gone", {})):
+        client = a.connect(name, **options)
+        client.subscribe("$queue/q", qos=1)
+        client.disconnect()
+
+    def names_after_expiry():
+        b.run(b.broker.queues._service.membership.expire_transient())
+        return [client.name for client in b.run(b.broker.queues.list_clients())]
+
+    wait_for(lambda: not any(each.active for each in b.run(b.broker.queues.list_clients())), "both to leave")
+    wait_for(lambda: names_after_expiry() == ["kept"], "the expiry")

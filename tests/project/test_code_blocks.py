@@ -34,7 +34,7 @@ OUTPUT = {"queues": "orders 1 b'first'\n"}
         pytest.param(path.stem, code, id=f"{path.stem}-{number}")
         for path in sorted(DOCS.glob("*.md"))
         for number, code in enumerate(blocks(path, "python"))
-        if path.stem not in TESTED_ELSEWHERE
+        if path.stem not in TESTED_ELSEWHERE and "RemoteQueues" not in code
     ],
 )
 def test_python_block(page, code, tmp_path, monkeypatch, capsys):
@@ -96,3 +96,23 @@ def test_getting_started(tmp_path):
         assert run(log_in, port) == "greetings/first hello\n"
         with pytest.raises(subprocess.CalledProcessError):
             run(greet, port)
+
+
+def test_worker():
+    code = blocks(DOCS / "queues.md", "python")[0]
+    assert len(code.splitlines()) <= 10
+
+    async def run():
+        async with Broker(listen="127.0.0.1:0") as broker:
+            program = code.replace("tcp://localhost:1883", broker.addresses[0])
+            worker = await asyncio.create_subprocess_exec(
+                sys.executable, "-u", "-c", program, cwd=ROOT, stdout=subprocess.PIPE
+            )
+            try:
+                await broker.publish("$queue/emails", b"hello", qos=1)
+                assert await asyncio.wait_for(worker.stdout.readline(), 30) == b"sending b'hello'\n"
+            finally:
+                worker.kill()
+                await worker.wait()
+
+    asyncio.run(run())

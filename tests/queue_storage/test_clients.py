@@ -70,7 +70,7 @@ async def test_only_the_current_lease_moves_a_cursor():
 
 
 @run_async
-async def test_only_idle_transient_clients_expire(path):
+async def test_clients_are_limited_and_stay_deleted(path):
     async with Host(path) as host:
         clients = host.logs.clients
         for name in ("persistent", "active", "idle"):
@@ -78,9 +78,7 @@ async def test_only_idle_transient_clients_expire(path):
         clients.register("persistent", True)
         with pytest.raises(QuotaExceeded, match="maximum_clients = 3"):
             clients.register("fourth", False)
-        host.logs.leases.acquire("active")
-        host.wall.now += 61
-        clients.expire_transient(60)
+        clients.unregister("idle")
         await host.restart()
         assert [client.name for client in host.logs.clients] == ["persistent", "active"]
 

@@ -58,7 +58,8 @@ async def test_broker_agrees_with_model(tmp_path, seed):
     model = Model()
     packets = {}  # by index, in the order of sending
     weights = {"publish": 12, "ack": 9, "requeue": 2, "dead": 1, "seek": 1, "trim": 1, "cut": 2, "restart": 1}
-    async with Machine(tmp_path, settings(in_flight=WINDOW, reject_delay=0, cursor_interval=0)) as machine:
+    config = settings(in_flight=WINDOW, reject_delay=0, cursor_interval=0, maximum_deliveries=0)
+    async with Machine(tmp_path, config) as machine:
         client = await connect(machine.broker, **KEEP)
         await client.read(topic_filter)
         for step, action in enumerate(rng.choices(list(weights), list(weights.values()), k=STEPS)):

@@ -411,7 +411,7 @@ async def test_large_group_shares_evenly_and_passes_over_blocked_members():
         blocked = [await connect(broker, f"b{n}", properties={"receive_maximum": 1}) for n in range(5)]
         free = [await connect(broker, f"f{n}") for n in range(3)]
         for client in blocked + free:
-            await client.read("$share/g/$queue/q")
+            await client.read("$share/g/$queue/q", in_flight="100")
         for offset, client in enumerate(blocked + free + free, 1):
             await fill(broker, "q", 1)
             assert offsets(await client.take(1)) == [offset]

@@ -96,7 +96,7 @@ async def test_retention_of_clients_messages_and_queues(tmp_path):
             assert [client.name for client in await queues.list_clients()] == ["active", "kept"]
             queue = await queues.describe("q")
             assert (queue.newest, queue.oldest) == (3, 4)
-        await machine.advance(101)
+        await machine.advance(86401)
         assert [client.name for client in await queues.list_clients()] == ["kept"]
         assert await queues.list() == []
 

@@ -1,6 +1,7 @@
 // Queues and streams, with a dialog to trim or delete one, and how far the consumers are behind.
 
 import { call, get } from "./api.js";
+import { openDeadLetters } from "./dead-letters.js";
 import { badge, byId, facts, html, onSubmit, render } from "./dom.js";
 import { bytes, count } from "./format.js";
 import { PagedTable, onSearch } from "./table.js";
@@ -12,6 +13,8 @@ let selected; // { kind, path }
 
 const name = item => html("div", { class: "mono clip", title: item.name }, item.name);
 const lag = item => badge(count(item.lag), item.lag ? "warning" : "ok");
+const deadLetters = ({ name, dead_letters }) =>
+  dead_letters ? html("button", { class: "link", onclick: () => openDeadLetters(name) }, count(dead_letters)) : null;
 const perQueue = content => client => client.subscribed_to.map(cursor => html("div", {}, content(cursor)));
 
 // `kind` is "queue" or "stream".
@@ -40,6 +43,7 @@ function logTable(kind, title, emptyText, moreColumns) {
 const queues = logTable("queue", "Queue", "There are no queues. Publish to $queue/NAME to create one.", [
   ["Consumers", queue => count(queue.consumers), "number optional"],
   ["Lag", queue => (queue.consumers ? lag(queue) : null), "number"],
+  ["Dead", deadLetters, "number"],
 ]);
 const streams = logTable("stream", "Topic", "There are no streams. Subscribe to $stream/TOPIC to create one.", []);
 const consumers = new PagedTable(byId("consumer-list"), () => ({

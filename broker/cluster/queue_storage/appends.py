@@ -18,7 +18,7 @@ from broker.errors import Conflict, MqttError, QuotaExceeded
 from broker.futures import fail
 from broker.packet.message import Message
 from broker.queue_storage import Append, Retention
-from broker.queue_storage.registry import check_fits
+from broker.queue_storage.policy import check_fits
 from broker.queue_storage.storage import RECORD_OVERHEAD_BYTES
 from broker.queues.names import refusal
 from broker.store.chunks import FULL_CHUNK_BYTES, MAX_CHUNK_RECORDS
@@ -184,7 +184,7 @@ class SharedAppender:
         self, batch: list[SharedAppend], outcomes: Outcomes, block: Block, log: SharedLog | None
     ) -> bool:
         retention = self._mirror.retention_for(block.name) if log is None else log.retention
-        size = block.end.position - block.start.position
+        size = 0
         accepted: list[bytes] = []
         for append in batch:
             if block.name in append.found_at:
@@ -194,9 +194,12 @@ class SharedAppender:
             try:
                 if append.expect not in (None, offset - 1):
                     raise refusal(Conflict, f"expected newest index {append.expect}, but it is {offset - 1}")
-                if retention.reject and not append.owned:
-                    count = offset + 1 - block.start.offset
-                    check_fits(block.name, retention, count, size + len(append.encoded))
+                if append.owned:
+                    pass
+                elif log is not None:
+                    log.check_room(len(accepted) + 1, size + len(append.encoded))
+                elif retention.reject:
+                    check_fits(block.name, retention, len(accepted) + 1, size + len(append.encoded))
             except MqttError as error:
                 outcomes[append] = error
                 continue

@@ -67,6 +67,7 @@ class SharedClients(QueueClients):
         self.active: dict[str, ActiveClient] = {}
         self.on_lost: Callable[[ActiveClient], None] = lambda active: None
         self._timers: dict[str, asyncio.TimerHandle] = {}  # a timer stays here until its write begins
+        self.changed_at: dict[str, float] = {}  # when this node last saw each record change, or loaded it
         self._writing: set[str] = set()
         self._log_names: dict[str, tuple[str, ...]] = {}  # of each client's cursors
         self._client_names: dict[str, set[str]] = {}  # of those with a cursor, by log name
@@ -153,6 +154,10 @@ class SharedClients(QueueClients):
         name = stored.name
         record = decode_client(stored.value)
         self._count_cursors(name, tuple(record.cursors))
+        self._trimmable.update(record.cursors)
+        self.changed_at.pop(name, None)
+        if stored.value:
+            self.changed_at[name] = self._storage.wall()
         self._storage.budget.release(self._memory_costs.pop(name, 0))
         if stored.value:
             cost = CLIENT_OVERHEAD_BYTES + len(name) + len(record.user_name or "")
@@ -173,6 +178,8 @@ class SharedClients(QueueClients):
                     del self._client_names[log_name]
             for log_name in log_names:
                 self._client_names.setdefault(log_name, set()).add(name)
+                if log_name in self._logs:
+                    self._logs[log_name].known_protected = None
         if log_names:
             self._log_names[name] = log_names
 

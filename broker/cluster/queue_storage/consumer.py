@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from broker.cluster.queue_storage.cursors import GroupCursor, OpenCursor
 from broker.packet.message import Message
 from broker.queue_storage import Lease, Record
 from broker.queues.backlog import Backlog
-from broker.queues.consumer import Assignment, Consumer, Member
+from broker.queues.consumer import DEAD_LETTER_RETRY_SECONDS, Assignment, Consumer, Member
 from broker.store.budget import ByteBudget
 
 
@@ -23,16 +23,23 @@ class SharedConsumer(Consumer):
             return None  # it is subscribing again, and the records after a seek must follow the SUBACK
         return super().take(member)
 
+    def peek_run(self, member: Member, limit: int) -> list[Record]:
+        return [] if self.cursor.reservations else super().peek_run(member, limit)
+
     def _new_backlog(self) -> Backlog:
         if isinstance(self.cursor, GroupCursor):
-            return GroupBacklog(self.cursor, self.lease, self._core.budget, self.wake)
+            return GroupBacklog(self.cursor, self.lease, self._assigned, self._core.budget, self.wake)
         return super()._new_backlog()
 
-    def reject(self, assignment: Assignment, requeue: bool) -> bool:
-        is_moving = assignment.record.offset in self.cursor.dead_letters
-        return not is_moving and super().reject(assignment, requeue)
+    def count_workers(self) -> int:
+        """Assume that the other nodes have as many members as this one."""
+        return len(self.members) * (self.cursor.node_count if isinstance(self.cursor, GroupCursor) else 1)
 
-    def _move(self, assignment: Assignment, dead_log: str, message: Message) -> None:
+    def reject(self, assignment: Assignment, requeue: bool, delay: float | None = None) -> bool:
+        is_moving = assignment.record.offset in self.cursor.dead_letters
+        return not is_moving and super().reject(assignment, requeue, delay)
+
+    def move(self, assignment: Assignment, log_names: list[str], message: Message) -> None:
         """Acknowledge the record only after its copy is stored, since the two cannot commit together."""
         cursor = self.cursor
         offset = assignment.record.offset
@@ -49,13 +56,15 @@ class SharedConsumer(Consumer):
                 cursor.ack(self.lease, offset)  # even if this consumer has closed meanwhile
                 self._context.logs.clients.flush()
             elif assignment.is_current:
-                self._retry_dead_letter(assignment, dead_log, error)
+                self._context.delays.pop(assignment, None)
+                self._handle_failed_move(assignment, log_names[0], error, DEAD_LETTER_RETRY_SECONDS)
             elif isinstance(cursor, GroupCursor):
                 cursor.put_back(offset)
                 self.wake()
 
-        self._context.deadlines[assignment] = math.inf  # counts as rejected, and never times out
-        stored = self._context.logs.append([dead_log], message).future
+        stored = self._context.logs.append(log_names, message, owned=True).future
+        self._context.deadlines.pop(assignment, None)
+        self._context.delays[assignment] = math.inf  # counts as answered, and never times out
         assert stored is not None
         cursor.dead_letters[offset] = stored
         stored.add_done_callback(finish)
@@ -67,21 +76,37 @@ class GroupBacklog(Backlog):
     _cursor: GroupCursor
 
     def __init__(
-        self, cursor: GroupCursor, lease: Lease, budget: ByteBudget, on_ready: Callable[[], None]
+        self,
+        cursor: GroupCursor,
+        lease: Lease,
+        assigned: Container[int],
+        budget: ByteBudget,
+        on_ready: Callable[[], None],
     ) -> None:
         def loaded() -> None:
             cursor.is_loading = False
             on_ready()
 
-        super().__init__(cursor, lease, (), budget, loaded)
+        super().__init__(cursor, lease, assigned, budget, loaded)
 
-    def pop(self) -> Record | None:
+    @property
+    def size(self) -> int:
+        return self._cursor.count_unclaimed() + len(self._cursor.ready)
+
+    @property
+    def has_returned(self) -> bool:
+        return self._cursor.is_loading
+
+    def pop(self, only_returned: bool = False) -> Record | None:
         cursor = self._cursor
         if cursor.dropped is not None:
             self.note_dropped(*cursor.dropped)
             cursor.dropped = None
         while cursor.ready:
             offset = cursor.ready[-1]
+            if offset in self._assigned:  # reclaimed by a member that was stalled
+                cursor.ready.pop()
+                continue
             record = self._reread(offset) if offset in cursor.outstanding else None
             cursor.is_loading = record is None and offset in cursor.outstanding
             if cursor.is_loading:
@@ -89,9 +114,14 @@ class GroupBacklog(Backlog):
             cursor.ready.pop()
             if record is not None:
                 return record
+        if only_returned:
+            return None
         cursor.ask_for_more()
         cursor.log.watch(self._on_ready)
         return None
+
+    def peek_new(self, limit: int) -> list[Record]:
+        return []
 
     def put_back(self, offset: int) -> None:
         self._cursor.put_back(offset)

@@ -79,6 +79,8 @@ class GroupCursor(OpenCursor):
         self._returned: dict[int, int] = {}  # likewise, with their numbers of deliveries
         self._wants_records = False
         self._first_unclaimed = 1
+        self._next_unclaimed = 1  # the first that no node has ever claimed
+        self.node_count = 1  # of those that have members
         self._rank = 0
         self._claim_size = 1
         self._claimed_at = -math.inf
@@ -91,9 +93,18 @@ class GroupCursor(OpenCursor):
 
     def ack(self, lease: Lease, offset: int) -> bool:
         was_outstanding = super().ack(lease, offset)
-        if was_outstanding:
-            self._acknowledged.add(offset)
+        self.acked = max(self.acked, offset)
+        self._acknowledged.add(offset)  # also if it comes late, after this node has given up its claim
+        if not was_outstanding:
+            self._save(None)
         return was_outstanding
+
+    def ack_each(self, lease: Lease, offsets: list[int]) -> None:
+        super().ack_each(lease, offsets)
+        self._acknowledged.update(offsets)
+
+    def count_unclaimed(self) -> int:
+        return max(0, self.log.newest + 1 - self._next_unclaimed)
 
     def _forget_below(self, limit: int) -> None:
         self._acknowledged.update(offset for offset in self.outstanding if offset < limit)
@@ -126,7 +137,9 @@ class GroupCursor(OpenCursor):
     def read(self, stored: CursorRecord) -> None:
         super().read(stored)
         own = {offset: count for offset, (count, node) in stored.outstanding.items() if node == self._node_id}
-        self._acknowledged.intersection_update(own)
+        self._acknowledged.intersection_update(stored.outstanding)
+        self._next_unclaimed = stored.next_offset
+        self.node_count = max(1, len(stored.turns))
         self._returned = {offset: count for offset, count in self._returned.items() if offset in own}
         new = own.keys() - self.outstanding.keys() - self._acknowledged - self._returned.keys()
         if new:
@@ -152,7 +165,7 @@ class GroupCursor(OpenCursor):
         is_idle = not self.is_loading and time.monotonic() - self._claimed_at >= IDLE_CLAIM_SECONDS
         if is_idle or self.consumer is None:
             for offset in self.ready:
-                if offset in self.outstanding:
+                if offset in self.outstanding and not (self.consumer and self.consumer.is_assigned(offset)):
                     self._returned[offset] = self.outstanding.pop(offset)
             self.ready.clear()
         stored.acked = max(stored.acked, self.acked)
@@ -167,8 +180,8 @@ class GroupCursor(OpenCursor):
             self._claim(stored)
 
     def _claim(self, stored: CursorRecord) -> None:
-        members = () if self.consumer is None else self.consumer.members
-        room = sum(max(0, member.window - len(member.assigned)) for member in members)
+        consumer = self.consumer
+        room = 0 if consumer is None else sum(max(0, consumer.room(member)) for member in consumer.members)
         if not room:
             self._wants_records = False
             return

@@ -67,13 +67,17 @@ class SharedLog(Log):
             self.commit(records[-1].offset)
             if self._tail:
                 self.storage.evict_tails(self)
-        self._drop_seen_before(block.start)
+        self._follow_start()
         self._report_change(True)
 
     def _after_wake(self) -> None:
         super()._after_wake()
-        self._drop_seen_before(self.stored_start)
+        self._follow_start()
 
-    async def trim(self, before_offset: int) -> None:
-        await super().trim(before_offset)
+    def _follow_start(self) -> None:
+        """Drop what another node has deleted. That node has reported any loss."""
+        self._drop_before(min([self.stored_start, *self._unseen]))
+
+    async def trim(self, before_offset: int, *, is_moved: bool = False) -> None:
+        await super().trim(before_offset, is_moved=is_moved)
         await self._compact(self)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
+from math import inf
 
 from broker.cluster.errors import NoAnswer
 from broker.cluster.node import Node
@@ -14,13 +16,13 @@ from broker.cluster.queue_storage.clients import ActiveClient
 from broker.cluster.queue_storage.consumer import SharedConsumer
 from broker.cluster.queue_storage.cursors import OpenCursor
 from broker.cluster.queue_storage.registry import SharedLogs
-from broker.errors import MqttError, SessionActive, StoreUnavailable
+from broker.errors import MqttError, SessionActive
 from broker.queue_storage import Cursor, Log, QueueClient
 from broker.queue_storage.registry import LOGS_PER_STEP
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import Feed
-from broker.queues.membership import Membership, client_name, start_offset
-from broker.queues.names import OLDEST, ReadOptions, Target
+from broker.queues.membership import Membership, client_name, log_seek, start_offset
+from broker.queues.names import GROUP, OLDEST, ReadOptions, Target
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 from broker.queues.session_feed import SessionFeed
 from broker.timing import sleep
@@ -85,20 +87,25 @@ class SharedMembership(Membership):
         await self._clients.update(name, delete)
         return existed
 
-    async def expire_transient(self, retention_seconds: float) -> None:
-        deadline = self._context.core.wall() - retention_seconds
+    async def expire_transient(self) -> None:
+        """Every subscription and its end change the client's record, so an unchanged one is idle."""
+        core = self._context.core
+        deadline = core.wall() - core.config.queues.transient_retention
 
-        def has_expired(record: ClientRecord) -> bool:
-            return not (record.persistent or record.holders) and (record.defined_at or 0) < deadline
+        def has_expired(name: str, record: ClientRecord) -> bool:
+            is_kept = record.persistent or record.holders or name.startswith(GROUP)
+            return not is_kept and self._clients.changed_at.get(name, inf) < deadline
 
-        def delete(record: ClientRecord) -> None:
-            if has_expired(record):
+        def delete(name: str, record: ClientRecord) -> None:
+            if has_expired(name, record):
                 record.defined_at = None
 
-        with suppress(StoreUnavailable):
+        directory = core.sessions.directory
+        assert directory is not None
+        with suppress(MqttError), store_errors():
             for count, name in enumerate(self._clients.names(), 1):
-                if has_expired(self._clients.record(name)):
-                    await self._clients.update(name, delete)
+                if has_expired(name, self._clients.record(name)) and not await directory.has_session(name):
+                    await self._clients.update(name, partial(delete, name))
                 if count % LOGS_PER_STEP == 0:
                     await sleep(0)
 
@@ -110,6 +117,9 @@ class SharedMembership(Membership):
         members = [Member(target, feed.client_id, feed.wake) for target in targets]
         requests = list(zip(members, resolved, strict=True))
         await self._open(feed, requests, may_take_over=True)
+        for member, each in requests:
+            if each.seek is not None and (log := self._logs.get(member.target.log_name)):
+                log_seek(member, start_offset(log, each.seek))
         return [each if member.target.is_stream else replace(each, seek=None) for member, each in requests]
 
     async def resume(self, feed: Feed, members: Iterable[Member], may_take_over: bool) -> None:

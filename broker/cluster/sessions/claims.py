@@ -162,6 +162,10 @@ class Claims:
             async with slots:
                 await self._settle(recorder)
 
+    async def has_session(self, client_id: str) -> bool:
+        head, _ = await self._read(client_id)
+        return bool(head.version) and (head.expires_at is None or head.expires_at > self._core.wall())
+
     async def _read(self, client_id: str) -> tuple[Head, int]:
         record = await self._node.records.get(RECORD_KIND, client_id)
         try:

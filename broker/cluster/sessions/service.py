@@ -102,6 +102,9 @@ class ClusterSessions(Service):
             if client_id in writer.owned:
                 writer.save_now(writer.owned[client_id])
 
+    async def has_session(self, client_id: str) -> bool:
+        return await self._claims.has_session(client_id)
+
     def attach_recorder(self, session: Session) -> None:
         recorder = self._writer.owned.get(session.client_id)
         if recorder is None:

@@ -23,7 +23,7 @@ from broker.mqtt.fastlane.runs import (
     count_acknowledged,
 )
 from broker.packet.enums import PacketType
-from broker.session.delivery import DeliveryState
+from broker.session.delivery import Delivery, DeliveryState
 from broker.session.session import Session
 from broker.stats import Stats
 
@@ -131,6 +131,8 @@ class AckPath:
         read = self._read
         size = len(data)
         start = offset
+        source = session.optional.source if first_byte == PUBACK else None
+        completed: list[Delivery] = []  # for the source, which is told of them together
         while offset + ACK_BYTES <= size and data[offset] == first_byte and data[offset + 1] == 2:
             if read.work_left <= 0 or client.close_reason is not None:
                 break
@@ -139,10 +141,17 @@ class AckPath:
                 break
             if first_byte == PUBREC:
                 session.acknowledge(delivery.packet_id, PacketType.PUBREC, 0)
-            else:
+            elif source is None:
                 session.complete(delivery)
+            else:
+                session.abandon(delivery)
+                completed.append(delivery)
             read.work_left -= WORK_PER_ACK
             offset += ACK_BYTES
+        if source is not None and completed:
+            if session.has_unsent():
+                session.send_pending()
+            source.acknowledged_run(completed)
         if offset > start and first_byte == PUBREC:
             send_replies(client, self._stats, PUBREL, data[start:offset])
         elif offset > start:

@@ -28,7 +28,9 @@ def handle_puback(core: MqttState, client: Client, packet: Puback) -> None:
         client.session.send_pending()
         client.output.resume_retained_feeds()
         return
-    delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBACK, packet.reason_code)
+    delivery = client.session.acknowledge(
+        packet.packet_id, PacketType.PUBACK, packet.reason_code, packet.properties
+    )
     if delivery is not None and core.hooks.on_acknowledged.is_handled:
         core.hooks.on_acknowledged(client.client_id, delivery.message, 1, packet.reason_code)
     client.output.resume_retained_feeds()
@@ -38,7 +40,9 @@ def handle_pubrec(core: MqttState, client: Client, packet: Pubrec) -> None:
     """Send PUBREL, or end the delivery if the client has refused it [MQTT-4.3.3-4]."""
     assert client.session is not None
     changes = core.journal.change_count
-    delivery = client.session.acknowledge(packet.packet_id, PacketType.PUBREC, packet.reason_code)
+    delivery = client.session.acknowledge(
+        packet.packet_id, PacketType.PUBREC, packet.reason_code, packet.properties
+    )
     if delivery is None:
         if packet.reason_code < 0x80:  # a failure ends the flow, so the client expects no PUBREL
             _answer_unknown_id(core, client, Pubrel, packet.packet_id, PUBREL)

@@ -1,0 +1,35 @@
+"""`pybroker ctl dead`."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from broker.cli.ctl_bridges import AddAction, Output, index_or_all
+from broker.cli.ctl_capacity import Table
+
+if TYPE_CHECKING:
+    from broker.admin.remote import RemoteBroker
+
+COLUMNS = ("index", "consumer", "reason", "time", "size", "payload")
+
+
+def add_actions(add_action: AddAction, table: Table) -> None:
+    add = add_action("dead", "list or retry the dead letters of a queue", partial(_dead, table)).add_argument
+    add("queue", metavar="QUEUE", help="the queue that they came from")
+    add("--consumer", metavar="NAME", default="", help="only those of this client or $share/GROUP")
+    add("--retry", metavar="INDEX|all", type=index_or_all, help="give back to the consumer that failed")
+    add("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
+
+
+def _dead(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    path = f"/dead-letters/{quote(args.queue, safe='', errors='surrogateescape')}"
+    if args.retry is not None:
+        result = broker.call("POST", path, {"index": args.retry, "consumer": args.consumer})
+        return result, [f"moved {result['retried']} dead letters back to the queue {args.queue}"]
+    selected = (each for each in broker.items(path) if args.consumer in ("", each["consumer"]))
+    letters = list(islice(selected, args.limit or None))
+    return letters, table(letters, COLUMNS)

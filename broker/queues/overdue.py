@@ -1,0 +1,71 @@
+"""Apply `queues.ack_wait` to the MQTT members of a group.
+
+A job that was pushed to a client cannot be recalled, only offered to another member as well. So the clock
+runs only for the oldest job that a member holds, and nothing is repeated unless somebody can take it over.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from broker.diagnostics import quote
+from broker.queues.consumer import Consumer, ConsumerContext, Member
+
+MAX_PATIENCE_FACTOR = 20  # long jobs stretch the default `ack_wait` by up to this much
+RETRY_STALLED_AFTER_WAITS = 10  # then a stalled member gets one job, in case it has only lost the others
+
+
+def check_members(context: ConsumerContext, consumer: Consumer, now: float) -> None:
+    overdue = {}
+    for member in consumer.members:
+        progress = member.progress
+        if progress is not None and (member.assigned or progress.is_stalled):
+            wait = _allowed_seconds(context, consumer, member)
+            if wait and now - progress.oldest_since >= wait:
+                overdue[member] = (progress, wait)
+    if not overdue:
+        return
+    has_successor = consumer.count_workers() > len(consumer.members) or any(
+        member not in overdue and _is_working(member) for member in consumer.members
+    )
+    for member, (progress, wait) in overdue.items():
+        waits = int((now - progress.oldest_since) // wait)
+        if member.assigned:
+            _warn(context, consumer, member, now - progress.oldest_since)
+        if member.assigned and now - progress.answered_at < wait:  # it goes on with its other jobs
+            consumer.withdraw([next(iter(member.assigned.values()))])
+            progress.oldest_since = now
+        elif not has_successor:
+            consumer.reclaim(member)
+            progress.extra_jobs = waits
+        elif member.assigned:
+            held = list(member.assigned.values())
+            progress.withdrawn += held
+            progress.is_stalled = True
+            progress.extra_jobs = 0
+            consumer.withdraw(held)
+        elif waits >= RETRY_STALLED_AFTER_WAITS:
+            progress.extra_jobs = 1
+            member.wake(member)
+
+
+def _allowed_seconds(context: ConsumerContext, consumer: Consumer, member: Member) -> float:
+    if member.requested_ack_wait is not None:
+        return member.requested_ack_wait
+    ack_wait = context.core.config.queues.ack_wait
+    return max(ack_wait, min(2 * consumer.longest_job_seconds, MAX_PATIENCE_FACTOR * ack_wait))
+
+
+def _is_working(member: Member) -> bool:
+    is_stalled = member.progress is not None and member.progress.is_stalled
+    return not (is_stalled or member.is_draining) and member.may_read(member.target.log_name)
+
+
+def _warn(context: ConsumerContext, consumer: Consumer, member: Member, seconds: float) -> None:
+    context.warnings.log(
+        logging.WARNING, "overdue", member.client_id,
+        "client %s has not answered message %d of %s for %d s; it is offered to the other members of %s "
+        "(queues.ack_wait)",
+        quote(member.client_id), next(iter(member.assigned)), consumer.log.name, seconds,
+        quote(member.target.group),
+    )  # fmt: skip

@@ -1,0 +1,444 @@
+"""The connections behind `RemoteQueues`. Their coroutines run in its thread."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import ssl
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from broker import errors
+from broker.config.bridge import ADDRESS_FORMS, parse_remote_address
+from broker.errors import BrokerError, LeaseLost, MqttError, ReasonCode
+from broker.futures import cancel_and_wait
+from broker.mqtt_client import Connection, ConnectionEnded, ConnectRefused, connect, describe_reason
+from broker.packet.packets import Connect, Properties, Publish, SubscribeRequest
+from broker.queues.names import GROUP
+from broker.timing import monotonic, sleep
+
+log = logging.getLogger("broker.queues")
+
+FIRST_RETRY_SECONDS = 0.1
+MAX_RETRY_SECONDS = 5.0
+CONNECT_TIMEOUT_SECONDS = 10.0
+GIVE_BACK_SECONDS = 0.5  # jobs that have waited this long behind another go back to their group
+MAX_REMEMBERED_JOBS = 10_000
+REMEMBER_SECONDS = 300.0  # after that, a finished job that comes again is more likely a replay
+ERRORS: dict[int, type[MqttError]] = {
+    each.reason: each
+    for each in (
+        errors.BadUserNameOrPassword, errors.ClientIdentifierNotValid, errors.NotAuthorized,
+        errors.PacketTooLarge, errors.QuotaExceeded, errors.TopicFilterInvalid, errors.TopicNameInvalid,
+    )
+}  # fmt: skip
+LASTING_REFUSALS = (
+    ReasonCode.UNSUPPORTED_PROTOCOL_VERSION,
+    ReasonCode.CLIENT_IDENTIFIER_NOT_VALID,
+    ReasonCode.BAD_USER_NAME_OR_PASSWORD,
+    ReasonCode.NOT_AUTHORIZED,
+    ReasonCode.TOPIC_FILTER_INVALID,
+)
+
+Pairs = list[tuple[str, str]]
+
+
+def _error_for(reason_code: int, properties: Properties, what: str) -> MqttError:
+    text = f"the broker refused {what}: {describe_reason(reason_code, properties)}"
+    if str(properties.get("reason_string")).startswith("expected newest index"):
+        return errors.Conflict(text)
+    if reason_code in ERRORS:
+        return ERRORS[reason_code](text)
+    return MqttError(text, ReasonCode(reason_code) if reason_code in set(ReasonCode) else None)
+
+
+class Server:
+    """The addresses of a broker and the way to log in. The constructor raises ValueError."""
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        user_name: str | None,
+        password: bytes | None,
+        tls: ssl.SSLContext | None,
+        keep_alive: int,
+    ) -> None:
+        try:
+            self._addresses = deque(map(parse_remote_address, addresses))
+            is_encrypted = min(address.uses_tls for address in self._addresses)
+        except ValueError:
+            raise ValueError(f"expected one or more addresses {ADDRESS_FORMS}") from None
+        if tls is not None and not is_encrypted:
+            raise ValueError("an SSL context needs tls:// or wss:// addresses")
+        self._user_name = user_name
+        self._password = password
+        self._tls = tls
+        self._keep_alive = keep_alive
+
+    async def connect(self, client_id: str) -> Connection:
+        """Try the addresses in turn until one answers. Raise MqttError if trying again cannot help."""
+        packet = Connect(
+            client_id, keep_alive=self._keep_alive, user_name=self._user_name, password=self._password
+        )
+        pause = FIRST_RETRY_SECONDS
+        while True:
+            address = self._addresses[0]
+            try:
+                return await connect(address, packet, tls=self._tls, timeout=CONNECT_TIMEOUT_SECONDS)
+            except ssl.SSLCertVerificationError as error:
+                raise BrokerError(f"cannot verify {address}: {error.verify_message}") from None
+            except OSError as error:
+                if isinstance(error, ConnectRefused) and error.reason_code in LASTING_REFUSALS:
+                    raise _error_for(error.reason_code, error.properties, "the connection") from None
+                if pause == FIRST_RETRY_SECONDS:
+                    log.warning("cannot connect to %s, trying again: %s", address, error)
+            if self._addresses[0] is address:
+                self._addresses.rotate(-1)
+            await sleep(pause * random.uniform(0.5, 1))
+            pause = min(1.5 * pause, MAX_RETRY_SECONDS)
+
+
+class Publisher:
+    def __init__(self, server: Server, client_id: str) -> None:
+        self._server = server
+        self._client_id = client_id
+        self._connection: Connection | None = None
+        self._connecting = asyncio.Lock()
+
+    async def publish(self, packet: Publish, timeout: float) -> Pairs:
+        """Return the User Properties of the PUBACK. Raise MqttError or ConnectionError."""
+        try:
+            async with asyncio.timeout(timeout):
+                answer = await self._send(packet)
+        except TimeoutError:
+            raise ConnectionError(f"the broker has not confirmed the message within {timeout:g} s") from None
+        if answer.reason_code >= ReasonCode.UNSPECIFIED_ERROR:
+            raise _error_for(answer.reason_code, answer.properties, "the message")
+        return list(answer.properties.get("user_property", ()))
+
+    async def _send(self, packet: Publish) -> Any:
+        while True:
+            async with self._connecting:
+                if self._connection is None or self._connection.ended.done():
+                    self._connection = await self._server.connect(self._client_id)
+                connection = self._connection
+            with suppress(ConnectionEnded):
+                return await connection.publish(packet)
+            await sleep(FIRST_RETRY_SECONDS)
+
+    async def close(self) -> None:
+        if self._connection is not None:
+            await self._connection.close()
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    reason_code: int
+    properties: Properties
+
+
+UNSTARTED = Answer(ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR, {"user_property": [("queue-unstarted", "true")]})
+
+
+class Job:
+    """A received message. If it arrives again on a new connection, it is moved to that one."""
+
+    __slots__ = ("answer", "connection", "fields", "key", "packet", "received_at")
+
+    def __init__(self, packet: Publish, connection: Connection) -> None:
+        self.packet = packet
+        self.connection = connection
+        self.received_at = monotonic()
+        self.answer: Answer | None = None
+        pairs = packet.properties.get("user_property", ())
+        own = {}
+        for name, value in reversed(pairs):  # the broker's come last, and begin with the offset
+            own[name] = value
+            if name == "offset":
+                break
+        self.fields = own if "epoch" in own and own.get("offset", "").isdecimal() else {}
+        offset = int(self.fields.get("offset", 0))
+        self.key = (self.fields.get("queue", packet.topic_name), self.fields.get("epoch", ""), offset)
+
+
+class Subscriber:
+    """Keeps a subscription alive. Only `take`, `wait_for_job`, `answer` and `unanswered` are thread-safe."""
+
+    def __init__(self, server: Server, client_id: str, options: Pairs) -> None:
+        self.client_id = client_id
+        self._server = server
+        self._options = options
+        self._filters: dict[str, None] = {}
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._connection: Connection | None = None
+        self._is_connected = asyncio.Event()
+        self._is_paused = False  # unsubscribed until the program asks for a job
+        self._tasks: set[asyncio.Task[None]] = set()
+
+        self._lock = threading.Lock()  # guards the rest
+        self._inbox: deque[Job] = deque()
+        self._taken: dict[Job, None] = {}  # until their answers have been sent
+        self._answered: list[Job] = []
+        self._interrupted: dict[tuple[str, str, int], Job] = {}  # taken on connections that have ended
+        self._waiters: list[Callable[[], object]] = []
+        self._failure: BaseException | None = None
+        self._taken_at = 0.0
+
+    # ---- for the program's thread
+
+    def take(self) -> Job | None:
+        """Return the next job if one has arrived. Raise the error that has ended the subscription."""
+        with self._lock:
+            if self._failure is not None:
+                raise self._failure
+            if not self._inbox:
+                return None
+            job = self._inbox.popleft()
+            self._taken[job] = None
+            self._taken_at = monotonic()
+            return job
+
+    def wait_for_job(self, callback: Callable[[], object]) -> bool:
+        """Have *callback* called when `take` may succeed, or return False if it may already."""
+        with self._lock:
+            if self._inbox or self._failure is not None:
+                return False
+            self._waiters.append(callback)
+            if self._is_paused:
+                self._call_soon(self._spawn, self._resume)
+            return True
+
+    def answer(self, job: Job, answer: Answer) -> bool:
+        with self._lock:
+            if job.answer is not None:
+                return False
+            job.answer = answer
+            self._answered.append(job)
+            if len(self._answered) == 1:
+                self._call_soon(self._send_answers)
+        return not job.connection.ended.done()
+
+    def unanswered(self) -> list[Job]:
+        with self._lock:
+            return [job for job in self._taken if job.answer is None]
+
+    def _call_soon(self, callback: Callable[..., object], *arguments: object) -> None:
+        assert self._loop is not None
+        self._loop.call_soon_threadsafe(callback, *arguments)
+
+    # ---- requests
+
+    async def add(self, topic_filters: list[str], options: Pairs) -> None:
+        """Subscribe, with *options* for this time only. Raise MqttError."""
+        if self._task is None:
+            self._loop = asyncio.get_running_loop()
+            self._task = asyncio.create_task(self._run())
+        while topic_filters:
+            await self._is_connected.wait()
+            if self._failure is not None:
+                raise self._failure
+            try:
+                await self._subscribe(topic_filters, options)
+            except ConnectionEnded:
+                await sleep(FIRST_RETRY_SECONDS)
+            else:
+                self._filters.update(dict.fromkeys(topic_filters))
+                return
+
+    async def remove(self, topic_filters: list[str]) -> None:
+        for topic_filter in topic_filters:
+            self._filters.pop(topic_filter, None)
+        await self._unsubscribe(topic_filters)
+
+    async def renew(self, job: Job) -> bool:
+        """Subscribe again, which restarts `ack-wait` and stores the cursor. Return False if too late."""
+        self._send_answers()
+        topic_filters = [each for each in self._filters if each.endswith(f"$queue/{job.key[0]}")]
+        if job.connection.ended.done() or not self._filters:
+            return False
+        with suppress(ConnectionEnded):
+            await self._subscribe(topic_filters or list(self._filters), [])
+            return True
+        return False
+
+    async def close(self) -> None:
+        await cancel_and_wait([*self._tasks, *filter(None, [self._task])])
+        if self._connection is not None:
+            self._send_answers()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self._unsubscribe(list(self._filters))
+            await self._connection.close()
+        self._fail(StopAsyncIteration())
+
+    async def _subscribe(self, topic_filters: list[str], options: Pairs) -> None:
+        assert self._connection is not None
+        requests = [SubscribeRequest(each, 1) for each in topic_filters]
+        suback = await self._connection.subscribe(requests, {"user_property": self._options + options})
+        for topic_filter, code in zip(topic_filters, suback.reason_codes, strict=True):
+            if code >= ReasonCode.UNSPECIFIED_ERROR:
+                raise _error_for(code, suback.properties, f"the subscription to {topic_filter!r}")
+
+    async def _unsubscribe(self, topic_filters: list[str]) -> None:
+        """Stop the deliveries, and give back the jobs that the program has not seen."""
+        connection = self._connection
+        if connection is None or not topic_filters:
+            return
+        with suppress(ConnectionEnded):
+            await connection.unsubscribe(topic_filters)
+            await connection.ping()  # meanwhile, the jobs that preceded the UNSUBACK reach the inbox
+            queues = {each.partition("$queue/")[2] for each in topic_filters}
+            with self._lock:
+                unseen = [job for job in self._inbox if job.key[0].removeprefix("$queue/") in queues]
+                self._inbox = deque(
+                    job for job in self._inbox if job.key[0].removeprefix("$queue/") not in queues
+                )
+            for job in unseen:
+                job.connection.acknowledge(job.packet, UNSTARTED.reason_code, UNSTARTED.properties)
+
+    def _send_answers(self) -> None:
+        with self._lock:
+            jobs = self._answered
+            self._answered = []
+            for job in jobs:
+                self._taken.pop(job, None)
+                if job.connection.ended.done():
+                    self._remember(job)
+        for job in jobs:
+            assert job.answer is not None
+            job.connection.acknowledge(job.packet, job.answer.reason_code, job.answer.properties)
+
+    # ---- the connection
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                connection = self._connection = await self._server.connect(self.client_id)
+                try:
+                    await self._serve(connection)
+                except (ConnectionEnded, MqttError) as error:
+                    self._check_recoverable(error)
+                    log.warning("the subscription of %r is interrupted: %s", self.client_id, error)
+                self._forget_connection(connection)
+                await sleep(random.uniform(1, 5) * FIRST_RETRY_SECONDS)
+        except Exception as error:
+            if self._connection is not None:
+                self._connection.abort()
+            self._fail(error)
+
+    def _check_recoverable(self, error: ConnectionEnded | MqttError) -> None:
+        if isinstance(error, MqttError) and error.reason in LASTING_REFUSALS:
+            raise error
+        if isinstance(error, ConnectionEnded) and error.reason_code == ReasonCode.SESSION_TAKEN_OVER:
+            raise LeaseLost(f"another connection has taken over client {self.client_id!r:.100}")
+
+    async def _serve(self, connection: Connection) -> None:
+        self._is_paused = False
+        receiving = self._spawn(self._receive)  # the broker may send jobs before its SUBACK
+        watching = self._spawn(self._give_back_waiting_jobs)
+        try:
+            if self._filters:
+                await self._subscribe(list(self._filters), [])
+            self._is_connected.set()
+            raise await connection.wait_ended()
+        finally:
+            self._is_connected.clear()
+            await cancel_and_wait([receiving, watching])
+
+    def _spawn(self, work: Callable[[], Any]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _receive(self) -> None:
+        connection = self._connection
+        assert connection is not None
+        with suppress(ConnectionEnded):
+            while True:
+                self._accept(connection, await connection.receive())
+
+    def _accept(self, connection: Connection, packets: Sequence[Any]) -> None:
+        jobs = []
+        for packet in packets:
+            if not isinstance(packet, Publish):  # it would fail for every worker
+                connection.acknowledge(packet, ReasonCode.PAYLOAD_FORMAT_INVALID)
+                continue
+            job = Job(packet, connection)
+            if not (self._interrupted and self._continue_interrupted(job)):
+                jobs.append(job)
+        if jobs:
+            with self._lock:
+                self._inbox += jobs
+            self._wake_waiters()
+
+    def _continue_interrupted(self, job: Job) -> bool:
+        """If the program has this job already, let its answer apply to the new delivery."""
+        with self._lock:
+            known = self._interrupted.pop(job.key, None)
+            if known is None or (known.answer and monotonic() - known.received_at > REMEMBER_SECONDS):
+                return False
+            known.packet = job.packet
+            known.connection = job.connection
+            if known.answer is not None and known not in self._answered:
+                self._answered.append(known)
+        self._send_answers()
+        return True
+
+    def _forget_connection(self, connection: Connection) -> None:
+        connection.abort()
+        with self._lock:
+            self._inbox.clear()
+            for job in self._taken:
+                self._remember(job)
+
+    def _remember(self, job: Job) -> None:
+        job.received_at = monotonic()
+        if job.fields:
+            self._interrupted[job.key] = job
+        if len(self._interrupted) > MAX_REMEMBERED_JOBS:
+            del self._interrupted[next(iter(self._interrupted))]
+
+    async def _give_back_waiting_jobs(self) -> None:
+        """During a long job, leave the group for a while, so that no other job waits behind it."""
+        while True:
+            await sleep(GIVE_BACK_SECONDS / 2)
+            with self._lock:
+                since = max(self._taken_at, self._inbox[0].received_at) if self._inbox else monotonic()
+                is_busy = bool(self._taken) and monotonic() - since > GIVE_BACK_SECONDS
+            if is_busy and (topic_filters := [each for each in self._filters if each.startswith(GROUP)]):
+                await self._unsubscribe(topic_filters)
+                with self._lock:
+                    self._is_paused = True
+                    is_waiting = bool(self._waiters)
+                if is_waiting:
+                    await self._resume()
+
+    async def _resume(self) -> None:
+        connection = self._connection
+        if self._is_paused and connection is not None and self._filters:
+            self._is_paused = False
+            try:
+                await self._subscribe(list(self._filters), [])
+            except (ConnectionEnded, MqttError) as error:
+                connection.abort(str(error))
+
+    def _fail(self, error: BaseException) -> None:
+        with self._lock:
+            self._failure = error
+        self._is_connected.set()
+        self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        with self._lock:
+            waiters = self._waiters
+            self._waiters = []
+        for callback in waiters:
+            with suppress(RuntimeError):  # the program's event loop has been closed
+                callback()

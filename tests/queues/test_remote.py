@@ -1,0 +1,189 @@
+"""RemoteQueues against a broker on a socket."""
+
+import asyncio
+import inspect
+import time
+
+import pytest
+
+from broker import (
+    Broker,
+    Config,
+    Conflict,
+    LeaseLost,
+    LoginHook,
+    NotAuthorized,
+    Queues,
+    QuotaExceeded,
+    RemoteQueues,
+    TopicNameInvalid,
+)
+from broker.queues.api import Queues as LocalQueues
+from broker.queues.local import QueueDelivery, QueueSession
+from broker.queues.remote import RemoteDelivery, RemoteSession
+from tests.queues.helpers import fill, progress, take
+from tests.support.peer import run_async
+from tests.support.ports import free_port
+
+
+def serve(listen="tcp://127.0.0.1:0", hooks=(), **queues):
+    return Broker(Config(queues=Queues(**queues)), listen=listen, hooks=hooks)
+
+
+@pytest.mark.parametrize(
+    ("local", "remote", "names"),
+    [
+        (LocalQueues, RemoteQueues, "publish subscribe"),
+        (QueueSession, RemoteSession, "add remove close"),
+        (QueueDelivery, RemoteDelivery, "ack ack_all retry reject extend"),
+    ],
+)
+def test_interface_is_that_of_the_embedded_queues(local, remote, names):
+    def parameters(method):
+        return [
+            (each.name, each.kind, each.default) for each in inspect.signature(method).parameters.values()
+        ]
+
+    for name in names.split():
+        assert parameters(getattr(remote, name)) == parameters(getattr(local, name))
+
+
+@pytest.mark.parametrize("listen", ["tcp://127.0.0.1:0", "ws://127.0.0.1:0/mqtt"])
+@run_async
+async def test_jobs_are_acknowledged_retried_and_rejected(listen):
+    async with serve(listen, reject_delay=0.01) as broker, RemoteQueues(broker.addresses[0]) as queues:
+        own = {"user_property": [("offset", "mine"), ("redelivered", "no")]}
+        assert await queues.publish("p", ["q", "r=s"], "ok", properties=own) == {"q": 1, "r=s": 1}
+        for payload in ("retry", "later", "dead"):
+            await queues.publish("p", "q", payload)
+        assert await queues.publish("p", "q", "delayed", delay=0.05) == {"q": 0}
+        seen = []
+        async with queues.subscribe("w", "q", group="g") as session:
+            async for job in session:
+                payload = job.message.payload.decode()
+                seen.append((payload, job.redelivered))
+                if payload == "dead":
+                    assert await job.reject(requeue=False)
+                elif payload in ("retry", "later") and not job.redelivered:
+                    assert await job.retry(0.05 if payload == "later" else None)
+                else:
+                    assert (job.queue, job.dropped) == ("q", None) and job.timestamp.year > 2020
+                    assert await job.extend()
+                    assert await job.ack(durable=True)
+                assert not await job.ack()
+                if len(seen) == 7:
+                    break
+        with pytest.raises(LeaseLost):
+            await job.ack()
+        assert sorted(name for name, _ in seen) == [
+            "dead",
+            "delayed",
+            "later",
+            "later",
+            "ok",
+            "retry",
+            "retry",
+        ]
+        assert (await progress(broker, "$share/g"))[1] == []
+        assert [each.message.payload for each in await broker.queues.dead_letters("q")] == [b"dead"]
+
+
+@run_async
+async def test_positions_and_changes_of_a_session():
+    async with serve() as broker, RemoteQueues(broker.addresses[0]) as queues:
+        await fill(broker, "q", 5)
+        await fill(broker, "r", 1)
+        async with queues.subscribe("c", "q", start=3) as session:
+            jobs = await take(session, 3)
+            assert [job.index for job in jobs] == [3, 4, 5]
+            await jobs[1].ack_all()
+            assert await jobs[2].extend()
+            assert await progress(broker, "c") == (4, [5])
+            await session.remove("q")
+            await session.add("r")
+            assert [job.queue for job in await take(session, 1)] == ["r"]
+            async with queues.subscribe("c", "r"):
+                with pytest.raises(LeaseLost, match="taken over"):
+                    await take(session, 1)
+
+
+@run_async
+async def test_refusals_raise_the_errors_of_the_embedded_queues():
+    class Login(LoginHook):
+        def authenticate(self, client, packet):
+            return packet.password == b"secret"
+
+    async with serve(hooks=[Login()], maximum_messages=1, overflow="reject") as broker:
+        async with RemoteQueues(broker.addresses[0], user_name="ann", password="wrong") as queues:
+            with pytest.raises(NotAuthorized):
+                await queues.publish("p", "q", "x")
+            with pytest.raises(NotAuthorized):
+                await anext(queues.subscribe("w", "q"))
+        async with RemoteQueues(broker.addresses[0], user_name="ann", password="secret") as queues:
+            with pytest.raises(Conflict):
+                await queues.publish("p", "q", "x", expect=7)
+            await queues.publish("p", "q", "x", expect=0)
+            with pytest.raises(QuotaExceeded, match="the queue is full"):
+                await queues.publish("p", "q", "x")
+            with pytest.raises(TopicNameInvalid):
+                await queues.publish("p", "a b", "x")
+    async with RemoteQueues(f"tcp://127.0.0.1:{free_port()}", timeout=0.1) as queues:
+        with pytest.raises(ConnectionError):
+            await queues.publish("p", "q", "x")
+
+
+@run_async
+async def test_worker_waits_for_its_broker_and_does_not_repeat_an_interrupted_job():
+    address = f"tcp://127.0.0.1:{free_port()}"
+    async with RemoteQueues(address) as queues:
+        session = queues.subscribe("w", "q", group="g")
+        reading = asyncio.ensure_future(anext(session))
+        async with serve(address) as broker:
+            await fill(broker, "q", 2)
+            job = await reading
+            (client_id,) = broker.clients
+            await broker.disconnect(client_id)
+            await job.ack()
+            assert [each.index for each in await take(session, 1)] == [2]
+            assert await progress(broker, "$share/g") == (1, [2])
+
+
+@run_async
+async def test_long_job_stays_with_its_worker_and_holds_up_no_other():
+    async with (
+        serve(ack_wait=0.1, maximum_deliveries=1) as broker,
+        RemoteQueues(broker.addresses[0]) as queues,
+    ):
+        await fill(broker, "q", 40)
+        async with (
+            queues.subscribe("w", "q", group="g") as busy,
+            queues.subscribe("w", "q", group="g") as free,
+        ):
+            (long_job,) = await take(busy, 1)
+            others = []
+            async for job in free:
+                others.append(job.index)
+                await job.ack()
+                if len(others) == 39:
+                    break
+            assert sorted(others) == list(range(2, 41))
+            assert await long_job.ack()
+            await free.close()
+            await fill(broker, "q", 1)
+            assert [job.index for job in await take(busy, 1)] == [41]
+
+
+@run_async
+async def test_blocking_job_keeps_the_connection_alive():
+    async def work(address):
+        async with RemoteQueues(address, keep_alive=2) as queues:
+            async for job in queues.subscribe("w", "q", group="g"):
+                pings = broker._core.stats.messages_received
+                while broker._core.stats.messages_received < pings + 1:
+                    time.sleep(0.01)
+                return await job.ack(durable=True)
+        return False
+
+    async with serve() as broker:
+        await fill(broker, "q", 1)
+        assert await asyncio.to_thread(asyncio.run, work(broker.addresses[0]))
