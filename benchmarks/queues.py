@@ -1,6 +1,6 @@
-"""Compare queues with NATS JetStream, replay with live delivery, and other topics with and without queues.
+"""Compare queues with NATS JetStream, and measure workers, replay, delayed jobs and the cost to other topics.
 
-    python benchmarks/queues.py [--messages N] [--rounds N]
+    python benchmarks/queues.py [--turns N]
 
 Needs nats-server and the `benchmark` extra. The method is described in docs/queues.md.
 """
@@ -18,11 +18,12 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, closing, contextmanager
 from statistics import median
 from typing import Any
 
-from broker import Broker, Capacity, Config, Limits, Queues, Version
+from broker import Broker, Capacity, Config, Limits, Queues, RemoteQueues, Version
+from broker.futures import cancel_and_wait
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest
 from broker.packet.raw import packet_bounds
@@ -32,6 +33,9 @@ from broker.transport.memory import MemoryListener
 
 WINDOW = 100
 PAYLOAD = bytes(100)
+TURN_MESSAGES = 8000  # about a quarter of a second
+DELAYED_JOBS = 100_000
+WORKERS, JOBS, JOB_SECONDS = 4, 80, 0.05
 TIMEOUT_SECONDS = 120
 PUBLISH_QOS_1 = 0x32
 PUBACK_HEADER = b"\x40\x02"
@@ -138,42 +142,100 @@ def mqtt_rate(port: int, count: int, *, publish_to: str = "", read: str = "", de
         return count / (time.perf_counter() - started)
 
 
-def measure_pybroker(folder: str, count: int) -> dict[str, float]:
-    command = [
-        sys.executable,
-        "-m",
-        "broker",
-        "--listen",
-        "tcp://127.0.0.1:0",
-        "--set",
-        f"store.path={folder}/b.db",
-    ]
-    command += ["--set", "store.fsync=normal", "--set", 'store.fsync_for=["$queue/synced=always"]']
-    rates = {}
-    with server(command) as port:
-        rates["append"] = mqtt_rate(port, count, publish_to="$queue/q")
-        rates["consume"] = mqtt_rate(port, count, read="$queue/q", decode=False)
-        rates["consume, decoding all properties"] = mqtt_rate(port, count, read="$queue/q")
-        rates["append, fsync always"] = mqtt_rate(port, count, publish_to="$queue/synced")
-    with server([*command, "--set", "capacity.fast_lane=false"]) as port:  # no record is in memory now
-        rates["replay"] = mqtt_rate(port, count, read="$stream/@earliest/$queue/q")
-        rates["live"] = mqtt_rate(port, count, publish_to="live", read="live")
-    return rates
+def daemon(folder: str, name: str, *settings: str) -> AbstractContextManager[int]:
+    command = [sys.executable, "-m", "broker", "--listen", "tcp://127.0.0.1:0"]
+    for setting in (f"store.path={folder}/{name}.db", "store.fsync=normal", *settings):
+        command += ["--set", setting]
+    return server(command)
+
+
+def measure_replay(folder: str, count: int) -> dict[str, float]:
+    with daemon(folder, "replay") as port:
+        mqtt_rate(port, count, publish_to="$queue/q")
+    rates = defaultdict(list)
+    with daemon(folder, "replay", "capacity.fast_lane=false") as port:  # no record is in memory now
+        for start in range(1, count, TURN_MESSAGES):
+            rates["replay"].append(mqtt_rate(port, TURN_MESSAGES, read=f"$stream/@{start}/$queue/q"))
+            rates["live"].append(mqtt_rate(port, TURN_MESSAGES, publish_to="live", read="live"))
+    return {name: median(values) for name, values in rates.items()}
+
+
+def measure_in_turns(folder: str, nats_server: str, turns: int) -> dict[str, float]:
+    """Return the median rates of servers that run side by side and are loaded in turn."""
+    rates = defaultdict(list)
+    with (
+        daemon(folder, "plain", 'store.fsync_for=["$queue/synced=always"]') as port,
+        daemon(folder, "delayed") as delayed_port,
+        server([nats_server, "-a", "127.0.0.1", "-p", "-1", "-js", "-sd", folder]) as nats_port,
+    ):
+        asyncio.run(add_delayed_jobs(delayed_port))
+        for turn in range(turns):
+            queue = f"$queue/q{turn}"
+            for suffix, each in (("", port), (" beside delayed jobs", delayed_port)):
+                rates["append" + suffix].append(mqtt_rate(each, TURN_MESSAGES, publish_to=queue))
+                rates["consume" + suffix].append(mqtt_rate(each, TURN_MESSAGES, read=queue, decode=False))
+            rates["consume, decoding all properties"].append(mqtt_rate(port, TURN_MESSAGES, read=queue))
+            rates["consume with RemoteQueues"].append(asyncio.run(worker_rate(port, f"q{turn}")))
+            rates["append, fsync always"].append(mqtt_rate(port, TURN_MESSAGES, publish_to="$queue/synced"))
+            for name, rate in asyncio.run(measure_nats(nats_port, f"q{turn}", TURN_MESSAGES)).items():
+                rates[name].append(rate)
+    return {name: median(values) for name, values in rates.items()}
+
+
+# ---- workers
+
+
+async def add_delayed_jobs(port: int) -> None:
+    async with RemoteQueues(f"tcp://127.0.0.1:{port}") as queues:
+        for first in range(0, DELAYED_JOBS, WINDOW):
+            delays = range(3600 + first, 3600 + first + WINDOW)
+            await asyncio.gather(*(queues.publish("p", "q0", PAYLOAD, delay=delay) for delay in delays))
+
+
+async def worker_rate(port: int, queue: str) -> float:
+    async with RemoteQueues(f"tcp://127.0.0.1:{port}") as queues:
+        started = time.perf_counter()
+        async with queues.subscribe("worker", queue) as session:
+            for _ in range(TURN_MESSAGES):
+                await (await anext(session)).ack()
+            return TURN_MESSAGES / (time.perf_counter() - started)
+
+
+async def pool_time(port: int, queue: str) -> float:
+    """Return how long the workers take for a backlog of equal jobs, relative to the ideal time."""
+    finished: asyncio.Queue[None] = asyncio.Queue()
+
+    async def work(queues: RemoteQueues) -> None:
+        async for job in queues.subscribe("worker", queue, group="pool"):
+            await asyncio.sleep(JOB_SECONDS)
+            await job.ack()
+            finished.put_nowait(None)
+
+    async with asyncio.timeout(TIMEOUT_SECONDS), RemoteQueues(f"tcp://127.0.0.1:{port}") as queues:
+        for _ in range(JOBS):
+            await queues.publish("p", queue, PAYLOAD)
+        started = time.perf_counter()
+        workers = [asyncio.create_task(work(queues)) for _ in range(WORKERS)]
+        for _ in range(JOBS):
+            await finished.get()
+        seconds = time.perf_counter() - started
+        await cancel_and_wait(workers)
+    return seconds / (JOBS * JOB_SECONDS / WORKERS)
 
 
 # ---- NATS
 
 
-async def measure_nats(port: int, count: int) -> dict[str, float]:
+async def measure_nats(port: int, name: str, count: int) -> dict[str, float]:
     import nats
     from nats.js.api import ConsumerConfig, StorageType
 
     async with asyncio.timeout(TIMEOUT_SECONDS), await nats.connect(f"nats://127.0.0.1:{port}") as connection:
         jetstream = connection.jetstream(publish_async_max_pending=WINDOW)
-        await jetstream.add_stream(name="q", subjects=["q"], storage=StorageType.FILE)
+        await jetstream.add_stream(name=name, subjects=[name], storage=StorageType.FILE)
         started = time.perf_counter()
         for _ in range(count):
-            await jetstream.publish_async("q", PAYLOAD)
+            await jetstream.publish_async(name, PAYLOAD)
         await jetstream.publish_async_completed()
         appended = time.perf_counter()
 
@@ -188,7 +250,7 @@ async def measure_nats(port: int, count: int) -> dict[str, float]:
                 done.set()
 
         config = ConsumerConfig(max_ack_pending=WINDOW)
-        await jetstream.subscribe("q", durable="c", cb=acknowledge, manual_ack=True, config=config)
+        await jetstream.subscribe(name, durable="c", cb=acknowledge, manual_ack=True, config=config)
         await done.wait()
         consumed = time.perf_counter()
     return {"NATS append": count / (appended - started), "NATS consume": count / (consumed - appended)}
@@ -234,33 +296,32 @@ async def overhead(fast_lane: bool, samples: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=30_000)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--turns", type=int, default=10)
     options = parser.parse_args()
     nats_server = shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin")
     if nats_server is None:
         raise SystemExit("nats-server is not installed (apt-get install nats-server)")
 
-    runs = defaultdict(list)
-    for _ in range(options.rounds):
-        with tempfile.TemporaryDirectory() as folder:
-            rates = measure_pybroker(folder, options.messages)
-            with server([nats_server, "-a", "127.0.0.1", "-p", "-1", "-js", "-sd", folder]) as port:
-                rates |= asyncio.run(measure_nats(port, options.messages))
-        for name, rate in rates.items():
-            runs[name].append(rate)
-    rates = {name: median(values) for name, values in runs.items()}
+    with tempfile.TemporaryDirectory() as folder:
+        rates = measure_in_turns(folder, nats_server, options.turns)
+        rates |= measure_replay(folder, TURN_MESSAGES * options.turns)
+        with daemon(folder, "pool") as port:
+            pool = median(asyncio.run(pool_time(port, f"jobs{number}")) for number in range(3))
     print('pybroker: store.fsync = "normal". NATS: file storage, which syncs in the background.')
     for name, rate in rates.items():
         print(f"{name}: {rate:,.0f} messages/s")
     for name, base, goal in (
         ("append", "NATS append", 1),
         ("consume", "NATS consume", 1),
+        ("consume with RemoteQueues", "NATS consume", 1),
+        ("append beside delayed jobs", "append", 0.95),
+        ("consume beside delayed jobs", "consume", 0.95),
         ("replay", "live", 0.5),
     ):
         print(f"{name} / {base}: {rates[name] / rates[base]:.2f} (goal: at least {goal})")
+    print(f"{WORKERS} workers, {JOBS} jobs: {pool:.2f} of the ideal time (goal: at most 1.25)")
     for lane in ("on", "off"):
-        ratio = asyncio.run(overhead(lane == "on", 200 * options.rounds))
+        ratio = asyncio.run(overhead(lane == "on", 60 * options.turns))
         print(f"CPU on topics without a log, fast lane {lane}: {ratio:.3f} (goal: at most 1.03)")
 
 
