@@ -8,7 +8,7 @@ Only hours that ended before --after are looked at, and of them only what no job
 batch of a query may be done again. A job may write into the same hour meanwhile; a batch that comes late is
 a file of its own until the next run.
 
-parquet: the rows are written into a hidden folder of the hour, then `_swap.json` says which folders it
+parquet: the rows are written into a folder below OUT/_staging, then `_swap.json` says which folders it
 replaces: from that moment on they count, and whatever is killed, the next reader or run finishes the swap
 (spark.tables). A job that was reading the old files when they went fails, and is right when it runs again.
 delta: `optimize.compact`; old files go by vacuum after a week, for those who still read them.
@@ -38,7 +38,6 @@ from spark.tables import (
     Hour,
     ParquetTable,
     Table,
-    hidden,
     hour_in,
     locked,
     settle,
@@ -82,6 +81,7 @@ def go(chosen: argparse.Namespace, ended_before: dt.datetime) -> int:
     for table in tables_below(chosen.out):
         if isinstance(table, ParquetTable) and not chosen.dry_run:
             tidy(table.path)
+            shutil.rmtree(table.staging / "compact", ignore_errors=True)
         for work in plan(table, ended_before):
             if chosen.dry_run:
                 tell(work, would=True)
@@ -201,20 +201,19 @@ def compact(session: SparkSession | None, table: Table, work: Work) -> bool:
             print(f"spark.compact: {where}: {before} rows became {rows}; left as it is", file=sys.stderr)
             return False
         crash_point("after write")
+        files = len(list(stage.glob("*.parquet")))
         with locked(table.path):
             swap(table.path, stage, work.folders)
-        files = len(list(shown(stage).glob("*.parquet")))
     said = {} if rows is None else {"rows": rows}
     tell(work, files_after=files, **said, seconds=round(time.monotonic() - began, 3))
     return True
 
 
 def rewrite(session: SparkSession, work: Work) -> Path:
-    """Its rows in a hidden folder beside those that they are from."""
+    """Its rows in a folder outside the table."""
     names = [folder.name.removeprefix("batch=").removeprefix("c") for folder in work.folders]
     first, last = names[0].split("~")[0], names[-1].split("~")[-1].split(".")[0]
-    hour = work.folders[0].parent
-    stage = hidden(hour / f"batch=c{first}~{last}.{uuid.uuid4().hex[:8]}")
+    stage = work.table.staging / "compact" / f"batch=c{first}~{last}.{uuid.uuid4().hex[:8]}"
     crash_point("before write")
     rows = session.read.option("mergeSchema", "true").parquet(*map(hadoop_path, work.folders))
     arranged(rows, work.wanted).write.parquet(hadoop_path(stage))
@@ -227,11 +226,6 @@ def arranged(rows: DataFrame, files: int) -> DataFrame:
         return rows.coalesce(files)
     spread = rows.coalesce(1) if files == 1 else rows.repartitionByRange(files, *order)
     return spread.sortWithinPartitions(*order)
-
-
-def shown(stage: Path) -> Path:
-    """Where the hidden folder *stage* is to be seen."""
-    return stage.with_name(stage.name.removeprefix("."))
 
 
 def count_rows(folders: Sequence[Path]) -> int:

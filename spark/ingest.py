@@ -61,11 +61,12 @@ from spark.session import (
     crash_point,
     pairs,
     uses_connect,
+    wait_for_compaction,
     watch,
     why,
 )
 from spark.source import Options, StreamReader
-from spark.storage import hadoop_path, locate
+from spark.storage import hadoop_path, locate, relative_name, remove_tree
 from spark.tables import LAYOUTS, Batch, Hour, Staged, open_table, schema_json
 from spark.tasks import run_tasks
 
@@ -221,6 +222,12 @@ class Job:
     def prepare(self) -> None:
         """All that can be refused before a JVM starts. Raises Refused."""
         self._belongs()
+        for table in (self.bronze, self.lines, self.gaps):
+            if table.needs_repair():
+                with ExitStack() as locks:
+                    wait_for_compaction(locks, self.chosen.out)
+                    table.repair()
+        remove_tree(self.bronze.path / "_incoming")  # where earlier versions wrote unfinished files
         if self.chosen.source == "mqttlog":
             try:
                 self._begin()
@@ -374,7 +381,8 @@ class Job:
         self._commit(staged, batch, found, began)
 
     def _commit(self, staged: Staged, batch: Batch, found: dict[str, Any], began: float) -> None:
-        self.bronze.commit(staged, batch, {name: found[name] for name in ("rows", "bad", "gaps")})
+        said = {name: found[name] for name in ("rows", "bad", "gaps", "folders") if name in found}
+        self.bronze.commit(staged, batch, said)
         crash_point("after table commit")
         self._announce(batch, found, time.monotonic() - began)
 
@@ -401,6 +409,8 @@ class Job:
                 paths = {hour: [incoming / name for name in each] for hour, each in files[content].items()}
                 table.commit(table.move_in(paths, batch, schema_json(columns)), batch)
         staged = self.bronze.adopt(files["rows"], batch, schema_json(bronze_columns(self.kind)))
+        folders = (self.bronze.folder(staged.place, hour) for hour in files["rows"])
+        found["folders"] = [relative_name(folder, self.bronze.path) for folder in folders]
         crash_point("after staging")
         self._commit(staged, batch, found, began)
 

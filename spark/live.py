@@ -14,7 +14,8 @@ come in the same order each time: where the columns node, epoch and offset are t
 Between two tries of a batch the number of partitions must not change either: the broker refuses what does not
 repeat the first try, and where the checkpoint is a local folder the number is noted in it and compared. The
 way out is another name by the option `producer`: all of that batch is sent again. Any other broker gets
-every message at least once.
+every message at least once. After a kill of the broker, the promise holds for its queues only: a connected
+subscriber may already have had messages whose position was not yet stored.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import os
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
@@ -79,8 +81,10 @@ NOT_SENT = {column.name for column in (*PLACE, *MESSAGES, *ORIGIN, *COLUMNS)} | 
     "levels",
     "size",
     "ingested_at",
+    "batch",
 }
 PRODUCER = "producer"
+END = "producer-end"  # marks the last message of a partition's batch
 
 
 class MqttDataSource(DataSource):
@@ -99,11 +103,11 @@ class MqttDataSource(DataSource):
         return ddl(COLUMNS)
 
     def reader(self, schema: StructType) -> MqttBatchReader:
-        return MqttBatchReader(self.options)
+        return MqttBatchReader(self.options, schema)
 
     def streamReader(self, schema: StructType) -> MqttStreamReader:
         require_spark(4, 2, 'readStream.format("mqtt")')
-        return MqttStreamReader(self.options)
+        return MqttStreamReader(self.options, schema)
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceArrowWriter:
         return MqttWriter(settings_of(self.options, schema))
@@ -135,7 +139,7 @@ def settings_of(options: Mapping[str, str], schema: StructType) -> Settings:
         "producer": ("producer", producer_name),
         "checkpointLocation": ("checkpoint", str),
     }
-    address, others = read_options(options, more, also=("path",))
+    address, others = read_options(options, more, also=("path", "queryName"))
     return Settings(address, **others)
 
 
@@ -262,9 +266,12 @@ def send(settings: Settings, producer: str, batch: int, batches: Iterable[pa.Rec
         # The same name for each try: who begins anew takes the connection of one that still runs.
         line.connect(f"{settings.client_id}-{producer[:64]}-{partition}")
         window = Window(line, settings.window)
-        for message in messages_of(batches):
+        for message, following in pairwise(chain(messages_of(batches), [None])):
             mark = f"{producer}/{partition}:{batch}:{n}"
-            pairs = [pair for pair in message.properties.get("user_property", ()) if pair[0] != PRODUCER]
+            given = message.properties.get("user_property", ())
+            pairs = [pair for pair in given if pair[0] not in (PRODUCER, END)]
+            if following is None:
+                pairs.append((END, "1"))
             message.properties["user_property"] = [*pairs, (PRODUCER, mark)]
             window.publish(message.topic, message.payload, message.qos, message.retain, message.properties)
             n += 1

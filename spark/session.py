@@ -15,7 +15,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -166,6 +166,17 @@ def alone(checkpoint: Location) -> Iterator[None]:
         yield
 
 
+def wait_for_compaction(locks: ExitStack, out: Location) -> None:
+    """Keep compaction away from the tables in *out* until *locks* is closed."""
+    while True:
+        try:
+            locks.enter_context(alone(out / "_compact"))
+            return
+        except Refused as busy:
+            print(f"waiting for spark.compact: {busy}", file=sys.stderr, flush=True)
+            time.sleep(5)
+
+
 def announce(said: Mapping[str, Any], *more: str) -> None:
     """One batch: JSON on stdout for machines, a line on stderr for a person with *more* at its end.
 
@@ -214,7 +225,8 @@ def why(error: Exception) -> str:
         return f"{TOO_LITTLE_MEMORY} ({text.splitlines()[0]})"
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     causes = [line for line in lines if line.startswith("Caused by: ")]
-    return " ".join([*lines[:1], *causes[-1:]])
+    raised = re.findall(r'^  File ".*\n(?:[ \t].*\n)*(\S.*)', text, re.MULTILINE)  # ends of Python tracebacks
+    return " ".join([*lines[:1], *(raised or causes)[-1:]])
 
 
 class Ending:

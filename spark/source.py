@@ -3,7 +3,7 @@
 Options: `path` (LOG), `kind` messages or events, `node` (comma list), `startingOffsets` earliest, latest or
 JSON, `startingTimestamp` and `endingTimestamp` (ISO), `endingOffsets` (batch), `maxRecordsPerTrigger`, `tail`
 (the open file too), `failOnDataLoss` (true), `consumer` (a name under which commits are told to the log's
-retention), `decode` (true; false leaves base64 to `unbase64` of the JVM).
+retention), `decode` (true; false leaves base64 to `unbase64` of the JVM), `filterPushdown` (false).
 
 An offset of the stream is `{"<node>": {"e": epoch, "o": next offset}}`. A node that appears is first written
 into the checkpoint with the place where it begins, and read from the next batch on: so a batch that is
@@ -37,8 +37,10 @@ from spark.log.consumers import tell, told
 from spark.log.listing import Log, Positions, Segment
 from spark.log.moments import position_at
 from spark.log.plan import Hole, Step, as_offset, ends, limited, of_offset, starts, steps
+from spark.log.pruning import may_match
 from spark.log.rows import Lost, Rows, columns_of
 from spark.log.workers import settle_in
+from spark.projection import selected_columns
 from spark.schema import DATA_LOSS, KINDS, ddl
 
 if TYPE_CHECKING:
@@ -49,7 +51,7 @@ if TYPE_CHECKING:
 
 OPTIONS = (
     *("path", "kind", "node", "startingOffsets", "endingOffsets", "startingTimestamp", "endingTimestamp"),
-    *("maxRecordsPerTrigger", "tail", "failOnDataLoss", "consumer", "decode"),
+    *("maxRecordsPerTrigger", "tail", "failOnDataLoss", "consumer", "decode", "filterPushdown"),
 )
 
 
@@ -68,6 +70,7 @@ class Options:
         self.tail = flag("tail", given.get("tail", "false"))
         self.fail_on_data_loss = flag("failOnDataLoss", given.get("failOnDataLoss", "true"))
         self.decode = flag("decode", given.get("decode", "true"))
+        self.pushdown = flag("filterPushdown", given.get("filterPushdown", "false"))
         self.consumer = name_of("consumer", given.get("consumer"))
         for name in given:
             if name.lower() not in {each.lower() for each in (*OPTIONS, *more)}:
@@ -135,11 +138,14 @@ class MqttLog(DataSource):
         return ddl(columns_of(self.chosen.kind, self.chosen.decode))
 
     def reader(self, schema: StructType) -> BatchReader:
-        return BatchReader(self.chosen)
+        if self.chosen.pushdown:
+            require_spark(4, 1, "the option filterPushdown")
+            return PruningReader(self.chosen, schema)
+        return BatchReader(self.chosen, schema)
 
     def streamReader(self, schema: StructType) -> StreamReader:
         require_spark(4, 2, 'readStream.format("mqttlog")')
-        return StreamReader(self.chosen)
+        return StreamReader(self.chosen, schema)
 
 
 class Part(InputPartition):
@@ -153,8 +159,9 @@ class Part(InputPartition):
 class Reading:
     """What both readers do: places in the log, and rows from parts of it."""
 
-    def __init__(self, chosen: Options) -> None:
+    def __init__(self, chosen: Options, schema: StructType | None = None) -> None:
         self.chosen = chosen
+        self.columns = selected_columns(schema, columns_of(chosen.kind, chosen.decode))
         self.log = Log(chosen.path, chosen.kind, nodes=chosen.nodes)
         self.rows = Rows(self.log, decode=chosen.decode, fail_on_data_loss=chosen.fail_on_data_loss)
 
@@ -188,9 +195,9 @@ class Reading:
         settle_in()
         step = getattr(partition, "step", None)  # Spark makes a part of its own where there is none
         if isinstance(step, Hole):
-            yield self.rows.hole(step)
+            yield self.rows.hole(step).select(self.columns)
         elif step is not None:
-            yield from self.rows.read(step)
+            yield from (batch.select(self.columns) for batch in self.rows.read(step))
 
 
 class BatchReader(Reading, DataSourceReader):
@@ -204,11 +211,24 @@ class BatchReader(Reading, DataSourceReader):
         return self.parts(steps(segments, first, last))
 
 
+class PruningReader(BatchReader):
+    """Skips the segments that a `where` excludes. Each query needs a DataFrame of its own."""
+
+    filters: Sequence[Any] = ()
+
+    def pushFilters(self, filters: list[Any]) -> list[Any]:
+        self.filters = list(filters)
+        return filters
+
+    def parts(self, found: Iterator[Step]) -> list[Part]:
+        return super().parts(step for step in found if may_match(step, self.filters))
+
+
 class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow):
     """`latestOffset` and `partitions` run in one process beside the driver, `read` in the workers."""
 
-    def __init__(self, chosen: Options) -> None:
-        super().__init__(chosen)
+    def __init__(self, chosen: Options, schema: StructType | None = None) -> None:
+        super().__init__(chosen, schema)
         self.target: Positions | None = None  # of Trigger.AvailableNow
 
     def initialOffset(self) -> dict[str, Any]:

@@ -12,11 +12,12 @@ being written, or was when its job was killed: leave it alone. Reading gives a c
 
 delta: a Delta table. Files are in `data/<batch>-<uuid>/date=/hour=/`; the commit has the transaction (query
 id, number of the batch) and, under "batch", what `_progress` has in the other layout. Tables on S3
-always have this layout, since the other one renames folders.
+always have this layout, since the other one renames folders. Delta removes old commits, so `_batches` has a
+copy of what the last two say.
 
 While a compaction puts one folder `batch=c<first>~<last>.<id>` in the place of others, `_swap.json` says so:
 whoever reads the table by this module finishes that first. Others may see an hour without them for a moment.
-Files in `_incoming` are of no batch yet, see `adopt`.
+Unfinished and replaced files are below OUT/_staging, because DuckDB reads hidden folders of a table too.
 
 `open_table(out, name)` finds out which layout a table has; `read` gives an empty DataFrame before the first
 batch; `hours` says what each hour is made of, so that one can see which hours changed.
@@ -24,15 +25,16 @@ batch; `hours` says what each hour is made of, so that one can see which hours c
 
 from __future__ import annotations
 
-import datetime as dt
 import fcntl
 import json
+import os
 import re
 import shutil
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from urllib.parse import unquote
@@ -41,6 +43,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
+from spark.delta_statistics import files_without_null_counts, statistics
 from spark.log.rows import arrow_schema
 from spark.s3 import S3Path
 from spark.schema import LOG_GAPS, PARTITIONS, QUARANTINE_LINES, Column, bronze_columns, ddl
@@ -54,6 +57,7 @@ if TYPE_CHECKING:
 
 LAYOUTS = ("parquet", "delta")
 KEPT = 100  # files in _progress, of each query
+KEPT_COMMITS = 1000  # of a Delta table, in memory
 BATCH_FOLDER = re.compile(r"batch=([0-9a-f]{8})-(\d+)")
 
 Hour = tuple[str, int]  # date and hour
@@ -79,11 +83,11 @@ class Staged(NamedTuple):
     schema: str  # of Spark, JSON: a Delta table has the same
 
 
-SWAP = "_swap.json"  # {"new": folder, "old": [folders]} of a table, while they change places
+SWAP = "_swap.json"  # {"stage": folder, "new": folder, "old": [folders]}, while they change places
 
 
 def hidden(folder: Path) -> Path:
-    """Where *folder* is while nobody is to see it: Spark skips names with a dot."""
+    """Where 0.1.0 and 0.2.0 kept *folder* during a swap."""
     return folder.with_name(f".{folder.name}")
 
 
@@ -95,12 +99,15 @@ def locked(path: Path) -> Iterator[None]:
         yield
 
 
-def swap(path: Path, stage: Path, old: Iterable[Path]) -> None:
-    """The hidden folder *stage* takes the place of the folders *old*, from the journal on. Locked."""
-    for file in [*stage.iterdir(), stage]:
+def swap(path: Path, stage: Path, old: Sequence[Path]) -> None:
+    """The folder *stage* takes the place of the folders *old* of one hour, from the journal on. Locked."""
+    for file in [*stage.iterdir(), stage, stage.parent]:
         sync(file)
-    new = stage.with_name(stage.name.removeprefix("."))
-    names = {"new": str(new.relative_to(path)), "old": [str(each.relative_to(path)) for each in old]}
+    names = {
+        "stage": os.path.relpath(stage.resolve(), path.resolve()),
+        "new": str((old[0].parent / stage.name.removeprefix(".")).relative_to(path)),
+        "old": [str(each.relative_to(path)) for each in old],
+    }
     crash_point("before journal")
     write_whole(path / SWAP, json.dumps(names))
     sync(path)
@@ -119,16 +126,20 @@ def settle(path: Location, alone: bool = False) -> None:
     with suppress(FileNotFoundError):
         names = json.loads((path / SWAP).read_text())
         old, new = [path / each for each in names["old"]], path / names["new"]
-        for folder in old:
+        stage = path / names["stage"] if "stage" in names else hidden(new)
+        removed = [stage.with_name(f".{folder.name}") for folder in old]
+        for folder, aside in zip(old, removed, strict=True):
             with suppress(FileNotFoundError):
-                folder.rename(hidden(folder))
+                folder.rename(aside)
             crash_point("after one is hidden")
-        if hidden(new).exists():
-            hidden(new).rename(new)
+        if stage.exists():
+            stage.rename(new)
+        elif not new.exists():
+            raise Refused(f"{path} is incomplete: a compaction left its rows in {stage}, which is missing")
         sync(new.parent)
         crash_point("after the new one is shown")
-        for folder in old:
-            shutil.rmtree(hidden(folder), ignore_errors=True)
+        for aside in removed:
+            shutil.rmtree(aside, ignore_errors=True)
             crash_point("after one is removed")
         (path / SWAP).unlink()
         sync(path)
@@ -141,6 +152,7 @@ class Table(ABC):
 
     def __init__(self, out: Location, name: str, partitions: Iterable[str] = PARTITIONS) -> None:
         self.name, self.path, self.partitions = name, out / name, list(partitions)
+        self.staging = out / "_staging" / name.replace("/", ".")
 
     @abstractmethod
     def exists(self) -> bool:
@@ -201,7 +213,15 @@ class Table(ABC):
     @property
     def incoming(self) -> Location:
         """Where files wait to be adopted; on the table's own file system, and out of readers' sight."""
-        return self.path / "_incoming"
+        return self.staging / "incoming"
+
+    def needs_repair(self) -> bool:
+        """Return True if an earlier version left something that `repair` corrects."""
+        return False
+
+    def repair(self) -> None:
+        """Correct what `needs_repair` finds. The caller is the table's writer and excludes compaction."""
+        return
 
     def end_of(self, batch: Batch) -> dict[str, Any] | None:
         """Return the offsets that were committed with *batch*, if the table still has them."""
@@ -241,13 +261,15 @@ class Table(ABC):
                     move(path, folder / path.name)
                     crash_point("after one is moved")
                 continue
-            for left in (hidden(folder), folder):  # by a try that was killed
+            stage = self.staging / f"batch={batch.query[:8]}"
+            for left in (stage, hidden(folder), folder):  # by a try that was killed
                 shutil.rmtree(left, ignore_errors=True)
-            hidden(folder).mkdir(parents=True)
+            stage.mkdir(parents=True)
             for path in paths:
-                move(path, hidden(folder) / path.name)
+                move(path, stage / path.name)
                 crash_point("after one is moved")
-            hidden(folder).rename(folder)
+            folder.parent.mkdir(parents=True, exist_ok=True)
+            stage.rename(folder)
             depth = len(folder.relative_to(self.path).parts)
             for each in (folder, *folder.parents[:depth]):
                 sync(each)
@@ -293,8 +315,8 @@ class ParquetTable(Table):
         found = []
         for path in self._progress.glob("*.json"):
             with suppress(FileNotFoundError):  # a job that is at work keeps the newest only
-                found.append((path.stat().st_mtime_ns, int(path.stem[9:]), path.read_text()))
-        yield from (json.loads(text) for _, _, text in sorted(found))
+                found.append(json.loads(path.read_text()))
+        return iter(in_log_order(found))
 
     def read(self, session: SparkSession, columns: Iterable[Column]) -> DataFrame:
         schema = f"{ddl(columns)}, batch string"
@@ -341,9 +363,12 @@ class DeltaLakeTable(Table):
         self._history_version = -1
 
     def exists(self) -> bool:
-        if self._opened is not None and isinstance(self.path, S3Path):
+        if self._opened is not None and (isinstance(self.path, S3Path) or self._commit_file().exists()):
             return True  # saves listing the whole log
         return any((self.path / "_delta_log").glob("*.json"))
+
+    def _commit_file(self) -> Location:
+        return self.path / "_delta_log" / f"{self._opened.version():020}.json"
 
     def table(self) -> DeltaTable | None:
         """As it is now; None before the first commit."""
@@ -390,6 +415,7 @@ class DeltaLakeTable(Table):
         filters = None
         if isinstance(replace, tuple):
             filters = [("date", "=", replace[0]), ("hour", "=", str(replace[1]))]
+        self._save(kept_of(batch, said))
         table.create_write_transaction(
             [self._added(file) for file in sorted((self.path / staged.place).rglob("part-*.parquet"))],
             "overwrite" if replace else "append",
@@ -408,13 +434,51 @@ class DeltaLakeTable(Table):
         if version < self._history_version:  # the table was deleted
             self._history = []
             self._history_version = -1
-        self._history += reversed(list(self._read_commits(version, self._history_version)))
+        new = list(islice(self._read_commits(version, self._history_version), KEPT_COMMITS))
+        self._history = [*self._history, *reversed(new)][-KEPT_COMMITS:]
         self._history_version = version
-        return iter(self._history)
+        return iter(self._history or self._saved())
 
     def _newest_first(self) -> Iterator[dict[str, Any]]:
         table = self.table()
-        return self._read_commits(table.version() if table else -1, -1)
+        yield from self._read_commits(table.version() if table else -1, -1)
+        yield from reversed(self._saved())
+
+    @property
+    def _is_followed(self) -> bool:
+        """Whether jobs continue from the progress of this table."""
+        return self.name.startswith("bronze/") or self.name == "silver/points"
+
+    def _save(self, text: str) -> None:
+        """Copy a batch's progress before its commit. Two files alternate, so the last committed one stays."""
+        if self._is_followed:
+            kept = json.loads(text)
+            folder = self.path / "_batches"
+            folder.mkdir(exist_ok=True)
+            write_whole(folder / f"{kept['query'][:8]}-{kept['batch'] % 2}.json", text)
+            sync(folder)
+
+    def _saved(self) -> list[dict[str, Any]]:
+        """Return the copies of those batches that were committed."""
+        found = [json.loads(file.read_bytes()) for file in self.path.glob("_batches/*.json")]
+        return in_log_order(kept for kept in found if self.is_done(Batch(kept["query"], kept["batch"])))
+
+    def _unsaved(self) -> dict[str, Any] | None:
+        is_missing = self._is_followed and not any(self.path.glob("_batches/*.json"))
+        return next(self._newest_first(), None) if is_missing else None
+
+    def needs_repair(self) -> bool:
+        table = self.table()
+        return table is not None and bool(self._unsaved() or files_without_null_counts(table))
+
+    def repair(self) -> None:
+        """Save the progress, and add files again with new statistics: the latest action for a path counts."""
+        if kept := self._unsaved():
+            self._save(json.dumps(kept))
+        table = self.table()
+        if table is not None and (paths := files_without_null_counts(table)):
+            actions = [self._added(self.path / unquote(path), changes_data=False) for path in paths]
+            table.create_write_transaction(actions, "append", table.schema(), self.partitions)
 
     def _read_commits(self, newest: int, after: int) -> Iterator[dict[str, Any]]:
         """Yield the batches in a range of versions, newest first. `history()` cannot select a range."""
@@ -457,7 +521,7 @@ class DeltaLakeTable(Table):
             # A full vacuum would delete the files of tables nested in this one.
             table.vacuum(dry_run=False, full=not any(self.path.glob("schema=*")))
 
-    def _added(self, file: Location) -> Any:
+    def _added(self, file: Location, changes_data: bool = True) -> Any:
         from deltalake.transaction import AddAction
 
         parts = [part.partition("=") for part in file.relative_to(self.path).parts[:-1]]
@@ -471,7 +535,7 @@ class DeltaLakeTable(Table):
                 for name, value in values.items()
             },
             stat.st_mtime_ns // 1_000_000,
-            True,
+            changes_data,
             statistics(file),
         )
 
@@ -508,6 +572,16 @@ def kept_of(batch: Batch, said: Mapping[str, Any] | None) -> str:
     return json.dumps({"query": batch.query, "batch": batch.number, "end": batch.end, **(said or {})})
 
 
+def in_log_order(progress: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Sort batches by number, and their queries by how far they came. Copying a table changes file times."""
+    batches = sorted(progress, key=lambda kept: kept["batch"])
+    reach = {}
+    for kept in batches:
+        places = [place for place in kept["end"].values() if isinstance(place, dict)]
+        reach[kept["query"]] = (len(places), *(sum(place[key] for place in places) for key in "eo"))
+    return sorted(batches, key=lambda kept: (reach[kept["query"]], kept["query"]))
+
+
 def by_hour(found: Iterable[tuple[Hour, str]]) -> dict[Hour, frozenset[str]]:
     hours: dict[Hour, set[str]] = {}
     for hour, name in found:
@@ -534,33 +608,6 @@ def nullable(schema: str) -> str:
     """Columns of a Delta table may be null, or its next writer must prove that none is."""
     fields = StructType.fromJson(json.loads(schema)).fields
     return StructType([type(field)(field.name, field.dataType, True) for field in fields]).json()
-
-
-def statistics(file: Location) -> str:
-    """Of a Parquet file, for Delta: rows, and the least and greatest of what is short and has an order."""
-    from pyarrow import parquet
-
-    with file.open("rb") as stream:
-        found = parquet.ParquetFile(stream).metadata
-    least: dict[str, Any] = {}
-    greatest: dict[str, Any] = {}
-    for n in range(found.num_columns):
-        groups = [found.row_group(group).column(n) for group in range(found.num_row_groups)]
-        name, known = groups[0].path_in_schema if groups else "", [each.statistics for each in groups]
-        if "." in name or not known or not all(each and each.has_min_max for each in known):
-            continue
-        try:
-            low, high = min(each.min for each in known), max(each.max for each in known)
-            if isinstance(low, dt.datetime):  # Delta keeps milliseconds, so round outwards
-                bounds = (low, high + dt.timedelta(microseconds=999))
-                low, high = (
-                    each.isoformat(timespec="milliseconds").replace("+00:00", "Z") for each in bounds
-                )
-        except (OverflowError, ValueError):  # a year that Python cannot represent
-            continue
-        if isinstance(low, int | str) and not isinstance(low, bool) and len(str(low) + str(high)) <= 256:
-            least[name], greatest[name] = low, high
-    return json.dumps({"numRecords": found.num_rows, "minValues": least, "maxValues": greatest})
 
 
 TABLES = {kind.layout: kind for kind in (ParquetTable, DeltaLakeTable)}

@@ -23,6 +23,7 @@ from broker.packet.message import Message
 log = logging.getLogger("broker.hook")
 
 PROPERTY = "producer"
+END_PROPERTY = "producer-end"  # optional, on the last message of a batch
 SHAPE = re.compile(r"([^:]{1,256}/[0-9]{1,9}):([0-9]{1,18}):([0-9]{1,18})", re.DOTALL)
 
 
@@ -114,6 +115,10 @@ def claim_of(message: Message) -> Claim | None:
     return Claim(producer, int(batch), int(n))
 
 
+def is_end_of_batch(message: Message) -> bool:
+    return any(name == END_PROPERTY for name, _ in message.properties["user_property"])
+
+
 def refusal(text: str) -> ImplementationSpecificError:
     return ImplementationSpecificError(text, reason_string=text)
 
@@ -180,6 +185,8 @@ class Dedup(HookBase):
         if mark is not None and (batch, n) <= (mark.batch, mark.n):
             if not mark.is_copy(batch, n, message):
                 self._refuse_changed(claim)
+            if (batch, n) < (mark.batch, mark.n) and is_end_of_batch(message):
+                self._refuse_early_end(claim, mark)
             self.duplicates += 1
             raise AcknowledgeOnly(f"{producer}:{batch}:{n} was routed before")
         if mark is not None and n and mark.again < 0:
@@ -211,6 +218,14 @@ class Dedup(HookBase):
         self.changed += 1
         text = "does not repeat what was sent: rows, their order and their partitions must be the same"
         raise refusal(f"{claim.producer}:{claim.batch}:{claim.n} {text}")
+
+    def _refuse_early_end(self, claim: Claim, mark: Mark) -> NoReturn:
+        """Refuse an older or shorter batch: its checksum is unknown, so it may have been dropped unseen."""
+        self.changed += 1
+        raise refusal(
+            f"{claim.producer}:{claim.batch}:{claim.n} does not repeat what was sent: the producer has "
+            f"reached {mark.batch}:{mark.n}; use a new producer name for new messages"
+        )
 
     def _ignore(self, client: ClientInfo, message: Message) -> None:
         for name, value in message.properties["user_property"]:

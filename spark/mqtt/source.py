@@ -13,6 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
+from pyspark.sql.types import StructType
 
 from broker.errors import MqttError
 from broker.topic.match import match
@@ -21,6 +22,7 @@ from spark.compat import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTrigg
 from spark.log.rows import arrow_schema
 from spark.mqtt.options import between, read_options, switch
 from spark.mqtt.replay import Entry, Extent, RemoteLog
+from spark.projection import selected_columns
 from spark.schema import Column
 
 BATCH_ROWS = 8192
@@ -84,7 +86,8 @@ class SourceOptions:
 class RangeReader:
     """Splits a range into partitions and reads them. Raises ValueError for an invalid option."""
 
-    def __init__(self, options: Mapping[str, str]) -> None:
+    def __init__(self, options: Mapping[str, str], schema: StructType | None = None) -> None:
+        self.columns = selected_columns(schema, COLUMNS)
         address, given = read_options(options, OPTIONS)
         if "stream" not in given:
             raise ValueError("the mqtt source needs the option stream: a topic, or $queue/<name>")
@@ -106,7 +109,7 @@ class RangeReader:
     def read(self, partition: InputPartition | None) -> Iterator[pa.RecordBatch]:
         if partition is None or partition.value is None:  # Spark's stand-in when there are no partitions
             return
-        schema = arrow_schema(COLUMNS)
+        schema = pa.schema(map(arrow_schema(COLUMNS).field, self.columns))
         topic_filter = self.options.topic_filter
         rows = []
         size = 0

@@ -36,8 +36,8 @@ from spark.silver.staging import POINTS_TABLE, QUARANTINE_TABLE, SHARED_TABLES
 from spark.silver.tables import FORMAT_FILE, has_current_format, rules_in, type_of, versions
 from spark.silver.tasks import Context, Rewrite, decode_edges, decode_messages, distinct_topics
 from spark.silver.times import configured_zone
-from spark.silver.transaction import Catalog, Transaction, recover
-from spark.silver.values import arrow_type, column_type, merge
+from spark.silver.transaction import Catalog, Transaction, recover, repair
+from spark.silver.values import arrow_type, column_type, merge, only_adds_fields
 from spark.silver.worker import Outcome
 from spark.storage import Location
 from spark.tables import Batch, Hour, hour_in, open_table
@@ -92,6 +92,7 @@ class Decoder:
         self.catalog = Catalog(out, layout)
         self.bronze = open_table(out, "bronze/messages")
         self.has_bronze = False
+        self.is_repaired = False
         self.footers = FooterCache()
 
     def step(self) -> bool:
@@ -104,7 +105,7 @@ class Decoder:
         plan = next_plan(done, ingested, self.max_records)
         if plan is None:
             return False
-        groups = sorted(self.footers.select(self.bronze, plan), key=lambda group: hour_in(group.file))
+        groups = sorted(self.footers.select(self.bronze, plan, ingested), key=lambda each: hour_in(each.file))
         edges = self._stored_edges()
         with Transaction(self.catalog, Batch(plan.query, plan.number, plan.end)) as transaction:
             outcome = self._decode(transaction, groups, before(plan.end) & ~before(plan.start), edges)
@@ -164,7 +165,16 @@ class Decoder:
                 transaction.texts |= {EDGES_FILE: json.dumps(edges), FORMAT_FILE: "2\n"}
                 transaction.commit()
             (self.out / upgrade.PLAN).unlink(missing_ok=True)
-        return reached(self.catalog[POINTS_TABLE].progress())
+        if not self.is_repaired:
+            repair(self.catalog, [*SHARED_TABLES, *rules_in(self.out)])
+            self.is_repaired = True
+        done = reached(self.catalog[POINTS_TABLE].progress())
+        if done[1] < 0 and has_current_format(self.out):
+            raise Refused(
+                f"{self.out / POINTS_TABLE} no longer says which messages are decoded. To decode all of "
+                "bronze again, remove silver, _schemas, quarantine/payloads and quarantine/unmatched"
+            )
+        return done
 
     def _stored_edges(self) -> dict[str, str]:
         file = self.out / EDGES_FILE
@@ -260,13 +270,19 @@ class Decoder:
                     transaction.files.append(file)
                 else:
                     jobs.append(Rewrite(key, file.hour, [file.file], file.kind, new))
-            if (key in schemas or hour) and self.catalog[key].exists():
+            rewrites = key in schemas
+            is_inferred_delta = self.catalog[key].layout == "delta" and key not in self.fixed_kinds
+            if rewrites and is_inferred_delta and old and new:
+                rewrites = bool(hour) or not only_adds_fields(old, new)
+                if not rewrites:
+                    transaction.extended.add(key)
+            if (rewrites or hour) and self.catalog[key].exists():
                 transaction.lock_compaction()
                 if hour and (files := files_of_hour(self.catalog[key], hour)):
                     transaction.replaced[key] = hour
                     if keep is not None:
                         jobs.append(Rewrite(key, hour, files, old, new, keep))
-                if key in schemas:
+                if rewrites:
                     transaction.replaced[key] = "all"
                     existing = files_by_hour(self.catalog[key]).items()
                     jobs += [

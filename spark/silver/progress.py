@@ -50,22 +50,18 @@ def next_plan(
     query, last, start = done
     end, rows, known = start, 0, True
     names: list[str] = []
+    ends = {(kept["query"], kept["batch"]): kept["end"] for kept in bronze}
     for kept in bronze:
         reach = further(end, kept["end"])
         if reach == end:
             continue
-        if not names and kept["batch"] > 0:
-            known = follows(kept, start, bronze)
         if names and rows + kept.get("rows", 0) > max_records:
             break
+        if kept["batch"] > 0:  # unless the batch before is known and taken, there may be more between
+            previous = ends.get((kept["query"], kept["batch"] - 1))
+            known = known and previous is not None and further(end, previous) == end
         names.append(f"{kept['query'][:8]}-{kept['batch']}")
         end, rows = reach, rows + kept.get("rows", 0)
     if end == start:
         return None
     return Plan(query, last + 1, start, end, tuple(names) if known else None)
-
-
-def follows(kept: Mapping[str, Any], start: Offsets, bronze: Iterable[Mapping[str, Any]]) -> bool:
-    """Whether the batch before *kept* is still known and was taken: else there may be more between."""
-    before = [each for each in bronze if (each["query"], each["batch"]) == (kept["query"], kept["batch"] - 1)]
-    return bool(before) and further(start, before[0]["end"]) == start

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -48,11 +48,21 @@ class RowGroup(NamedTuple):
         )
 
 
+@contextmanager
+def opened(file: Location) -> Iterator[IO[bytes]]:
+    """Open a Parquet file. Arrow's errors for damaged data do not name the file, so add its name."""
+    with file.open("rb") as stream:
+        try:
+            yield stream
+        except (OSError, pa.ArrowInvalid) as error:
+            raise OSError(f"cannot read {file}: {' '.join(str(error).split())}") from None
+
+
 def row_groups(files: Iterable[Location], columns: Sequence[str] = (*IDENTITY, "size")) -> list[RowGroup]:
     """Read the footers of *files*, with the bounds of *columns*."""
     found = []
     for file in files:
-        with file.open("rb") as stream:
+        with opened(file) as stream:
             metadata = parquet.read_metadata(stream)
         for number in range(metadata.num_row_groups):
             group = metadata.row_group(number)
@@ -93,15 +103,32 @@ class FooterCache:
     def __init__(self) -> None:
         self.footers: dict[Location, list[RowGroup]] = {}
 
-    def select(self, bronze: Table, plan: Plan) -> list[RowGroup]:
+    def select(self, bronze: Table, plan: Plan, progress: Iterable[Mapping[str, Any]] = ()) -> list[RowGroup]:
+        """*progress* is that of bronze. It names the folders of each batch, which saves listing the table."""
+        groups = self._recorded(bronze, plan, progress) or self._listed(bronze, plan)
+        return [group for group in groups if group.overlaps(plan.start, plan.end)]
+
+    def _recorded(self, bronze: Table, plan: Plan, progress: Iterable[Mapping[str, Any]]) -> list[RowGroup]:
+        """Return nothing unless the recorded folders still have all rows; compaction replaces them."""
+        names = set(plan.batches or ())
+        batches = [kept for kept in progress if f"{kept['query'][:8]}-{kept['batch']}" in names]
+        if not all("folders" in kept for kept in batches):
+            return []
+        folders = (bronze.path / folder for kept in batches for folder in kept["folders"])
+        try:
+            groups = row_groups(file for folder in folders for file in sorted(folder.glob("part-*"), key=str))
+        except FileNotFoundError:
+            return []
+        return groups if sum(group.rows for group in groups) == sum(kept["rows"] for kept in batches) else []
+
+    def _listed(self, bronze: Table, plan: Plan) -> list[RowGroup]:
         footers = {}
         for file in list_files(bronze):
             batch = BATCH_NAME.search("/".join(file.parts[-5:]))
             if plan.batches is None or batch is None or batch[1] in plan.batches:
                 footers[file] = self.footers.get(file) or row_groups([file])
         self.footers = footers
-        groups = (group for groups in footers.values() for group in groups)
-        return [group for group in groups if group.overlaps(plan.start, plan.end)]
+        return [group for groups in footers.values() for group in groups]
 
 
 def pack(items: Iterable[T], rows: Callable[[T], int]) -> list[list[T]]:
@@ -158,7 +185,7 @@ def read_chunks(
     for group in groups:
         largest_payload = group.bounds.get("size", (0, 0))[1]
         batch_rows = min(READ_ROWS, 4 + 4 * CHUNK_BYTES // (largest_payload + 1))
-        with group.file.open("rb") as stream:
+        with opened(group.file) as stream:
             reader = parquet.ParquetFile(stream, coerce_int96_timestamp_unit="us", pre_buffer=False)
             for batch in reader.iter_batches(batch_rows, [group.number], columns, use_threads=False):
                 table = without_views(batch)

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import json
 import re
-import sys
-import time
 from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
@@ -21,7 +19,7 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from spark.session import Refused, alone, crash_point
+from spark.session import crash_point, wait_for_compaction
 from spark.silver.ddl import Type
 from spark.silver.scan import files_of_hour, pack, row_groups
 from spark.silver.staging import POINTS_TABLE, SHARED_TABLES, StagedFile, file_schema
@@ -63,6 +61,7 @@ class Transaction(ExitStack):
         self.files: list[StagedFile] = []
         self.kinds: dict[str, Type] = {}  # the `value` type of each rule afterwards
         self.replaced: dict[str, Hour | Literal["all"]] = {}
+        self.extended: set[str] = set()  # Delta tables whose `value` gains fields without a rewrite
         self.texts: dict[str, str] = {}  # small files to write, by path below OUT
         self.obsolete: list[str] = []  # folders to remove
         self.is_locked = False
@@ -106,19 +105,19 @@ class Transaction(ExitStack):
             "layout": table.layout,
             "place": table.new_place(self.batch),
             "schema": from_arrow_schema(schema, prefer_timestamp_ntz=True).json(),
+            "extends": key in self.extended,
             "replace": self.replaced.get(key),
             "files": [(*file.hour, file.file.name) for file in self.files if file.table == key],
         }
 
 
-def wait_for_compaction(locks: ExitStack, out: Location) -> None:
-    while True:
-        try:
-            locks.enter_context(alone(out / "_compact"))
-            return
-        except Refused as busy:
-            print(f"waiting for spark.compact: {busy}", file=sys.stderr, flush=True)
-            time.sleep(5)
+def repair(catalog: Catalog, keys: Iterable[str]) -> None:
+    """Correct the tables that earlier versions wrote."""
+    for key in keys:
+        if catalog[key].needs_repair():
+            with ExitStack() as locks:
+                wait_for_compaction(locks, catalog.out)
+                catalog[key].repair()
 
 
 def recover(catalog: Catalog) -> None:
@@ -178,9 +177,19 @@ def publish(catalog: Catalog, entry: dict[str, Any], batch: Batch) -> None:
         sync(folder)
     if replace and isinstance(table, DeltaLakeTable) and LOCAL_TIMESTAMP.search(entry["schema"]):
         allow_local_timestamps(table)
+    if entry.get("extends") and isinstance(table, DeltaLakeTable):
+        add_fields(table, entry["schema"])
     table.commit(Staged(entry["place"], entry["schema"]), batch, replace=replace)
     if isinstance(table, DeltaLakeTable) and entry["key"] not in SHARED_TABLES:
         limit_statistics(table)
+
+
+def add_fields(table: DeltaLakeTable, schema: str) -> None:
+    """Let delta-rs merge the new fields of `value` into the table's schema. Old files read them as null."""
+    delta = table.table()
+    if delta is not None:
+        fields = delta_lake().Schema.from_json(schema).fields
+        delta.alter.add_columns([field for field in fields if field.name == "value"])
 
 
 def limit_statistics(table: DeltaLakeTable) -> None:

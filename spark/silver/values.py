@@ -129,6 +129,18 @@ def merge(old: Type, new: Type) -> Type:
     return bounded(old, widen(old, new))
 
 
+def only_adds_fields(old: Type, new: Type) -> bool:
+    """Return True if files of the type *old* can be read as *new*, with nulls for the fields they lack."""
+
+    def extends(before: Type, after: Type) -> bool:
+        if isinstance(before, dict) and isinstance(after, dict):
+            same_names = list(before) == list(after)[: len(before)]
+            return same_names and all(extends(kind, after[name]) for name, kind in before.items())
+        return repr(before) == repr(after)
+
+    return isinstance(old, dict) and all(extends(view(old), view(new)) for view in (known, column_type))
+
+
 def to_text(value: Any) -> str:
     if isinstance(value, str | Decimal):
         return str(value)

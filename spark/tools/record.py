@@ -37,6 +37,7 @@ from broker.packet.enums import Version
 from broker.packet.packets import Puback, Publish, Suback, Subscribe, SubscribeRequest
 from spark.mqtt.line import Gone, Line, Refused
 from spark.mqtt.options import Address, between
+from spark.storage import write_whole
 
 USAGE, UNREADABLE = 2, 3  # exit codes, as in the jobs
 RECEIVE_MAXIMUM = 1000  # messages that the broker sends ahead of our PUBACK
@@ -125,6 +126,9 @@ class Client:
         self._unacknowledged: deque[tuple[int, int]] = deque()  # offset and Packet Identifier
         self._heard_at = self._told_at = time.monotonic()
         self._was_here = False
+        self._requested: list[str] = []  # the filters of the last SUBSCRIBE
+        self._subscribed: list[str] = []  # those that the session has
+        self._filters_file = chosen.log / f".{chosen.node}.filters.json"
 
     def run(self) -> int:
         """Until it is asked to end; connects as often as needed. The exit code."""
@@ -158,7 +162,25 @@ class Client:
             print(f"spark.tools.record: {text}", file=sys.stderr, flush=True)
         self._was_here = True
         five = {"retain_as_published": True, "retain_handling": 1} if properties else {}
-        self.line.send(Subscribe(1, [SubscribeRequest(each, 1, **five) for each in chosen.filter]))  # type: ignore[arg-type]
+        # MQTT 3.1.1 has no Retain Handling: every SUBSCRIBE brings the retained messages again.
+        self._subscribed = self._saved_filters() if self.line.session_present and not five else []
+        self._requested = [each for each in chosen.filter if each not in self._subscribed]
+        if self._requested:
+            self._save_filters()
+            self.line.send(Subscribe(1, [SubscribeRequest(each, 1, **five) for each in self._requested]))  # type: ignore[arg-type]
+
+    @property
+    def _session(self) -> str:
+        return f"{self.chosen.broker} {self.chosen.client_id or ''}"
+
+    def _saved_filters(self) -> list[str]:
+        try:
+            return list(json.loads(self._filters_file.read_bytes())[self._session])
+        except (OSError, ValueError, KeyError, TypeError):
+            return []
+
+    def _save_filters(self) -> None:
+        write_whole(self._filters_file, json.dumps({self._session: self._subscribed}))
 
     def _read(self) -> None:
         while not self.ending:
@@ -180,11 +202,13 @@ class Client:
         elif isinstance(packet, Suback):
             refused = [
                 each
-                for each, code in zip(self.chosen.filter, packet.reason_codes, strict=True)
+                for each, code in zip(self._requested, packet.reason_codes, strict=True)
                 if code >= 0x80
             ]
             if refused:
                 raise Refused(f"the broker refused the filter {refused[0]}", 0x87)
+            self._subscribed += self._requested
+            self._save_filters()
 
     def _acknowledge(self) -> None:
         """Wait for the disk, and say so. As long as that takes nothing more is read."""

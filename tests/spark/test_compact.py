@@ -199,11 +199,15 @@ def test_compact_kill9(point: str, table: ParquetTable) -> None:
     assert len(left) == (1 if point == "before journal" else 0)
 
 
-def test_a_swap_is_finished_by_whoever_reads(table: ParquetTable) -> None:
+@pytest.mark.parametrize("is_of_release", [False, True])
+def test_a_swap_is_finished_by_whoever_reads(table: ParquetTable, is_of_release: bool) -> None:
     (work,) = plan(table, LATER)
     new = new_folder(table, work)
     paths = [str(each) for each in (table.path, new, *work.folders)]
     assert killed("after journal", "-c", SWAP, *paths) == -signal.SIGKILL
+    if is_of_release:  # 0.1.0 and 0.2.0 did not name the stage
+        names = json.loads((table.path / "_swap.json").read_text())
+        (table.path / "_swap.json").write_text(json.dumps({key: names[key] for key in ("new", "old")}))
     assert (table.path / "_swap.json").exists()
     settle(table.path)
     assert not (table.path / "_swap.json").exists()
@@ -220,7 +224,7 @@ def test_compact_kill9_whole(table: ParquetTable, tmp_path: Path) -> None:
     before = seen(table)
     command = ("-m", "spark.compact", "--out", str(tmp_path / "out"), "--after", "0s")
     assert killed("after write", *command) == -signal.SIGKILL
-    assert len(list(table.path.rglob(".batch=c*"))) == 1
+    assert len(list(table.staging.rglob("batch=c*"))) == 1
     assert seen(table) == before
     assert killed("never", *command) == 0
     assert seen(table) == before

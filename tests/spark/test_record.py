@@ -230,3 +230,18 @@ def test_secrets_come_from_a_file_or_the_environment(monkeypatch: pytest.MonkeyP
     flags[1] = "h"
     assert address_of(parser().parse_args(flags)).secret() == b"hunter2"
     assert not any("password" in option and "file" not in option for option in parser().format_help().split())
+
+
+def test_mqtt_3_logs_a_retained_message_once_and_subscribes_to_new_filters(tmp_path: Path) -> None:
+    port, log = free_port(), tmp_path / "log"
+    with mosquitto(tmp_path, port):
+        with Line(Address(port=port)) as line:
+            line.connect("publisher")
+            window = Window(line, 2)
+            window.publish("t/kept", b"1", 1, True, {})
+            window.publish("u", b"2", 1, True, {})
+            window.settle()
+        for more in ((), (), ("--filter", "u")):
+            recorder = start(log, port, "--protocol", "3.1.1", "--idle", "1", *more)
+            recorder.communicate(timeout=WAIT)
+    assert numbers_of(log) == {1: 1, 2: 1}

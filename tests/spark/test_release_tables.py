@@ -1,4 +1,4 @@
-"""Tables, checkpoints and rules written by pybroker 0.1.0; see data/make_release_tables.py."""
+"""Tables, checkpoints and rules written by pybroker 0.1.0 and 0.2.0; see data/make_release_tables.py."""
 
 import json
 import tarfile
@@ -9,16 +9,20 @@ import pytest
 from deltalake import DeltaTable
 
 from spark import __main__ as pipeline
+from spark import ingest
 from spark.decode import Decoder
 from spark.silver.rules import read_rules
 from spark.silver.tables import read_wide, wide_table
+from spark.tables import open_table
 from tests.spark.lake import Lake
 from tests.spark.test_decode import crash_at
+from tests.spark.test_right_answers import check_filters, expire_history
 
 
 @pytest.fixture
-def release(tmp_path):
-    with tarfile.open(Path(__file__).parent / "data" / "release-0.1.0.tar.xz") as archive:
+def release(tmp_path, request):
+    version = getattr(request, "param", "0.1.0")
+    with tarfile.open(Path(__file__).parent / "data" / f"release-{version}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path)
     return tmp_path
@@ -68,3 +72,25 @@ def test_one_command_continues_from_the_old_checkpoints(spark, release, monkeypa
     assert report["decoding"] == counts | {"failed_hours": []}
     assert report["unmatched"] == [{"topic": "other/topic", "messages": 1, "bytes": 1}]
     assert report["values"]["series"][0]["field"] == "temperature"
+
+
+@pytest.mark.filterwarnings("ignore:The pyarrow engine:DeprecationWarning")
+@pytest.mark.parametrize("layout", ["parquet", "delta"])
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
+def test_tables_of_a_release_continue_and_are_repaired(release, layout):
+    lake = Lake(None, release / layout, layout)
+    before = {offset: result for offset, result in lake.results().items() if offset < 5}
+    flags = f"--log {release}/log --out {lake.out} --kind messages --once"
+    assert ingest.run_local(ingest.parser().parse_args(flags.split())) == 0
+    for _ in range(2):
+        decoder = Decoder(None, lake.out, read_rules(release / "rules.toml"), None, 100)
+        while decoder.step():
+            pass
+        if layout == "delta":
+            check_filters(lake, 20)
+            expire_history(lake.out / "silver" / "points")
+    assert [row["offset"] for row in lake.rows("bronze/messages")] == list(range(8))
+    new = {5: {"temperature": 22, "humidity": 40}, 6: "not JSON", 7: {"speed": -3, "level": -4}}
+    assert lake.results() == before | new
+    assert sum(lake.balance()) == 8
+    assert not any(open_table(lake.out, name).needs_repair() for name in ("bronze/messages", "silver/points"))

@@ -6,14 +6,19 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
 from pyspark.errors import PySparkException, StreamingQueryException
 from pyspark.sql import DataFrame, SparkSession, functions
+from pyspark.sql.types import StringType, StructField, StructType
 
-from spark.live import register
+from spark.live import Settings, register, send, settings_of
+from spark.mqtt.line import Refused
+from spark.mqtt.options import Address
 from tests.faults.daemon import Restartable
 from tests.spark.brokers import broker_with_dedup, copies, read_all, received, subscribe
 
@@ -198,3 +203,29 @@ def test_secrets_stay_out_of_checkpoint_plan_and_errors(
     assert "there is no broker at 127.0.0.1" in said[-2]
     for file in (tmp_path / "checkpoint").rglob("*"):
         assert not file.is_file() or secret.encode() not in file.read_bytes(), file
+
+
+@pytest.mark.parametrize(
+    ("batch", "numbers", "is_refused"),
+    [
+        (5, range(12), False),
+        (0, range(100, 112), True),  # a new checkpoint under the old name
+        (5, [*range(9), 999, 10], True),
+    ],
+)
+def test_a_batch_is_a_true_repeat_or_refused(tmp_path, batch, numbers, is_refused):
+    def publish(batch, numbers):
+        rows = pa.RecordBatch.from_pylist([{"topic": "t", "payload": str(number)} for number in numbers])
+        send(Settings(Address(port=broker.port)), "p", batch, [rows])
+
+    with broker_with_dedup(tmp_path) as broker:
+        subscribe(broker.port)
+        publish(5, range(12))
+        with pytest.raises(Refused, match="new producer name") if is_refused else nullcontext():
+            publish(batch, numbers)
+        assert counted(broker) == Counter(b"%d" % number for number in range(12))
+
+
+def test_the_sink_accepts_a_query_name_and_the_columns_of_bronze():
+    schema = StructType([StructField(name, StringType()) for name in ("topic", "payload", "batch")])
+    assert settings_of({"queryname": "alarms", "port": "1"}, schema).address.port == 1

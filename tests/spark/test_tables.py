@@ -96,11 +96,11 @@ def test_a_batch_that_is_done_again_counts_once(spark: SparkSession, tmp_path: P
     assert table.exists() and numbers(spark, table) == [*range(5)]
     table.write(some(spark, 0, 5), batch)  # killed after it
     table.write(some(spark, 5, 5, hour=10), Batch(QUERY, 1, {"n": {"e": 1, "o": 10}}))
-    table.write(some(spark, 10, 5, hour=10), Batch(OTHER, 0))
+    table.write(some(spark, 10, 5, hour=10), Batch(OTHER, 0, {"n": {"e": 1, "o": 15}}))
     assert numbers(spark, table) == [*range(15)]
     assert (table.last(QUERY), table.last(OTHER)) == (1, 0)
     kept = [(each["query"], each["batch"], each["end"]) for each in table.progress()]
-    assert (QUERY, 1, {"n": {"e": 1, "o": 10}}) in kept and kept[-1] == (OTHER, 0, {})
+    assert (QUERY, 1, {"n": {"e": 1, "o": 10}}) in kept and kept[-1][:2] == (OTHER, 0)
     assert {hour: len(made) for hour, made in table.hours().items()}.keys() == {
         ("2026-11-27", 9),
         ("2026-11-27", 10),

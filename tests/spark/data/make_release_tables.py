@@ -1,10 +1,12 @@
-"""Write release-0.1.0.tar.xz: a log, and the tables and checkpoints that pybroker 0.1.0 makes of it.
+"""Write release-VERSION.tar.xz: a log, and the tables and checkpoints that a release makes of it.
 
-Run in an empty folder, with a checkout of 0.1.0 as PYTHONPATH. Each layout gets two complete batches
+Run in an empty folder, with a checkout of the release as PYTHONPATH and its version as the argument.
+Each layout gets two complete batches
 and a third that is ingested but interrupted during decoding. A fourth is only in the log.
 """
 
 import shutil
+import sys
 import tarfile
 from contextlib import suppress
 from pathlib import Path
@@ -45,7 +47,7 @@ def anonymous(member):
     )
 
 
-def main():
+def main(version):
     history = DeltaTable.history
     DeltaTable.history = lambda table: list(history(table))  # as in deltalake 1.6
     session = build("release")
@@ -61,16 +63,17 @@ def main():
             assert ingest.run(ingest.parser().parse_args(flags.split()), session) == 0
             decoder = Decoder(session, Path(layout), read_rules(DEFAULT), layout, 100)
             if number == 2:
-                decoder.points.commit = mock.Mock(side_effect=InterruptedError)
+                points = decoder.points if version == "0.1.0" else decoder.catalog["silver/points"]
+                points.commit = mock.Mock(side_effect=InterruptedError)
             with suppress(InterruptedError):
                 decoder.step()
     Gold(lambda: session, Path("parquet")).refresh()
     for commit in Path("delta").rglob("_delta_log/*.json"):
         commit.write_text(commit.read_text().replace(str(Path.cwd()), ""))
-    with tarfile.open("release-0.1.0.tar.xz", "w:xz") as archive:
+    with tarfile.open(f"release-{version}.tar.xz", "w:xz") as archive:
         for name in ("log", "parquet", "delta", "rules.toml"):
             archive.add(name, filter=anonymous)
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1])
