@@ -1,4 +1,4 @@
-"""Measure a cluster on loopback in under two minutes. docs/cluster.md describes the method.
+"""Measure a cluster on loopback in about three minutes. docs/cluster.md describes the method.
 
 python benchmarks/cluster.py [--before FOLDER] [--only PART]
 
@@ -23,8 +23,10 @@ sys.path.insert(1, str(Path(__file__).resolve().parents[1]))
 
 from run import build
 
+from tests.cluster.fleet import connect_fleet
 from tests.cluster.flood import flood, memory_bytes
 from tests.cluster.harness import KEPT, ROOT, Cluster, DaemonNode
+from tests.cluster.links import DistantLink
 from tests.cluster.traffic import Traffic
 from tests.support.nats import Process, find_server
 
@@ -173,14 +175,48 @@ def failures(options: argparse.Namespace) -> None:
             row(title, f"{growth / 2**20:.0f} MiB", f"the budget, {BUDGET_MIB} MiB")
 
 
+def recovery_seconds(count: int, has_wills: bool, delay: float) -> float:
+    """Return the time until all devices of a killed node have their CONNACK from another."""
+    with new_cluster() as cluster:
+        url = cluster.server.url
+        if delay:
+            link = DistantLink(cluster.server, delay)
+            cluster.cleanup.callback(link.close)
+            url = link.url
+        doomed = cluster.daemon()
+        survivor = cluster.daemon(servers=url)
+        with connect_fleet(doomed, count, has_wills):
+            doomed.kill()
+        started = time.perf_counter()
+        with connect_fleet(survivor, count, has_wills, session_present=True):
+            return time.perf_counter() - started
+
+
+def recovery(options: argparse.Namespace) -> None:
+    heading("Return after `kill -9`", "Without wills, s", "With retained wills, s", "Ratio (goal 2)")
+    few = options.sessions // 10
+    growth = []
+    for delay in (0, 0.01):
+        link = f"{delay * 1000:g} ms added to NATS"
+        seconds = {}
+        for count in (few, 10 * few):
+            plain = recovery_seconds(count, False, delay)
+            wills = seconds[count] = recovery_seconds(count, True, delay)
+            row(f"{count:,} devices, {link}", f"{plain:.1f}", f"{wills:.1f}", f"{wills / plain:.2f}")
+        growth.append((link, f"{seconds[10 * few] / seconds[few]:.1f}"))
+    heading("Ten times the devices, with wills", "Ratio of the times (goal 12)")
+    for cells in growth:
+        row(*cells)
+
+
 def main() -> None:
-    parts = {part.__name__: part for part in (local, throughput, fleet, roles, sessions, failures)}
+    parts = {part.__name__: part for part in (local, throughput, fleet, roles, sessions, failures, recovery)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--before", type=Path, help="a source tree to compare the local engine with")
     parser.add_argument("--only", action="append", choices=parts, help="run only this part; repeatable")
     parser.add_argument("--secs", type=float, default=1.5, help="length of a fleet run; others scale with it")
     parser.add_argument("--rate", type=int, default=8000, help="messages a second of the fleet")
-    parser.add_argument("--sessions", type=int, default=5000, help="sessions for the memory figures")
+    parser.add_argument("--sessions", type=int, default=5000, help="devices for memory and recovery")
     options = parser.parse_args()
     if options.before and not (options.before / "broker").is_dir():
         parser.error(f"{options.before} is not a pybroker source tree")

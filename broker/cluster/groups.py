@@ -120,6 +120,7 @@ class Groups:
         self._left_at: dict[Key, int] = {}  # the positions of the departures that are or will be recorded
         self._next_recorded: asyncio.Future[None] | None = None  # for the departures in `_changed`
         self._recorded: asyncio.Future[None] | None = None
+        self._passed_on: asyncio.Future[None] | None = None  # for the latest message to change its member
         self._next_sync: asyncio.Future[None] | None = None  # for the changes in `_changed`
         self._last_sync: asyncio.Future[None] | None = None
         self._is_writing = False
@@ -171,6 +172,11 @@ class Groups:
         """Wait until the departures so far are recorded. A session is saved without a group only then."""
         if self._recorded is not None:
             await asyncio.shield(self._recorded)
+
+    async def wait_for_passed_messages(self) -> None:
+        """Wait until the messages that were given to other members so far are in the log."""
+        if self._passed_on is not None:
+            await asyncio.shield(self._passed_on)
 
     async def settle(self) -> None:
         """Wait until every live node acts on the joins and leaves so far."""
@@ -378,7 +384,7 @@ class Groups:
         entry = self._codec.encode(message, 0, ((*member.key, member.state.node_id),))
         if len(entry) >= self._nats.max_bytes:
             return False
-        self._log.add(entry, append_id)
+        self._passed_on = self._log.add(entry, message.client_id, append_id).sent
         return True
 
 

@@ -112,12 +112,12 @@ class ClusterDistributor:
             further = [self._codec.encode(message, 0, tuple(part)) for part in parts[1:]]
         if not message.qos and not append_id:
             return self._submit_live(message, retain, entry, further, members)
-        batch = self._log.add(entry, append_id)
+        batch = self._log.add(entry, message.client_id, append_id)
         if retain:
             batch.retained = self._retained.write(message, append_id)
         if further:
             for number, entry in enumerate(further):
-                batch = self._log.add(entry, append_id and f"{append_id}+{number}")
+                batch = self._log.add(entry, message.client_id, append_id and f"{append_id}+{number}")
         if self._congestion.reported:
             for backlog in self._congestion.matching(message.topic_name):
                 self._congestion.charge(backlog, message)

@@ -1,4 +1,9 @@
-"""Collects entries into batches and sends one batch at a time. The next one fills meanwhile."""
+"""Collects entries into batches and sends one batch at a time. The next one fills meanwhile.
+
+NATS recognizes a repeated write by its append ID, so an entry with such an ID needs a record of its own. A
+batch sends these *singles* side by side, after its other entries. To keep each publisher's order, whatever
+follows a publisher's single goes into a later batch.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +21,22 @@ from broker.store.budget import ByteBudget
 MAX_WAITING_BYTES = 8 << 20  # above this, publishers are not read
 MAX_BATCH_BYTES = 256 << 10  # a larger message has a batch to itself
 MAX_BATCH_ENTRIES = 4096
+MAX_BATCH_SINGLES = 128  # the renewal of the lease queues behind their requests
 ENTRY_OVERHEAD_BYTES = 300
 
 
 class Batch:
-    def __init__(self, lease: Lease, append_id: str) -> None:
+    def __init__(self, lease: Lease) -> None:
         self.entries: list[bytes] = []
+        self.singles: dict[str, tuple[bytes, str]] = {}  # an entry and its append ID, by publisher
         self.size = 0
-        self.append_id = append_id
         self.retained: asyncio.Future[None] | None = None  # the batch waits for its retained messages
         self.sent: asyncio.Future[None] = lease.future()
         self.hold: Hold | None = None  # what its publishers wait for
+
+    @property
+    def count(self) -> int:
+        return len(self.entries) + len(self.singles)
 
     def encode(self) -> bytes:
         return b"".join((BATCH_VERSION, *self.entries))
@@ -50,21 +60,27 @@ class Outbox:
         self._waiting_bytes = 0
         self._batches: deque[Batch] = deque()  # the first is being sent
         self._open: Batch | None = None
+        self._latest_singles: dict[str, Batch] = {}  # by publisher
         self._batch_bytes = 0  # the limit of the open batch
         self.room: asyncio.Future[None] | None = None  # set while the outbox is full
 
-    def add(self, entry: bytes, append_id: str = "") -> Batch:
-        """Queue an entry and return its batch. An entry with an *append_id* has a batch to itself."""
+    def add(self, entry: bytes, publisher: str = "", append_id: str = "") -> Batch:
+        """Queue an entry and return its batch. *publisher* is the ClientID of its message."""
         batch = self._open
         size = len(entry)
         if (
             batch is None
-            or append_id
+            or publisher in batch.singles
+            or len(batch.singles) >= MAX_BATCH_SINGLES
             or batch.size + size >= self._batch_bytes
             or len(batch.entries) >= MAX_BATCH_ENTRIES
         ):
-            batch = self._begin_batch(append_id)
-        batch.entries.append(entry)
+            batch = self._begin_batch()
+        if append_id:
+            batch.singles[publisher] = (entry, append_id)
+            self._latest_singles[publisher] = batch
+        else:
+            batch.entries.append(entry)
         batch.size += size
         self._budget.used += size + ENTRY_OVERHEAD_BYTES
         self._waiting_bytes += size + ENTRY_OVERHEAD_BYTES
@@ -72,12 +88,12 @@ class Outbox:
             self.room = self._lease.future()
         return batch
 
-    def _begin_batch(self, append_id: str) -> Batch:
+    def _begin_batch(self) -> Batch:
         if not self._batches:
             self._lease.spawn(self._send_all(), is_vital=True)
-        batch = Batch(self._lease, append_id)
+        batch = Batch(self._lease)
         self._batches.append(batch)
-        self._open = None if append_id else batch
+        self._open = batch
         self._batch_bytes = min(MAX_BATCH_BYTES, self._nats.max_bytes)
         return batch
 
@@ -91,6 +107,11 @@ class Outbox:
         if self._batches:
             await asyncio.shield(self._batches[-1].sent)
 
+    async def flush_singles(self, publisher: str) -> None:
+        """Wait until the publisher's entries with an append ID have been sent."""
+        if batch := self._latest_singles.get(publisher):
+            await asyncio.shield(batch.sent)
+
     async def _send_all(self) -> None:
         node_id = self._lease.node_id
         while self._batches:
@@ -103,8 +124,12 @@ class Outbox:
             self._lease.check(node_id)
             self._batches.popleft()
             resolve(batch.sent)
-            size = batch.size + len(batch.entries) * ENTRY_OVERHEAD_BYTES
+            size = batch.size + batch.count * ENTRY_OVERHEAD_BYTES
+            for publisher in batch.singles:
+                if self._latest_singles[publisher] is batch:
+                    del self._latest_singles[publisher]
             batch.entries.clear()
+            batch.singles.clear()
             self._budget.release(size)
             self._waiting_bytes -= size
             if self._waiting_bytes <= self._maximum_bytes:

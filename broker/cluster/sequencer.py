@@ -10,7 +10,7 @@ from itertools import takewhile
 
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Stored
-from broker.cluster.entries import INDEX_BITS, Addressee, Codec, Entry, end_of
+from broker.cluster.entries import BATCH_VERSION, INDEX_BITS, Addressee, Codec, Entry, end_of
 from broker.cluster.errors import ClusterError
 from broker.cluster.follower import RECORD_OVERHEAD_BYTES, Follower
 from broker.cluster.outbox import Batch, Outbox
@@ -84,9 +84,9 @@ class Sequencer:
 
     # ---- writing
 
-    def add(self, entry: bytes, append_id: str = "") -> Batch:
+    def add(self, entry: bytes, publisher: str, append_id: str = "") -> Batch:
         """Queue an entry. The hold of its batch ends when that is stored and has been routed on this node."""
-        batch = self.outbox.add(entry, append_id)
+        batch = self.outbox.add(entry, publisher, append_id)
         if batch.hold is None:
             batch.hold = Hold(self._lease.future())
         return batch
@@ -96,13 +96,21 @@ class Sequencer:
         await self.outbox.flush()
 
     async def _append(self, batch: Batch) -> None:
-        await self._congestion.wait_for_lagging_nodes(len(batch.entries), batch.size)
+        await self._congestion.wait_for_lagging_nodes(batch.count, batch.size)
         started_at = monotonic()
         routed = self.follower.sequence
         stream = self._stream
-        sequence = await stream.append(stream.subjects, batch.encode(), append_id=batch.append_id)
-        if sequence <= routed and not batch.append_id:
-            raise ClusterError(f"NATS has lost the end of stream {stream.name}")
+        sequence = 0
+        if batch.entries:
+            sequence = await stream.append(stream.subjects, batch.encode())
+            if sequence <= routed:
+                raise ClusterError(f"NATS has lost the end of stream {stream.name}")
+        if batch.singles:
+            writes = [
+                stream.append(stream.subjects, BATCH_VERSION + entry, append_id=append_id)
+                for entry, append_id in batch.singles.values()
+            ]
+            sequence = max(sequence, *await asyncio.gather(*writes))
         self.appends += 1
         self.append_seconds += (monotonic() - started_at - self.append_seconds) / min(self.appends, 16)
         if batch.hold is not None and batch.hold.acknowledgement is not None:

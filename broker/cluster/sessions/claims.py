@@ -14,12 +14,14 @@ import logging
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
+from weakref import WeakValueDictionary
 
 from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
 from broker.cluster.sessions.recorder import Recorder
+from broker.cluster.sessions.slots import NewestFirstSlots
 from broker.cluster.sessions.writer import RecordWriter
 from broker.diagnostics import quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
@@ -34,6 +36,7 @@ CLOSE = "close_session"
 LOSE = "lose_session"
 POLL_SECONDS = 0.5
 CONCURRENT_CLAIMS = 128  # the renewal of the lease queues behind their requests
+CONCURRENT_REMINDERS = 32  # for each former owner, which may be dead and have had any number of sessions
 CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to queue behind
 
 
@@ -46,7 +49,8 @@ class Claims:
         self._writer = writer
         self._loader = Loader(node, writer, restore_source)
         self._tasks: dict[str, asyncio.Task[Any]] = {}  # by ClientID
-        self._slots = asyncio.Semaphore(CONCURRENT_CLAIMS)
+        self._slots = NewestFirstSlots(CONCURRENT_CLAIMS)
+        self._reminder_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by owner
         self._waiters: set[asyncio.Future[None]] = set()  # one for each client that waits for a claim
         node.on_command(CLOSE, self._on_close)
         node.on_command(LOSE, self._on_lose)
@@ -216,10 +220,11 @@ class Claims:
         return False
 
     async def _tell_former_owner(self, owner: str, client_id: str, token: int) -> None:
-        while not await self._ask(owner, LOSE, client_id, token):
-            await sleep(1)
-            if not self._node.members.is_live(owner):
-                return
+        async with self._reminder_slots.setdefault(owner, asyncio.Semaphore(CONCURRENT_REMINDERS)):
+            while self._may_be_live(owner) and not await self._ask(owner, LOSE, client_id, token):
+                await sleep(1)
+                if not self._node.members.is_live(owner):
+                    return
 
     # ---- the former owner
 

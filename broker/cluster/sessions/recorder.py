@@ -112,7 +112,6 @@ class Recorder:
         permissions = core.access.permissions
         will = session.will
         if will is not self.will:
-            self.needs_flush |= self.will is not None
             self.will = will
             self.head.will_id = "" if will is None else secrets.token_hex(12)
             self._change(Kind.WILL, "", None if will is None else will.message)

@@ -144,7 +144,9 @@ class RecordWriter:
         is_deletion = recorder.has_ended and head.client_id not in self.connecting
         prerequisites, recorder.prerequisites = recorder.prerequisites, []
         await node.groups.wait_for_departures()
-        if recorder.needs_flush or node.groups.members:  # a shared message may have gone to another member
+        await node.groups.wait_for_passed_messages()
+        await node.log.outbox.flush_singles(head.client_id)  # its will
+        if recorder.needs_flush:
             recorder.needs_flush = False
             await node.log.flush()
         if prerequisites:
