@@ -1,8 +1,9 @@
 """The connection to NATS. This is the only module that uses nats-py.
 
-It has two sockets. Messages from other nodes arrive on one and replies on the other, so that a flood of
-messages cannot delay the renewal of the lease. After any failure both clients are replaced. The library's own
-reconnection is off, because it would send buffered writes after the node has fenced itself.
+It has three sockets: for messages from other nodes, for *bulk* reads, whose replies may be large, and for all
+other requests. Neither a flood nor a backlog can therefore delay the renewal of the lease. After any failure
+all clients are replaced. The library's own reconnection is off, because it would send buffered writes after
+the node has fenced itself.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ MAX_UNSENT_BYTES = 1 << 20
 RETRY_SECONDS = 0.1
 CHANGE_SERVER_AFTER_SECONDS = 3.0  # a server that keeps failing may be gone, or cut off from the others
 MAX_REQUEST_TIMEOUT_SECONDS = 2.0
+MAX_BULK_WAIT_SECONDS = 120.0
 LARGE_WRITE_BYTES = 16 << 10  # smaller requests, such as lease renewals, are cheap to repeat
 SLOW_LINK_BYTES_PER_SECOND = 128 << 10
 STUCK_AFTER_SECONDS = 5.0  # between the first and the latest failure of one call
@@ -65,6 +67,7 @@ class Stored(NamedTuple):
 class Sockets(NamedTuple):
     control: Client
     traffic: Client
+    bulk: Client
 
 
 class Connection:
@@ -101,7 +104,7 @@ class Connection:
     @property
     def is_connected(self) -> bool:
         sockets = self._sockets
-        return sockets is not None and sockets.control.is_connected and sockets.traffic.is_connected
+        return sockets is not None and all(client.is_connected for client in sockets)
 
     @property
     def lasting_problem(self) -> str | None:
@@ -132,7 +135,7 @@ class Connection:
     async def _connect_to_next(self) -> bool:
         self._urls.rotate()
         node_id = self.lease.node_id
-        sockets = Sockets(Client(), Client())
+        sockets = Sockets(Client(), Client(), Client())
         causes: deque[Exception] = deque(maxlen=1)
 
         async def on_error(error: Exception) -> None:
@@ -149,7 +152,9 @@ class Connection:
             await _subscribe(sockets.control, f"{self._prefix}.cmd.{node_id}", self._on_command)
             await _subscribe(sockets.control, f"{self._prefix}.cmd.all", self._on_command)
             await _subscribe(sockets.control, f"{self._inbox}.*", self._on_reply)
+            await _subscribe(sockets.bulk, f"{self._inbox}.bulk.*", self._on_reply)
             await sockets.traffic.flush(2)
+            await sockets.bulk.flush(2)
             if self.lease.is_held():
                 self._sockets = sockets
         except Exception as error:  # nats-py also lets parsing errors through
@@ -215,13 +220,19 @@ class Connection:
         return QuotaExceeded(f"{size} bytes and their headers exceed the NATS max_payload of {maximum}")
 
     async def send(
-        self, subject: str, data: bytes, reply: str = "", headers: dict[str, str] | None = None
+        self,
+        subject: str,
+        data: bytes,
+        reply: str = "",
+        headers: dict[str, str] | None = None,
+        is_bulk: bool = False,
     ) -> bool:
         """Publish without confirmation. Return False if there is no connection."""
         self.check_size(len(data))
         if self._sockets is not None:
+            client = self._sockets.bulk if is_bulk else self._sockets.control
             with contextlib.suppress(NatsError, OSError):
-                await self._sockets.control.publish(subject, data, reply, headers)
+                await client.publish(subject, data, reply, headers)
                 return True
         return False
 
@@ -236,17 +247,32 @@ class Connection:
         return False
 
     async def request(
-        self, subject: str, data: bytes, timeout: float, headers: dict[str, str] | None = None
+        self,
+        subject: str,
+        data: bytes,
+        timeout: float,
+        headers: dict[str, str] | None = None,
+        is_bulk: bool = False,
     ) -> bytes:
         """Send one request and return its reply. Raise NoAnswer or Fenced."""
         node_id = self.lease.node_id
         self.lease.check(node_id)
         loop = asyncio.get_running_loop()
-        inbox = f"{self._inbox}.{next(self._numbers)}"
+        inbox = self._new_inbox(is_bulk)
         reply = self._requests[inbox] = loop.create_future()
-        timer = loop.call_later(timeout, lambda: fail(reply, NoAnswer(f"no answer to {subject}")))
+
+        def give_up(*_: object) -> None:
+            fail(reply, NoAnswer(f"no answer to {subject}"))
+
+        def on_timeout() -> None:
+            if is_bulk:
+                self.lease.spawn(self._drain_bulk(reply)).add_done_callback(give_up)
+            else:
+                give_up()
+
+        timer = loop.call_later(timeout, on_timeout)
         try:
-            if not await self.send(subject, data, inbox, headers):
+            if not await self.send(subject, data, inbox, headers, is_bulk):
                 raise NoAnswer("not connected to NATS")
             message: Msg = await reply
         except NoAnswer:
@@ -260,23 +286,52 @@ class Connection:
             raise NoResponders(f"no responders for {subject}")
         return message.data
 
+    def _new_inbox(self, is_bulk: bool) -> str:
+        return f"{self._inbox}{'.bulk' if is_bulk else ''}.{next(self._numbers)}"
+
+    async def _drain_bulk(self, reply: asyncio.Future[Any]) -> None:
+        """Wait for *reply*, or until a marker shows that the bulk socket has received all earlier replies.
+
+        A late reply may only be on a slow link, where asking again would make it later still.
+        """
+        inbox = self._new_inbox(is_bulk=True)
+        marker = self._requests[inbox] = asyncio.get_running_loop().create_future()
+        try:
+            if await self.send(inbox, b""):
+                await asyncio.wait(
+                    [reply, marker], timeout=MAX_BULK_WAIT_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                )
+        finally:
+            del self._requests[inbox]
+
     async def _on_reply(self, message: Msg) -> None:
         resolve(self._requests.get(message.subject), message)
 
     async def call(
-        self, subject: str, data: bytes, expected: Container[int] = (), headers: dict[str, str] | None = None
+        self,
+        subject: str,
+        data: bytes,
+        expected: Container[int] = (),
+        headers: dict[str, str] | None = None,
+        is_bulk: bool = False,
     ) -> dict[str, Any]:
         """Repeat a JetStream request until it succeeds or fails with an *expected* code. Raise Fenced."""
         number = next(self._numbers)
         self._unconfirmed_bytes += len(data)
         try:
-            return await self._repeat(number, subject, data, expected, headers)
+            return await self._repeat(number, subject, data, expected, headers, is_bulk)
         finally:
             self._unconfirmed_bytes -= len(data)
             self._stuck_calls.pop(number, None)
 
     async def _repeat(
-        self, number: int, subject: str, data: bytes, expected: Container[int], headers: dict[str, str] | None
+        self,
+        number: int,
+        subject: str,
+        data: bytes,
+        expected: Container[int],
+        headers: dict[str, str] | None,
+        is_bulk: bool,
     ) -> dict[str, Any]:
         node_id = self.lease.node_id
         first_failed_at = inf
@@ -284,13 +339,14 @@ class Connection:
         for attempt in itertools.count():
             seconds = timeout + (self._transfer_seconds() if len(data) > LARGE_WRITE_BYTES else 0)
             try:
-                answer: dict[str, Any] = json.loads(await self.request(subject, data, seconds, headers))
+                reply = await self.request(subject, data, seconds, headers, is_bulk)
             except NoAnswer as error:
                 timeout = min(1.5 * timeout, MAX_REQUEST_TIMEOUT_SECONDS)
                 problem = str(error)
                 if self.is_connected:
                     self.last_problem = problem
             else:
+                answer: dict[str, Any] = json.loads(reply)
                 if "error" not in answer or answer["error"].get("err_code") in expected:
                     answer["was_repeated"] = attempt > 0
                     self._failing_since = inf
@@ -307,24 +363,25 @@ class Connection:
         return answer
 
     async def collect(self, subject: str, data: bytes, is_last: Callable[[Msg], bool]) -> list[Msg]:
-        """Send a request with many replies. Return those up to the last one, or those that came in time."""
+        """Send a bulk request with many replies. Return those up to the last one, or those that came."""
         node_id = self.lease.node_id
         replies: list[Msg] = []
-        is_complete = asyncio.Event()
+        completed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         async def receive(message: Msg) -> None:
             replies.append(message)
             if is_last(message):
-                is_complete.set()
+                resolve(completed)
 
         if self._sockets is not None:
-            client = self._sockets.control
-            with contextlib.suppress(NatsError, OSError):  # including TimeoutError
+            client = self._sockets.bulk
+            with contextlib.suppress(NatsError, OSError):
                 subscription = await client.subscribe(client.new_inbox(), cb=receive)
                 try:
-                    await self.send(subject, data, subscription.subject)
-                    async with asyncio.timeout(MAX_REQUEST_TIMEOUT_SECONDS):
-                        await is_complete.wait()
+                    await self.send(subject, data, subscription.subject, is_bulk=True)
+                    await asyncio.wait([completed], timeout=MAX_REQUEST_TIMEOUT_SECONDS)
+                    if not completed.done():
+                        await self._drain_bulk(completed)
                 finally:
                     with contextlib.suppress(NatsError, OSError):
                         await subscription.unsubscribe()

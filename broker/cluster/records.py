@@ -52,7 +52,7 @@ class Records:
         return self._stream.nats.max_bytes - HEADER.size - len(name.encode())
 
     async def get(self, kind: str, name: str) -> Record:
-        stored = await self._stream.last(self._subject(kind, name))
+        stored = await self._stream.last(self._subject(kind, name), is_bulk=False)
         return Record(name, b"", 0) if stored is None else _decode(stored)
 
     async def put(

@@ -11,7 +11,7 @@ from hashlib import blake2b
 from math import inf
 from typing import Any, NamedTuple
 
-from broker.cluster.connection import RETRY_SECONDS, Connection, Msg, Stored
+from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Connection, Msg, Stored
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders, WriteConflict
 from broker.config.cluster import Cluster
 from broker.timing import monotonic, sleep
@@ -36,6 +36,7 @@ NANOSECONDS = 1_000_000_000
 DUPLICATE_WINDOW_SECONDS = 120
 MAX_SINGLE_READS = 32  # longer ranges are read with a consumer
 PULL_RECORDS = 512
+PULL_BYTES = 1 << 20  # a larger record is read singly
 SETTING_NAMES = {"num_replicas": "cluster.replicas", "max_bytes": "cluster.log_bytes"}
 
 
@@ -64,14 +65,17 @@ class Stream:
     def subject(self, suffix: str) -> str:
         return self.subjects.removesuffix(">") + suffix
 
-    async def _call(self, action: str, body: dict[str, Any], expected: Sequence[int] = ()) -> dict[str, Any]:
+    async def _call(
+        self, action: str, body: dict[str, Any], expected: Sequence[int] = (), is_bulk: bool = False
+    ) -> dict[str, Any]:
         """Fence the node if the stream stays missing. Joining again then creates it."""
         lease = self.nats.lease
         node_id = lease.node_id
         subject = f"$JS.API.{action}.{self.name}"
+        data = json.dumps(body).encode()
         deadline = inf
         while True:
-            answer = await self.nats.call(subject, json.dumps(body).encode(), [*expected, NO_STREAM])
+            answer = await self.nats.call(subject, data, [*expected, NO_STREAM], is_bulk=is_bulk)
             if NO_STREAM in expected or answer.get("error", {}).get("err_code") != NO_STREAM:
                 return answer
             problem = f"NATS stream {self.name} is missing"
@@ -120,25 +124,26 @@ class Stream:
         if append_id or expect is None:
             headers["Nats-Msg-Id"] = append_id or f"{node_id}-{next(self._numbers)}"
         was_repeated = False
+        is_bulk = len(data) > LARGE_WRITE_BYTES
         while True:
             answer = await self.nats.call(subject, data, [WRONG_LAST_SEQUENCE], headers)
             was_repeated = was_repeated or answer["was_repeated"]
             if "error" not in answer:
                 if answer.get("seq"):  # 0 while an earlier attempt is being replicated
                     return int(answer["seq"])
-            elif was_repeated and (winner := await self.next(subject, (expect or 0) + 1)):
+            elif was_repeated and (winner := await self.next(subject, (expect or 0) + 1, is_bulk)):
                 if winner.data == data:
                     return winner.sequence
                 break
-            elif await self._last_sequence(subject) != expect:
+            elif await self._last_sequence(subject, is_bulk) != expect:
                 break
             # A write to this subject is being replicated. It may be an earlier attempt, and it may fail.
             await sleep(RETRY_SECONDS / 5)
             self.nats.lease.check(node_id)
         raise WriteConflict(f"{subject} has changed since sequence {expect}")
 
-    async def _last_sequence(self, subject: str) -> int:
-        stored = await self.last(subject)
+    async def _last_sequence(self, subject: str, is_bulk: bool) -> int:
+        stored = await self.last(subject, is_bulk)
         return 0 if stored is None else stored.sequence
 
     async def purge(self, subject: str, before: int | None = None) -> None:
@@ -152,15 +157,16 @@ class Stream:
         state = (await self._call("STREAM.INFO", {}))["state"]
         return Bounds(state["first_seq"], state["last_seq"], state["bytes"])
 
-    async def last(self, subject: str) -> Stored | None:
-        return await self._get({"last_by_subj": subject})
+    async def last(self, subject: str, is_bulk: bool = True) -> Stored | None:
+        """Return the subject's newest record. Clear *is_bulk* if it is small and should not wait."""
+        return await self._get({"last_by_subj": subject}, is_bulk)
 
-    async def next(self, subject: str, sequence: int) -> Stored | None:
+    async def next(self, subject: str, sequence: int, is_bulk: bool = True) -> Stored | None:
         """Return the subject's first record at or after *sequence*."""
-        return await self._get({"seq": max(sequence, 1), "next_by_subj": subject})
+        return await self._get({"seq": max(sequence, 1), "next_by_subj": subject}, is_bulk)
 
-    async def _get(self, query: dict[str, Any]) -> Stored | None:
-        found = (await self._call("STREAM.MSG.GET", query, [NO_MESSAGE])).get("message")
+    async def _get(self, query: dict[str, Any], is_bulk: bool) -> Stored | None:
+        found = (await self._call("STREAM.MSG.GET", query, [NO_MESSAGE], is_bulk)).get("message")
         if found is None:
             return None
         return Stored(found["subject"], found["seq"], b64decode(found.get("data", "")))
@@ -221,7 +227,7 @@ class Stream:
             _, number, remaining = _delivery_numbers(reply)
             return number >= count + PULL_RECORDS or not remaining
 
-        body = {"batch": PULL_RECORDS, "max_bytes": 2 * self.nats.max_bytes, "no_wait": True}
+        body = {"batch": PULL_RECORDS, "max_bytes": PULL_BYTES, "no_wait": True}
         subject = f"$JS.API.CONSUMER.MSG.NEXT.{self.name}.{consumer}"
         replies = await self.nats.collect(subject, json.dumps(body).encode(), is_last)
         return [reply for reply in replies if reply.reply]

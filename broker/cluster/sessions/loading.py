@@ -18,7 +18,7 @@ from broker.cluster.sessions.format import (
     decode_message,
     decode_subscription,
 )
-from broker.cluster.sessions.pages import CONCURRENT_PAGES, read_changes
+from broker.cluster.sessions.pages import CONCURRENT_LARGE_READS, CONCURRENT_PAGES, has_large_pages, read_changes
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.replay import Replay
 from broker.cluster.sessions.writer import RecordWriter
@@ -48,6 +48,7 @@ class Loader:
         self._writer = writer
         self._restore_source = restore_source
         self._page_slots = asyncio.Semaphore(CONCURRENT_PAGES)
+        self._large_page_slots = asyncio.Semaphore(CONCURRENT_LARGE_READS)
         self._next_replay: Replay | None = None
         self._latest_task: asyncio.Task[None] | None = None
 
@@ -69,8 +70,9 @@ class Loader:
 
     async def _read(self, recorder: Recorder) -> None:
         head = recorder.head
+        slots = self._large_page_slots if has_large_pages(head) else self._page_slots
         try:
-            items = apply_changes(await read_changes(self._node, head, self._page_slots))
+            items = apply_changes(await read_changes(self._node, head, slots))
             session = self._build_session(recorder, items)
         except Fenced:
             raise

@@ -13,7 +13,9 @@ from broker.cluster.streams import name_hash
 
 MAX_TAIL_BYTES = 8 * 1024
 MAX_PAGE_BYTES = 256 * 1024
-CONCURRENT_PAGES = 16  # for each node and direction; NATS drops a client that has 64 MiB unread
+CONCURRENT_PAGES = 16  # for each node and direction
+CONCURRENT_LARGE_READS = 4  # NATS drops a client that takes 10 s to receive what is waiting for it
+LARGE_PAGE_BYTES = 64 * 1024
 
 
 async def write_pages(node: Node, head: Head, token: int, sequence: int, slots: asyncio.Semaphore) -> None:
@@ -33,6 +35,10 @@ async def write_pages(node: Node, head: Head, token: int, sequence: int, slots: 
         head.pages[series] += 1
     head.paged_bytes += len(tail)
     head.tail = b""
+
+
+def has_large_pages(head: Head) -> bool:
+    return head.paged_bytes > LARGE_PAGE_BYTES * sum(head.pages.values())
 
 
 async def read_changes(node: Node, head: Head, slots: asyncio.Semaphore) -> bytes:
