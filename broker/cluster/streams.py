@@ -22,7 +22,8 @@ log = logging.getLogger("broker.cluster")
 NO_MESSAGE = 10037
 STREAM_EXISTS = 10058
 NO_STREAM = 10059
-WRONG_LAST_SEQUENCE = 10071
+WRONG_LAST_SEQUENCE = (10071, 10164)
+DUPLICATE_IN_PROGRESS = 10158
 JETSTREAM_DISABLED = (10039, 10076)
 CREATION_ADVICE = {
     10047: "lower cluster.log_bytes or raise the server's max_file_store",
@@ -126,11 +127,13 @@ class Stream:
         was_repeated = False
         is_bulk = len(data) > LARGE_WRITE_BYTES
         while True:
-            answer = await self.nats.call(subject, data, [WRONG_LAST_SEQUENCE], headers)
+            answer = await self.nats.call(subject, data, [*WRONG_LAST_SEQUENCE, DUPLICATE_IN_PROGRESS], headers)
             was_repeated = was_repeated or answer["was_repeated"]
             if "error" not in answer:
                 if answer.get("seq"):  # 0 while an earlier attempt is being replicated
                     return int(answer["seq"])
+            elif answer["error"]["err_code"] == DUPLICATE_IN_PROGRESS:
+                was_repeated = True
             elif was_repeated and (winner := await self.next(subject, (expect or 0) + 1, is_bulk)):
                 if winner.data == data:
                     return winner.sequence
@@ -279,6 +282,12 @@ class Streams:
             raise ClusterError(
                 f"JetStream is not enabled at {self._nats.url}: start nats-server with -js, "
                 "and enable it for the account if you use accounts"
+            )
+        if replicas == 1 and len(self._settings.servers) > 1:
+            log.warning(
+                "each stream is stored on only one of the %d NATS servers, and the cluster stops if that one "
+                "fails (cluster.replicas = 1)",
+                len(self._settings.servers),
             )
         for stream in (self.log, self.shared, self.state, self.logs):
             await stream.ensure()
