@@ -57,6 +57,7 @@ class Node(ClusterNode):
         self.on_sync: list[Callable[[], Awaitable[None]]] = []  # finish the writes begun so far
         # Called with each new record of a queue or stream, or with None if some were missed.
         self.on_log_record: list[Callable[[Stored | None], None]] = []
+        self.background_syncs: dict[str, asyncio.Task[None]] = {}  # the latest of each ClientID
 
         self._lease = lease = Lease(self.settings.lease, self._fence)
         self.nats = nats = Connection(self.settings, self.name, lease, self._on_traffic, self._on_command)
@@ -308,6 +309,16 @@ class Node(ClusterNode):
         await self.shared.catch_up()
         await asyncio.gather(*map(sync_with, self.members.live()))
         self._lease.check(own_id)
+
+    def sync_in_background(self, client_id: str) -> None:
+        """Begin a `sync` for which the client's next SUBACK waits."""
+
+        def finish(task: asyncio.Task[None]) -> None:
+            if self.background_syncs.get(client_id) is task:
+                del self.background_syncs[client_id]
+
+        self.background_syncs[client_id] = self.spawn(self.sync())
+        self.background_syncs[client_id].add_done_callback(finish)
 
     async def _answer_sync(self, data: bytes) -> bytes:
         await self.shared.catch_up()

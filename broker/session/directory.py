@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from typing import Any, Protocol
 
 from broker.packet.message import Message
 from broker.session.session import Session
@@ -51,6 +51,12 @@ class SessionDirectory(Protocol):
 
     async def sync_groups(self) -> None:
         """Wait until all nodes know of this node's changes to shared subscriptions."""
+
+    async def announce_subscriptions(self, client_id: str, is_shared: bool) -> asyncio.Future[Any] | None:
+        """Wait briefly until all nodes know of the client's new groups and streams.
+
+        If a node is silent, return a future for the rest of the wait.
+        """
 
     async def confirm_owner(self, session: Session) -> None:
         """Save the session. If another node has claimed it, it is discarded here along with its will."""

@@ -144,7 +144,7 @@ class SharedMembership(Membership):
         log_names = [member.target.log_name for member, _ in requests]
         self._logs.check_define(log_names)
         for log_name in log_names:
-            await self._logs.define(log_name)
+            await self._logs.define(log_name, feed.client_id if isinstance(feed, SessionFeed) else None)
         for name, own in by_client.items():
             await self._lease(feed, name, own, may_take_over)
 

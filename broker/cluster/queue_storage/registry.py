@@ -177,14 +177,18 @@ class SharedLogs(Logs):
                     policy.check_room(number + len(self._pending_names[policy]), 0)
             self._storage.check_memory(sum(LOG_OVERHEAD_BYTES + len(name) for name in new))
 
-    async def define(self, name: str) -> Log:
+    async def define(self, name: str, client_id: str | None = None) -> Log:
+        """For the MQTT client *client_id*, only the SUBACK waits for the other nodes."""
         async with self._defining[name]:
             if name not in self._logs:
                 self.check_define([name])
                 await self._writer.write(name, lambda block, log: log is None)
                 if not name.startswith(QUEUE):  # every node must now record the topic
-                    with store_errors():
-                        await self._node.sync()
+                    if client_id is None:
+                        with store_errors():
+                            await self._node.sync()
+                    else:
+                        self._node.sync_in_background(client_id)
         return self.open(name)
 
     async def remove(self, name: str) -> None:

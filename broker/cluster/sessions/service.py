@@ -16,6 +16,7 @@ from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.writer import RecordWriter
 from broker.core.service import Service
 from broker.errors import MqttError, ReasonCode, ServerShuttingDown
+from broker.hook.validation import future_error
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.session.session import Session
@@ -24,6 +25,7 @@ from broker.timing import sleep
 log = logging.getLogger("broker.cluster")
 
 STOP_TIMEOUT_SECONDS = 5.0
+ANNOUNCEMENT_SECONDS = 0.5  # for which a SUBSCRIBE may hold up its client's later packets
 
 
 class ClusterSessions(Service):
@@ -38,6 +40,7 @@ class ClusterSessions(Service):
         self._claims = Claims(node, self._writer, lambda session, data: self.restore_source(session, data))
         self._tasks: list[asyncio.Task[Any]] = []
         self._node_died = asyncio.Event()
+        self._late_announcement: asyncio.Future[Any] | None = None
         core.sessions.directory = self
         node.members.on_dead.append(lambda _: self._node_died.set())
         node.on_fence.append(lambda: self._forget_all(Fenced()))
@@ -132,6 +135,25 @@ class ClusterSessions(Service):
 
     async def sync_groups(self) -> None:
         await self._node.groups.settle()
+
+    async def announce_subscriptions(self, client_id: str, is_shared: bool) -> asyncio.Future[Any] | None:
+        streams_known = self._node.background_syncs.get(client_id)
+        if streams_known is None and not is_shared:
+            return None
+
+        async def announce() -> None:
+            if is_shared:
+                await self._node.groups.settle()
+            if streams_known is not None:
+                await asyncio.shield(streams_known)
+
+        announced = self._node.spawn(announce())
+        if self._late_announcement is None or self._late_announcement.done():
+            await asyncio.wait([announced], timeout=ANNOUNCEMENT_SECONDS)
+            if announced.done() and future_error(announced) is None:
+                return None
+            self._late_announcement = announced
+        return announced
 
     # ---- publishing once
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
+from typing import Any
 
 from broker.core.subscriptions import Prepared
 from broker.diagnostics import quote
@@ -19,6 +20,7 @@ from broker.errors import (
     SubscriptionIdentifiersNotSupported,
     WildcardSubscriptionsNotSupported,
 )
+from broker.hook.validation import future_error
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.publish import check_user_properties, identifier_in_use_error
 from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed
@@ -55,7 +57,8 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     """Subscribe, send SUBACK, and start sending the retained messages.
 
     Deciding may wait for hooks, so all filters are decided before the first is added. No live message can
-    then overtake the SUBACK, except while the nodes of a cluster learn of a shared subscription.
+    then overtake the SUBACK, except while the nodes of a cluster learn of a shared subscription or a new
+    stream. If one of them is silent, the client's later packets are handled before the SUBACK is sent.
     """
     session = client.session
     assert session is not None
@@ -82,13 +85,17 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     if core.hooks.on_subscribed.is_handled:
         _notify_subscribed(core, client, packet, outcomes, codes)
     properties = client.error_properties(first_refusal) if first_refusal else NO_PROPERTIES
+    suback = Suback(packet.packet_id, codes, properties)
+    announced = None
     refresh = None
     if directory is not None:
-        if is_shared:
-            await directory.sync_groups()
+        announced = await directory.announce_subscriptions(session.client_id, is_shared)
         refresh = directory.refresh_retained()
     client.output.cork(core.journal.require_commit(changes))
-    client.send(Suback(packet.packet_id, codes, properties))
+    if announced is None:
+        client.send(suback)
+    else:
+        _send_after(announced, client, suback)
 
     for grant in grants:
         if grant.prepared:
@@ -103,6 +110,14 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     allowance = INITIAL_RETAINED_COST
     for subscription, chunks in searches:
         allowance = RetainedFeed(core, client, session, subscription).start(chunks, allowance)
+
+
+def _send_after(announced: asyncio.Future[Any], client: Client, suback: Suback) -> None:
+    def send(_: object) -> None:
+        if future_error(announced) is None:  # otherwise the node is closing its clients
+            client.send(suback)
+
+    announced.add_done_callback(send)
 
 
 def _check_subscribe(core: MqttState, client: Client, packet: Subscribe) -> None:
