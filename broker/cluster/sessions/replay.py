@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 from broker.cluster.entries import Entry
 from broker.cluster.node import Node
 from broker.cluster.sessions.recorder import Recorder
 from broker.packet.message import Message
+from broker.session.delivery import Delivery
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 
@@ -58,14 +58,29 @@ class Replay:
                 self._deliver(member, message, shared)
 
     def _deliver(self, recorder: Recorder, message: Message, subscription: Subscription) -> None:
-        assert recorder.session is not None
-        context = self._core.sessions.context
-        limit = context.maximum_queued_messages
-        if recorder.head.connected:  # the client may have received the message already
-            if not (message.qos and subscription.qos):
-                return
-            context.maximum_queued_messages = sys.maxsize
-        try:
-            self._core.router.deliver(recorder.session, message, subscription)
-        finally:
-            context.maximum_queued_messages = limit
+        """Queue a message beyond the limits if the former owner may have had room for it.
+
+        The record of a connected client still has the messages that it has acknowledged since.
+        """
+        session = recorder.session
+        assert session is not None
+        router = self._core.router
+        qos = min(message.qos, subscription.qos)
+        if recorder.head.connected and not qos:  # the client may have received it already
+            return
+        cost = message.size + session.context.overhead
+        is_over_limit = not recorder.head.connected and session.exceeds(session.maximum_bytes, 1, cost)
+        if not qos or is_over_limit or not self._core.budget.has_reserve(cost):
+            router.deliver(session, message, subscription)
+            return
+        if not router.may_receive(session, message.topic_name):
+            return
+        allowed = router.apply_delivery_hooks(session.client_id, message)
+        if allowed is not None:
+            options = subscription.options
+            retain = allowed.retain and options.retain_as_published
+            shared_filter = subscription.topic_filter if options.share_name else ""
+            delivery = Delivery(allowed, min(qos, allowed.qos), retain, options.identifiers, shared_filter)
+            session.reserve_delivery(delivery)
+            recorder.add_delivery(delivery)
+            session.enqueue(delivery)
