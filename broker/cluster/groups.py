@@ -36,6 +36,7 @@ from broker.topic.tree import SubscriptionTree
 
 KIND = "member"
 PARALLEL_WRITES = 64
+MOVE_SECONDS = 5.0  # after this, the node that asked for a session is assumed to have failed
 WRITE_INTERVAL_SECONDS = 0.01  # two nodes overwrite each other's record while both have a moving session
 
 Key = tuple[str, str]  # a `$share/` filter and a member ID
@@ -123,6 +124,8 @@ class Groups:
         self._passed_on: asyncio.Future[None] | None = None  # for the latest message to change its member
         self._next_sync: asyncio.Future[None] | None = None  # for the changes in `_changed`
         self._last_sync: asyncio.Future[None] | None = None
+        self._moving: dict[str, asyncio.TimerHandle] = {}  # by ClientID
+        self.is_stopping = False  # all sessions are moving
         self._is_writing = False
         self._is_started = False
 
@@ -161,6 +164,22 @@ class Groups:
     def release(self, session: Session) -> None:
         for topic_filter in session.subscriptions:
             self._local.pop((topic_filter, session.client_id), None)
+
+    def expect_move(self, session: Session) -> None:
+        """Queue the session's messages for a while instead of passing them on.
+
+        Its next owner replays the log from the last save, so it would deliver them a second time.
+        """
+
+        def give_up() -> None:
+            self._moving.pop(session.client_id, None)
+            is_here = self._core.sessions.get(session.client_id) is session
+            if is_here and not (session.connected or self.is_stopping):
+                self._core.router.redistribute_shared(session, session.pop_queued_shared())
+
+        if timer := self._moving.get(session.client_id):
+            timer.cancel()
+        self._moving[session.client_id] = asyncio.get_running_loop().call_later(MOVE_SECONDS, give_up)
 
     def leave_all(self) -> None:
         """End the memberships that cannot outlast this process."""
@@ -349,9 +368,10 @@ class Groups:
         if subscription is not None:
             subscriber = subscription.subscriber
             is_offline = isinstance(subscriber, Session) and not subscriber.connected
+            may_pass_on = is_offline and not (self.is_stopping or member_id in self._moving)
             if not self._core.router.may_receive(subscriber, message.topic_name):
                 self._core.dropped(member_id, message, "not_authorized")
-            elif not (is_offline and self._append_for_other(key, message, MemberReadiness.READY)):
+            elif not (may_pass_on and self._append_for_other(key, message, MemberReadiness.READY)):
                 self._core.router.deliver(subscriber, message, subscription)
                 if self._core.flow.overflowed:
                     self._congestion.note_overflow(message)

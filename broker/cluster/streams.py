@@ -24,6 +24,7 @@ STREAM_EXISTS = 10058
 NO_STREAM = 10059
 WRONG_LAST_SEQUENCE = (10071, 10164)
 DUPLICATE_IN_PROGRESS = 10158
+APPEND_ERRORS = (*WRONG_LAST_SEQUENCE, DUPLICATE_IN_PROGRESS)
 JETSTREAM_DISABLED = (10039, 10076)
 CREATION_ADVICE = {
     10047: "lower cluster.log_bytes or raise the server's max_file_store",
@@ -127,7 +128,7 @@ class Stream:
         was_repeated = False
         is_bulk = len(data) > LARGE_WRITE_BYTES
         while True:
-            answer = await self.nats.call(subject, data, [*WRONG_LAST_SEQUENCE, DUPLICATE_IN_PROGRESS], headers)
+            answer = await self.nats.call(subject, data, APPEND_ERRORS, headers)
             was_repeated = was_repeated or answer["was_repeated"]
             if "error" not in answer:
                 if answer.get("seq"):  # 0 while an earlier attempt is being replicated

@@ -19,7 +19,8 @@ class DistantLink(NatsProxy):
 
     async def _pump(self, read, writer):
         if writer.get_extra_info("peername")[1] != self._target:
-            return await super()._pump(read, writer)
+            await super()._pump(read, writer)
+            return
         chunks = asyncio.Queue()
 
         async def receive():

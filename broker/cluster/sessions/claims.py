@@ -250,6 +250,8 @@ class Claims:
                 client.end(SessionTakenOver("taken over by a client of another node"))
                 await detach_session(core, client)
                 await self._drain_groups(client.session)
+            if recorder.session is not None and recorder.is_group_member:
+                self._node.groups.expect_move(recorder.session)
             self._writer.save_now(recorder)
             await self._writer.wait_saved(recorder)
         return b"closed"

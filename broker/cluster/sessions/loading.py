@@ -19,7 +19,12 @@ from broker.cluster.sessions.format import (
     decode_message,
     decode_subscription,
 )
-from broker.cluster.sessions.pages import CONCURRENT_LARGE_READS, CONCURRENT_PAGES, has_large_pages, read_changes
+from broker.cluster.sessions.pages import (
+    CONCURRENT_LARGE_READS,
+    CONCURRENT_PAGES,
+    has_large_pages,
+    read_changes,
+)
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.replay import Replay
 from broker.cluster.sessions.writer import RecordWriter

@@ -95,6 +95,11 @@ class Recorder:
         return self.will is None and self._saver.core.sessions.get(self.head.client_id) is None
 
     @property
+    def is_group_member(self) -> bool:
+        session = self.session
+        return session is not None and any(each.share_name for each in session.subscriptions.values())
+
+    @property
     def has_changes(self) -> bool:
         return bool(self._deliveries or self._changes)
 

@@ -63,6 +63,10 @@ class ClusterSessions(Service):
             await asyncio.wait(tasks, timeout=0.1)
         try:
             self._node.check_available()
+            self._node.groups.is_stopping = True
+            for recorder in self._writer.owned.values():
+                if recorder.is_group_member:  # its next owner must not replay what was passed on
+                    self._writer.save_now(recorder)
             async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
                 await self._writer.checkpoint()
         except (MqttError, TimeoutError):

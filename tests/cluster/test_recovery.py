@@ -1,0 +1,151 @@
+"""Recovery from the loss of a node makes progress, loses nothing, and leaves other clients alone."""
+
+import pytest
+
+from tests.cluster.fleet import connect_fleet
+from tests.cluster.links import DistantLink, NarrowDownlink
+from tests.cluster.test_operations import gauge
+from tests.cluster.test_sessions import (
+    WAIT_SECONDS,
+    doomed_node,
+    expect_only,
+    resume,
+    stream_state,
+    subscriber,
+)
+from tests.cluster.traffic import Subscriber, Traffic
+from tests.conformance import wire
+from tests.support.bystander import Bystander
+from tests.support.effort import case
+from tests.support.nats import installed_servers, wait_for
+
+
+def link_to(cluster, kind, value):
+    link = kind(cluster.server, value)
+    cluster.cleanup.callback(link.close)
+    return link
+
+
+def leave_backlogs(node, names, count, size):
+    """Leave sessions that subscribe to their own names, with *count* messages each."""
+    publisher = node.connect("publisher")
+    for name in names:
+        subscriber(node, name, client_id=name).disconnect()
+        for number in range(count):
+            publisher.publish(name, b"%*d" % (size, number), 1)
+    publisher.disconnect()
+
+
+@pytest.mark.parametrize("count", [case(50, quick=True), case(2000, quick=False)])
+def test_devices_with_wills_return_and_each_will_is_published_once(cluster, count):
+    doomed = cluster.daemon()
+    survivor = cluster.daemon(servers=link_to(cluster, DistantLink, 0.01).url)
+    watcher = survivor.connect("watcher")
+    watcher.subscribe("status/#")
+    with connect_fleet(doomed, count, has_wills=True):
+        doomed.kill()
+    with Bystander(survivor.port()) as bystander, connect_fleet(survivor, count, True, session_present=True):
+        bystander.check()
+        survivor.connect("publisher").publish("status/end", b"", 1)
+        topics = [watcher.expect("PUBLISH", timeout=WAIT_SECONDS).topic_name for _ in range(count + 1)]
+    assert topics.pop() == "status/end"
+    assert sorted(topics) == sorted(f"status/{number}" for number in range(count))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("rate", "count"), [(1_250_000, 1000), (200_000, 150)])
+def test_backlog_crosses_a_slow_link_once_without_disturbing_others(cluster, rate, count):
+    first = cluster.node()
+    leave_backlogs(first, ["device"], count, 10_000)
+    link = link_to(cluster, NarrowDownlink, rate)
+    second = cluster.node(servers=link.url)
+    with Bystander(second.port()) as bystander:
+        first.stop()
+        wait_for(lambda: gauge(second, "adopted_sessions"))
+        bystander.check()
+    assert link.received < 1.6 * count * 10_000  # replies are in Base64
+    assert not gauge(second, "fences")
+    assert second.broker._core.sessions.get("device").queued_count == count
+
+
+def test_slow_subscriber_keeps_its_newest_messages_when_its_node_dies(cluster):
+    cluster.settings["limits.maximum_queued_bytes"] = 100_000
+    a, cut = doomed_node(cluster)
+    b = cluster.node()
+    subscriber(a, receive_maximum=1)
+    publisher = b.connect("publisher")
+    payloads = [b"%10000d" % number for number in range(20)]
+    for payload in payloads[:8]:
+        publisher.publish("t", payload, 1)
+    wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 80_000)
+    cut()
+    for payload in payloads[8:]:
+        publisher.publish("t", payload, 1)
+    expect_only(resume(b), publisher, *payloads)
+
+
+def test_adopted_sessions_share_a_payload_in_memory(cluster):
+    a, b = cluster.node(), cluster.node({"capacity.maximum_bytes": 4 << 20})
+    for number in range(20):
+        subscriber(a, client_id=f"device{number}").disconnect()
+    a.connect("publisher").publish("t", bytes(300_000), 1)
+    a.stop()
+    wait_for(lambda: gauge(b, "adopted_sessions") >= 20)
+    assert b.broker._core.budget.used < 2 << 20
+    expect_only(resume(b, "device7"), b.connect("publisher"), bytes(300_000))
+
+
+@pytest.mark.parametrize("topic_filter", ["$share/workers/jobs", "$stream/new"])
+def test_only_the_suback_waits_for_a_silent_node(cluster, topic_filter):
+    proxy = cluster.proxy()
+    cluster.node(servers=proxy.url, lease=120)
+    cluster.cleanup.callback(proxy.heal)
+    worker = cluster.node().connect("worker")
+    proxy.cut()
+    worker.send(wire.subscribe(1, (topic_filter, 1)), wire.pingreq())
+    worker.expect("PINGRESP", timeout=WAIT_SECONDS)
+    worker.send(wire.publish("t", b"", qos=1, packet_id=2))
+    worker.expect("PUBACK", timeout=WAIT_SECONDS)
+    proxy.heal()
+    worker.expect("SUBACK", reason_codes=[1], timeout=WAIT_SECONDS)
+
+
+@pytest.mark.full
+def test_group_gets_qos_2_once_during_rolling_restarts(cluster):
+    stable, node = cluster.start_daemons(2)
+    moving = [Subscriber(f"moving{number}", node, [1, 2], "$share/group/") for number in range(3)]
+    members = [*moving, Subscriber("staying", stable, [1, 2], "$share/group/")]
+    traffic = Traffic(stable, stable)
+    traffic.clients += members
+    for _ in range(6):
+        successor = cluster.daemon()
+        node.process.terminate()
+        traffic.move(moving, successor)
+        node.stop()
+        node = successor
+        traffic.flow(0.3)
+    traffic.verify()
+
+    def received(qos):
+        return [number for member in members for number in member.numbers[qos]]
+
+    traffic.wait(lambda: all(len(set(received(p.qos))) == p.sent for p in traffic.publishers), "the group")
+    assert len(received(2)) == len(set(received(2)))
+
+
+@pytest.mark.full
+def test_conflicts_on_the_newest_server_are_no_outage(make_cluster, caplog):
+    cluster = make_cluster(3, program=installed_servers()[-1][1])
+    nodes = [cluster.node() for _ in range(3)]
+    clients = [node.connect(f"publisher{number}") for number, node in enumerate(nodes)]
+    for _ in range(40):
+        for client in clients:
+            client.send(wire.publish("$queue/orders", b"order", qos=1, packet_id=1))
+        for client in clients:
+            client.expect("PUBACK", reason_code=0, timeout=WAIT_SECONDS)
+    assert "JetStream" not in caplog.text
+
+
+def test_one_replica_on_several_servers_is_warned_about(cluster, caplog):
+    cluster.node(servers=f"{cluster.server.url},{cluster.proxy().url}")
+    assert "cluster.replicas = 1" in caplog.text
