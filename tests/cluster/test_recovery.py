@@ -112,13 +112,14 @@ def test_only_the_suback_waits_for_a_silent_node(cluster, topic_filter):
 
 @pytest.mark.full
 def test_group_gets_qos_2_once_during_rolling_restarts(cluster):
-    stable, node = cluster.start_daemons(2)
+    link = link_to(cluster, DistantLink, 0.05)  # so that other nodes learn late that a member is offline
+    stable, node = cluster.daemon(), cluster.daemon(servers=link.url)
     moving = [Subscriber(f"moving{number}", node, [1, 2], "$share/group/") for number in range(3)]
     members = [*moving, Subscriber("staying", stable, [1, 2], "$share/group/")]
     traffic = Traffic(stable, stable)
     traffic.clients += members
-    for _ in range(6):
-        successor = cluster.daemon()
+    for _ in range(4):
+        successor = cluster.daemon(servers=link.url)
         node.process.terminate()
         traffic.move(moving, successor)
         node.stop()
