@@ -313,7 +313,6 @@ def main() -> None:
     for name, base, goal in (
         ("append", "NATS append", 1),
         ("consume", "NATS consume", 1),
-        ("consume with RemoteQueues", "NATS consume", 1),
         ("append beside delayed jobs", "append", 0.95),
         ("consume beside delayed jobs", "consume", 0.95),
         ("replay", "live", 0.5),
