@@ -51,7 +51,7 @@ def drop_explanations(config: Config) -> dict[str, str]:
         "log_trimmed": "messages left the cluster's log before this node read them (cluster.log_bytes)",
         "bridge_offline": "it is not queued while the bridge is down (limits.queue_qos_0, queue_offline)",
         "bridge_full": "the bridge's backlog is full (bridges.maximum_bytes, bridges.maximum_messages)",
-        "bridge_refused": "the remote broker does not accept it; see `pybroker ctl set-aside`",
+        "bridge_refused": "the remote broker does not accept it; above QoS 0 it is set aside",
         "bridge_loop": "it has crossed this bridge before (bridges.loop_detection)",
         "retained_full": f"the message was routed but not retained ({retained})",
         "retained_failed": "the message was routed, but a store_retained hook failed",
@@ -68,8 +68,8 @@ class DropReporter:
 
     def dropped(self, client_id: str, message: Message | None, reason: str) -> None:
         level = logging.INFO if reason in EXPECTED_REASONS else logging.WARNING
-        if reason in REFUSAL_REASONS or not log.isEnabledFor(level):
-            return
+        if reason in REFUSAL_REASONS or reason == "bridge_refused" or not log.isEnabledFor(level):
+            return  # these are logged with their cause
         explanation = self._explanations.get(reason, reason)
         if reason == "queue_full" and client_id.startswith("$local/"):
             explanation = LOCAL_QUEUE_FULL

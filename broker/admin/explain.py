@@ -20,6 +20,7 @@ from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.queues.names import QUEUE, STREAM, parse_filter
 from broker.queues.service import QueueService
+from broker.queues.session_feed import SessionFeed
 from broker.session.session import Session
 from broker.topic.match import match
 from broker.topic.name import check_topic_name, split_share
@@ -42,7 +43,7 @@ ADVICE = {
     "expired": "Publish with a longer Message Expiry Interval, or let the client read sooner.",
     "packet_too_large": "Raise the client's Maximum Packet Size, or publish smaller messages.",
     "not_authorized": "Grant read access in the ACL and reload, or change the can_read hook.",
-    "bridge_refused": "See `pybroker ctl set-aside` or the dashboard's Bridges page.",
+    "bridge_refused": "See `pybroker ctl set-aside BRIDGE` or the dashboard's Bridges page.",
     "refused": "Check the publisher's permissions. The broker's log names the cause.",
 }
 
@@ -114,6 +115,7 @@ class Explainer:
                 yield from self._check_permission(session, queue)
         qos = min(qos, max((each.qos for each in matching), default=qos))
         if any(map(self._log_name, matching)):
+            yield from _check_groups(session, matching)
             yield from _check_log_reader(session)
         elif matching:
             yield from self._check_delivery(session, Message(topic_name, b"").size + size, qos)
@@ -254,6 +256,19 @@ def _check_log_reader(session: Session) -> Iterator[Finding]:
         yield Finding("ok", "connected", "The client is connected.")
     else:
         yield _slow_client(session)
+
+
+def _check_groups(session: Session, matching: list[Subscription]) -> Iterator[Finding]:
+    feed = session.optional.source
+    members = feed.members if isinstance(feed, SessionFeed) else {}
+    barred = [members[each.topic_filter] for each in matching if each.topic_filter in members]
+    barred = [member for member in barred if member.is_barred]
+    for member in barred:
+        text = f"The client may not be in group {quote(member.target.group)}, so it gets none of its jobs."
+        advice = "Remove the rule that denies the group and reload, or change the may_join_group hook."
+        yield Finding(
+            "problem" if len(barred) == len(matching) else "warning", "not_authorized", text, advice
+        )
 
 
 def _describe_matches(matching: list[Subscription]) -> Iterator[Finding]:

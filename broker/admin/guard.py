@@ -56,7 +56,7 @@ async def _find_distrust(call: HttpCall, core: Core, has_tokens: bool) -> str:
     caller = await inspect_caller(call.peer, call.request, networks)
     if caller.proxy_sign:
         return f"this request seems to be proxied, because {caller.proxy_sign}"
-    if caller.is_stranger and (config.http.token or networks) and call.request.path != "/metrics":
+    if caller.is_stranger and (has_tokens or networks) and call.request.path != "/metrics":
         return "this request comes from a user other than root and the broker's own"
     return ""
 

@@ -11,12 +11,14 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import ipaddress
+import logging
 import os
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from broker.auth.slots import Slots
+from broker.diagnostics import LogLimiter
 from broker.errors import MqttError, NotAuthorized, ReasonCode
 from broker.hook.login import Login, LoginExpired
 from broker.timing import sleep
@@ -31,6 +33,7 @@ MAX_TRACKED_ADDRESSES = 50_000
 MAX_TRACKED_DIGESTS = 200_000
 MAX_WAITING_PER_ADDRESS = 2_000
 MAX_WAITING = 10_000
+LONG_WAIT_SECONDS = 5.0
 
 Verify = Callable[[], Awaitable[Login]]
 
@@ -57,6 +60,7 @@ class LoginThrottle:
         self._maximum_delay = maximum_delay
         self._timeout = timeout
         self._clock = clock
+        self._warnings = LogLimiter(logging.getLogger("broker.auth"), clock)
         self._key = os.urandom(32)
         self._lines: dict[str, Line] = {}
         self._total_waiting = 0
@@ -79,7 +83,7 @@ class LoginThrottle:
         try:
             async with asyncio.timeout(self._timeout):
                 slots = line.repeat_slot if is_repeat else line.slots
-                await slots.acquire()
+                await self._acquire(slots, source)
                 return await self._run_in_slot(line, slots, user, credentials, verify)
         except TimeoutError:
             cause = f"the login waited for {self._timeout:g} s (limits.authentication_timeout)"
@@ -87,6 +91,15 @@ class LoginThrottle:
         finally:
             self._total_waiting -= 1
             self._leave(line)
+
+    async def _acquire(self, slots: Slots, source: str) -> None:
+        arrived_at = self._clock()
+        try:
+            await slots.acquire()
+        finally:  # also if the client has given up
+            if (seconds := self._clock() - arrived_at) > LONG_WAIT_SECONDS:
+                text = "a login from %s waited %d s for its turn; %d logins are in progress"
+                self._warnings.log(logging.WARNING, "waiting", "", text, source, seconds, self._total_waiting)
 
     async def _run_in_slot(
         self, line: Line, slots: Slots, user: bytes, credentials: bytes, verify: Verify

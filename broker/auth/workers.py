@@ -32,7 +32,13 @@ class Workers:
         except BaseException:
             slots.release()
             raise
-        running.add_done_callback(lambda _: slots.release())
+
+        def finish(future: asyncio.Future[T]) -> None:
+            slots.release()
+            if not future.cancelled():
+                future.exception()  # the caller may have given up, and asyncio would log it
+
+        running.add_done_callback(finish)
         return await asyncio.shield(running)
 
     def stop(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -25,6 +26,7 @@ def add_actions(add_action: AddAction, table: Table) -> None:
     summary = "list, retry or delete the messages that a bridge has set aside"
     action = add_action("set-aside", summary, partial(_set_aside, table))
     action.add_argument("bridge", metavar="BRIDGE", help="the name of the bridge")
+    action.add_argument("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
     add = action.add_mutually_exclusive_group().add_argument
     add("--show", metavar="INDEX", type=_index, help="print this message with its whole payload")
     add("--retry", metavar="INDEX|all", type=index_or_all, help="move to the end of the backlog")
@@ -67,5 +69,5 @@ def _set_aside(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> 
     if args.show is not None:
         (message,) = broker.call("GET", f"/bridge-messages/{name}", index=args.show)["items"]
         return message, [f"{key}: {message[key]}" for key in (*MESSAGE_COLUMNS, "encoding", "payload")]
-    messages = list(broker.items(f"/bridge-messages/{name}"))
+    messages = list(islice(broker.items(f"/bridge-messages/{name}"), args.limit or None))
     return messages, table(messages, MESSAGE_COLUMNS)

@@ -44,9 +44,12 @@ def check_environment(config: Config) -> None:
 
 def describe_import(config: Config) -> str | None:
     """Return what the next start would import from mosquitto, if anything. Raise StoreError."""
-    from broker.migration.stored_data import is_pending, read_source
+    from broker.migration.stored_data import is_pending, read_source, warn_if_not_imported
 
-    found = read_source(config) if is_pending(config) else None
+    if not is_pending(config):
+        warn_if_not_imported(config)
+        return None
+    found = read_source(config)
     return found and f"would import {config.store.import_from} ({found[0].summary()})"
 
 

@@ -56,8 +56,8 @@ def run(args: argparse.Namespace) -> int:
     privileges.change_user(config.user)
     if config.log.file:
         log_format.add_file(config.log.file, config.log.format)
-    if config.store.import_from:
-        _check_mosquitto_has_stopped(config)
+    if config.store.import_from or config.bridges:
+        _check_addresses_are_free(config)
     gc.freeze()  # modules stay for good, and scanning them would lengthen every full collection
     gc.set_threshold(GC_THRESHOLD_OBJECTS)
     system.grow_descriptor_table()
@@ -66,15 +66,18 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _check_mosquitto_has_stopped(config: Config) -> None:
-    """mosquitto saves its data when it stops, and the import happens only once. Raise BrokerError."""
+def _check_addresses_are_free(config: Config) -> None:
+    """Raise BrokerError before a start does what cannot be undone beside a broker that still runs.
+
+    An import happens only once, and a bridge would take over the other broker's remote session.
+    """
     from broker.cli.preflight import find_used_address
     from broker.migration.stored_data import is_pending
 
-    if is_pending(config) and os.path.exists(config.store.import_from) and (url := find_used_address(config)):
+    if url := find_used_address(config):
+        advice = f"; stop mosquitto first, so that it saves {config.store.import_from} before the import"
         raise BrokerError(
-            f"cannot listen on {url}: the address is in use; stop mosquitto first, so that it saves "
-            f"{config.store.import_from} before the import"
+            f"cannot listen on {url}: the address is in use{advice if is_pending(config) else ''}"
         )
 
 

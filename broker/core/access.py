@@ -305,7 +305,7 @@ class Access:
         if self._bypasses_cable(client, connect, policy):
             raise NotAuthorized(
                 "anonymous MQTT clients could read the protected cable streams of this listener; "
-                'give MQTT a listener of its own, or set auth.anonymous = "loopback"'
+                'use a tcp:// listener, or auth.anonymous = "loopback" on one that no proxy reaches'
             )
         if (
             policy.authenticator

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from types import CodeType
 from typing import Any
 
-from broker.hook.base import EVENTS, HookBase
+from broker.hook.base import EVENTS, HookBase, LoginHook
 
 log = logging.getLogger("broker.hook")
 
@@ -42,6 +42,11 @@ def check_hooks(hooks: Iterable[HookBase]) -> tuple[HookBase, ...]:
         _check_instance(hook)
         for event in ("init", "stop", *(event for event in EVENTS if event in hook.provides)):
             _check_method(hook, event)
+        if isinstance(hook, LoginHook) and not _accepts_arguments(hook.authenticate, ["client", "packet"]):
+            expected = "def authenticate(self, client, packet)"
+            raise TypeError(
+                f"{type(hook).__name__}.authenticate has the wrong parameters; expected: {expected}"
+            )
         for warning in (*_find_hidden_handlers(hook), *_find_misnamed_handlers(hook)):
             log.warning("%s", warning)
     return checked

@@ -21,6 +21,9 @@ def translate_bridge(scope: Scope, general: Scope) -> Table:
     uses_tls = any([ca, scope.flag("bridge_tls_use_os_certs")])
     if ca and scope.flag("bridge_tls_use_os_certs"):
         scope.say("warning", "bridge_tls_use_os_certs", f"only the authorities in {ca} are trusted")
+    scope.say(
+        "note", "connection", "for a trial beside mosquitto, remove this bridge, or it takes its messages"
+    )
     clean_start = scope.flag("cleansession")
     local_clean_start = scope.flag("local_cleansession")
     if local_clean_start is None:

@@ -62,7 +62,7 @@ def import_once(config: Config) -> None:
     lock = take_lock(path)
     try:
         if not is_pending(config):
-            _warn_if_not_imported(config)
+            warn_if_not_imported(config)
         elif found := read_source(config):
             rows, modified_ns = found
             with translate_errors(path):
@@ -100,7 +100,7 @@ def _create_store(path: str, rows: StoreRows, modified_ns: int) -> None:
     sync_folder(path)
 
 
-def _warn_if_not_imported(config: Config) -> None:
+def warn_if_not_imported(config: Config) -> None:
     """Warn if mosquitto has saved data that the existing store lacks, as after a trial run beside it."""
     store = config.store
     try:

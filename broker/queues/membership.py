@@ -52,7 +52,11 @@ class Membership:
     def _apply_permissions(self) -> None:
         for feeds in self._feeds.values():
             for member, feed in feeds.items():
-                member.is_barred = not feed.may_join(member.target)
+                was_barred, member.is_barred = member.is_barred, not feed.may_join(member.target)
+                if member.is_barred and not was_barred:
+                    text = "client %s gets no more jobs, because it may no longer be in group %s"
+                    names = (quote(member.client_id), quote(member.target.group))
+                    self._context.warnings.log(logging.WARNING, "barred", member.client_id, text, *names)
         for consumer in self._consumers.values():
             consumer.wake()
 

@@ -100,13 +100,14 @@ async def test_joining_and_moving_a_group_can_be_denied(tmp_path, caplog, rule, 
 
 
 @run_async
-async def test_member_that_is_denied_its_group_takes_no_more_jobs(tmp_path):
+async def test_member_that_is_denied_its_group_takes_no_more_jobs(tmp_path, caplog):
     async with serving(tmp_path, RULES) as broker:
         ann = await login(broker, "ann", "$share/g/$queue/jobs", **KEEP)
         bob = await login(broker, "bob")
         await change_rules(broker, tmp_path, RULES + "topic deny $share/#")
         await publish_together(bob, ["$queue/jobs"])
         assert await received(ann) == []
+        assert "'ann' gets no more jobs, because it may no longer be in group 'g'" in caplog.text
         await leave(broker, ann, "ann")
         ann = await login(broker, "ann", **KEEP)
         assert await received(ann) == []

@@ -106,3 +106,15 @@ def test_last_refusal_is_explained(start):
     site.run(connect())
     _, refusal = site.get("explain", client="display", topic="t")["findings"]
     assert refusal["code"] == "connection_refused" and 'auth.anonymous = "never"' in refusal["text"]
+
+
+def test_member_that_is_denied_its_group(start, tmp_path):
+    rules = tmp_path / "rules.acl"
+    rules.write_text("topic $queue/jobs")
+    site = start(f"acl.file={rules}")
+    site.connect("w", "$share/g/$queue/jobs")
+    assert site.get("explain", client="w", topic="$queue/jobs")["verdict"] == "yes"
+    rules.write_text("topic $queue/jobs\ntopic deny $share/#")
+    assert site.request("POST", "reload", {})[0] < 300
+    answer = site.get("explain", client="w", topic="$queue/jobs")
+    assert answer["verdict"] == "no" and "may not be in group 'g'" in str(answer)

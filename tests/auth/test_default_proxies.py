@@ -113,6 +113,7 @@ async def test_read_token_changes_nothing():
     ("settings", "path", "program", "expected"),
     [
         (WITH_TOKEN, "/api/v1/status", [], 401),
+        (HTTP + 'http.read_token = "a-token-that-only-reads"\n', "/api/v1/status", [], 401),
         (WITH_TOKEN, "/metrics", [], 200),
         (WITH_TOKEN, "/api/v1/status", ["pybroker", "ctl"], 200),
         (HTTP + PASSWORDS, "/api/v1/status", [], 200),

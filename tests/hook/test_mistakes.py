@@ -266,3 +266,12 @@ async def test_only_true_admits_in_a_login_hook(style, result, code, caplog):
 def test_login_hook_without_authenticate_is_an_error(name):
     with pytest.raises(TypeError, match="authenticate"):
         type("Login", (LoginHook,), {name: lambda *_: True})()
+
+
+def test_login_hook_with_the_wrong_parameters_stops_the_start():
+    class Login(LoginHook):
+        def authenticate(self, client):
+            return True
+
+    with pytest.raises(TypeError, match="authenticate has the wrong parameters"):
+        Broker(hooks=[Login()])

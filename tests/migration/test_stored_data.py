@@ -186,8 +186,10 @@ def test_existing_store_is_kept(saved, tmp_path, caplog):
     assert "mosquitto.db is not imported, because the store" in caplog.text
 
 
-def test_nothing_is_imported_while_mosquitto_has_the_port(saved, convert, tmp_path):
-    (tmp_path / "mosquitto.db").write_bytes(saved)
+@pytest.mark.parametrize("has_saved", [True, False])
+def test_nothing_is_imported_while_mosquitto_has_the_port(saved, convert, tmp_path, has_saved):
+    if has_saved:
+        (tmp_path / "mosquitto.db").write_bytes(saved)
     port = configure(tmp_path)
     convert("m.conf")
     store = tmp_path / "pybroker.db"
