@@ -21,6 +21,7 @@ from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.packet.message import Message
+from broker.timing import monotonic
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -117,7 +118,7 @@ class BackgroundBroker:
     def stop(self) -> None:
         """Stop as `Broker.stop` does, and end the thread. Do nothing unless it runs in this process.
 
-        Callbacks then have `capacity.grace_time` to handle the messages that are waiting for them.
+        Callbacks first have `capacity.grace_time` to handle the messages that are waiting for them.
         """
         self._stop(close_thread=True)
 
@@ -126,6 +127,8 @@ class BackgroundBroker:
         if thread is None or thread.is_forked_copy:
             return
         thread.check_caller()
+        deadline = monotonic() + self.broker.config.capacity.grace_time
+        CallbackThread.wait_until_idle(self._callback_threads, deadline)
         with self._changing:
             if self._thread is not thread:
                 return
@@ -135,7 +138,7 @@ class BackgroundBroker:
                 if close_thread:
                     self._close_thread()
             callback_threads, self._callback_threads = self._callback_threads, []
-        CallbackThread.join_all(callback_threads, self.broker.config.capacity.grace_time)
+        CallbackThread.join_all(callback_threads, deadline)
 
     async def _stop_serving(self) -> None:
         await self.broker.stop()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Self
 
 from broker.diagnostics import quote
@@ -16,6 +17,7 @@ from broker.timing import monotonic
 log = logging.getLogger("broker")
 
 WAIT_STEP_SECONDS = 0.5  # Ctrl-C does not interrupt a wait on Windows
+IDLE_POLL_SECONDS = 0.005
 
 
 class BlockingSubscription:
@@ -78,34 +80,47 @@ class CallbackThread(threading.Thread):
         self._subscription = subscription
         self._topic_filter = topic_filter
         self._callback = callback
+        self._is_waiting = False
 
     def run(self) -> None:
-        with self._subscription as messages:
-            for message in messages:
-                if messages.closed:
-                    return
-                try:
-                    self._callback(message)
-                except Exception:
-                    log.exception(
-                        "the callback for %s failed on %s",
-                        quote(self._topic_filter),
-                        quote(message.topic_name),
-                    )
+        with self._subscription as messages, suppress(StopAsyncIteration):
+            while not messages.closed:
+                self._is_waiting = False
+                message = messages._local.poll()
+                if message is None:
+                    self._is_waiting = True
+                    messages._local.wait_blocking(WAIT_STEP_SECONDS)
+                elif not messages.closed:
+                    self._handle(message)
+
+    def _handle(self, message: Message) -> None:
+        try:
+            self._callback(message)
+        except Exception:
+            text = "the callback for %s failed on %s"
+            log.exception(text, quote(self._topic_filter), quote(message.topic_name))
+
+    def _is_busy(self) -> bool:
+        has_work = self._subscription._local.backlog_bytes or not self._is_waiting
+        return bool(has_work) and self.is_alive() and self is not threading.current_thread()
 
     @staticmethod
-    def join_all(threads: Iterable[CallbackThread], seconds: float) -> None:
-        """Wait for *threads* to finish. After *seconds*, discard the messages that they have not handled."""
-        deadline = monotonic() + seconds
+    def wait_until_idle(threads: Sequence[CallbackThread], deadline: float) -> None:
+        """Let the callbacks catch up while they can still use the broker."""
+        while monotonic() < deadline and (busy := next(filter(CallbackThread._is_busy, threads), None)):
+            busy.join(IDLE_POLL_SECONDS)
+
+    @staticmethod
+    def join_all(threads: Iterable[CallbackThread], deadline: float) -> None:
+        """Wait for *threads* to finish. At *deadline*, discard the messages that they have not handled."""
         for thread in threads:
             if thread is threading.current_thread():
                 continue
-            thread.join(max(0.0, deadline - monotonic()))
+            thread.join(max(WAIT_STEP_SECONDS, deadline - monotonic()))
             if thread.is_alive():
                 thread._subscription.close()
                 log.warning(
-                    "the callback for %s was still busy %g s after the broker stopped (capacity.grace_time); "
+                    "the callback for %s was still busy when the broker stopped (capacity.grace_time); "
                     "its remaining messages are discarded",
                     quote(thread._topic_filter),
-                    seconds,
                 )

@@ -204,8 +204,11 @@ class HookBase:
     checks_restored_wills: bool = False
 
     @_plain_or_async
-    async def init(self, broker: BrokerApi) -> None:
-        """Set up the hook before the first connection. An exception prevents the broker from starting."""
+    async def init(self, broker: Any) -> None:
+        """Set up the hook before the first connection. An exception prevents the broker from starting.
+
+        An override can annotate *broker* as `Broker`, or as the narrower `BrokerApi`.
+        """
 
     @_plain_or_async
     async def stop(self) -> None:

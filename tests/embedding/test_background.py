@@ -91,6 +91,20 @@ def test_callback_may_block_fail_and_use_the_broker(broker, caplog):
     assert broker.publish("request", "1") == 0x10
 
 
+def test_waiting_callbacks_can_use_the_broker_during_a_stop():
+    def answer(message):
+        threading.Event().wait(0.02)
+        broker.publish("reply", message.payload)
+
+    replies = []
+    with BackgroundBroker(Config(capacity=Capacity(grace_time=WAIT)), listen="0") as broker:
+        broker.subscribe("reply", replies.append)
+        broker.subscribe("request", answer)
+        for number in "123":
+            broker.publish("request", number)
+    assert [reply.payload for reply in replies] == [b"1", b"2", b"3"]
+
+
 def test_stop_does_not_wait_for_a_stuck_callback(caplog):
     release = threading.Event()
     with BackgroundBroker(Config(capacity=Capacity(grace_time=0.01)), listen="0") as broker:

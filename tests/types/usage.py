@@ -44,7 +44,7 @@ class PlainMethods(HookBase):
 
 
 class AsyncMethods(HookBase):
-    async def init(self, broker: BrokerApi) -> None:
+    async def init(self, broker: Broker) -> None:
         await super().init(broker)
         self.broker = broker
 
