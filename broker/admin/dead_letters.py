@@ -67,4 +67,6 @@ class DeadLetterRoutes:
         """Give dead letters back to the queue, each for the consumer for which it failed."""
         await self._check_exists(name)
         count = await self._queues.retry_dead_letters(name, index=index or None, consumer=consumer or None)
+        if index and not count:
+            raise HttpError(404, f"there is no such dead letter with the index {index}")
         return {"retried": count}

@@ -9,7 +9,8 @@ from broker.admin.drops import drop_causes
 from broker.core.service import Problem
 from broker.core.state import Core
 from broker.diagnostics import quote
-from broker.drop_reporter import EXPECTED_REASONS
+from broker.drop_reporter import EXPECTED_REASONS, REFUSAL_REASONS
+from broker.errors import MqttError
 from broker.packet.message import Message
 
 RECENT_SECONDS = 60  # a drop or a refusal is a current problem for this long
@@ -22,7 +23,12 @@ class ProblemFinder:
         self._core = core
         self._drop_causes = drop_causes(core.config)
         self._last_drops: dict[str, tuple[float, str]] = {}  # the time and the ClientID, by reason
+        self._last_refusal = ""
         core.drop_observers.append(self._record_drop)
+        core.publishing.drop_reporter.refusal_observers.append(self._record_refusal)
+
+    def _record_refusal(self, client_id: str, message: Message, error: MqttError) -> None:
+        self._last_refusal = f"{error!s:.300}"
 
     def _record_drop(self, client_id: str, message: Message | None, reason: str) -> None:
         if reason not in EXPECTED_REASONS:
@@ -38,6 +44,8 @@ class ProblemFinder:
         for reason, (dropped_at, client_id) in self._last_drops.items():
             if now - dropped_at < RECENT_SECONDS:
                 cause = self._drop_causes.get(reason, reason)
+                if reason in REFUSAL_REASONS:
+                    cause = self._last_refusal or cause
                 text = f"most recently for {quote(client_id)}: {cause} [{reason}]"
                 yield Problem(f"messages were dropped in the last minute, {text}")
         if waiting := core.flow.waiting():

@@ -63,7 +63,7 @@ class PublishPipeline:
         self._context = sessions.context
         self._flow = sessions.context.flow
         self._overflowed = self._flow.overflowed
-        self._drop_reporter = drop_reporter
+        self.drop_reporter = drop_reporter
         self._flush_pending = flush_pending
         self._has_commit_hooks = hooks.on_accepted.is_handled or hooks.on_taken.is_handled
         self._hook_retains = hooks.store_retained.is_handled
@@ -457,12 +457,12 @@ class PublishPipeline:
     def report_refusal(self, source: Source, message: Message, refusal: MqttError) -> None:
         """Log and count a refusal. A front end calls this once for each error from admit, commit or hold."""
         if source.origin == "will":
-            self._drop_reporter.refused(source.client_id, message, refusal, "will")
+            self.drop_reporter.refused(source.client_id, message, refusal, "will")
             reason = "will_refused"
         elif isinstance(refusal, AcknowledgeOnly):
             reason = "not_routed"
         else:
-            self._drop_reporter.refused(source.client_id, message, refusal)
+            self.drop_reporter.refused(source.client_id, message, refusal)
             reason = "refused"
         self._context.dropped(source.client_id, message, reason)
 

@@ -96,6 +96,12 @@ class ConsumerContext:
     delays: dict[Assignment, float] = field(default_factory=dict)  # answered, but still in a window
     attempts: AttemptHistory = field(default_factory=AttemptHistory)
     watched: dict[Consumer, None] = field(default_factory=dict)  # groups, and those with resting records
+    problems: dict[str, tuple[float, str]] = field(default_factory=dict)  # the latest of each kind
+
+    def report(self, kind: str, subject: str, text: str) -> None:
+        """Log a warning, and show it to operators as a current problem."""
+        self.problems[kind] = (self.core.clock(), text)
+        self.warnings.log(logging.WARNING, kind, subject, "%s", text)
 
 
 class Consumer:
@@ -536,9 +542,9 @@ class Consumer:
         self._attempts_of(assignment).dead_reason = reason
         message = dead_letter(queue, assignment.record, reason, self.cursor.client_name)
         if self._try_move(assignment, dead_log, message, DEAD_LETTER_RETRY_SECONDS):
-            text = "message %d of %s is a dead letter for %s (%s); see `pybroker ctl dead`"
-            details = (assignment.record.offset, self.log.name, quote(self.cursor.client_name), reason)
-            self._context.warnings.log(logging.WARNING, "dead", dead_log, text, *details)
+            job = f"message {assignment.record.offset} of {self.log.name}"
+            text = f"{job} is a dead letter for {quote(self.cursor.client_name)} ({reason})"
+            self._context.report("dead", dead_log, f"{text}; see `pybroker ctl dead`")
 
     def _postpone(self, assignment: Assignment, delay: float) -> None:
         """Replace the record with a delayed copy for this consumer, so that it does not hold the cursor."""

@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 from broker.packet.message import Message
 from broker.queue_storage import Append, Log, Logs, Record
-from broker.queues.messages import read_dead_letter, retry_copy
+from broker.queues.messages import DEAD_TIME, moved_dead_letter, read_dead_letter, retry_copy
 from broker.queues.names import QUEUE, dead_log_name
 
 _locks: WeakKeyDictionary[Log, asyncio.Lock] = WeakKeyDictionary()
@@ -44,7 +44,9 @@ def _describe(record: Record, queue: str) -> DeadLetter | None:
         return None
     if message.topic_name.startswith(QUEUE):
         message.topic_name = QUEUE + queue
-    timestamp = datetime.fromtimestamp(record.timestamp_ms / 1000, UTC)
+    failed_at = fields.get(DEAD_TIME, "")
+    failed_ms = int(failed_at) if failed_at.isdecimal() and len(failed_at) <= 13 else record.timestamp_ms
+    timestamp = datetime.fromtimestamp(failed_ms / 1000, UTC)
     consumer = fields.get("dead-consumer", "")
     return DeadLetter(int(index), consumer, fields.get("dead-reason", ""), timestamp, message, record.offset)
 
@@ -99,7 +101,7 @@ async def _move_page(logs: Logs, log: Log, queue_log: str, page: list[tuple[Reco
     appends: list[tuple[int, Append]] = []
     try:
         for record, retry in page:
-            name, message = (log.name, record.message) if retry is None else (queue_log, retry)
+            name, message = (log.name, moved_dead_letter(record)) if retry is None else (queue_log, retry)
             appends.append((record.offset, logs.append([name], message, owned=retry is None)))
     finally:  # the queue may have refused one
         for _, append in appends:

@@ -140,6 +140,7 @@ class LocalFeed(Feed):
         super().__init__(client_id)
         self.service = service
         self.is_closed = False
+        self.is_finishing = False  # nothing more is read, but messages can still be answered
         self._has_lost_lease = False
         # A message waits here for its reader, so that cancelling a read from another thread loses nothing.
         self.taken: deque[Assignment] = deque()
@@ -193,7 +194,7 @@ class LocalFeed(Feed):
         self._reads += 1
         if self._reads % MESSAGES_PER_TURN == 0:
             await sleep(0)
-        while not self.taken and not self.is_closed:
+        while not (self.taken or self.is_closed or self.is_finishing):
             assignment = self.take()
             if assignment is None:
                 self._changed.clear()
@@ -242,7 +243,7 @@ class LocalReader(Generic[Item]):
         if not self._is_started:
             await self.__aenter__()
         feed = self._feed
-        while not feed.is_closed:
+        while not (feed.is_closed or feed.is_finishing):
             try:
                 return self._wrap(feed.taken.popleft())
             except IndexError:
@@ -280,6 +281,11 @@ class QueueSession(LocalReader[QueueDelivery]):
 
     def _wrap(self, assignment: Assignment) -> QueueDelivery:
         return QueueDelivery(assignment, self._feed)
+
+    def finish(self) -> None:
+        """End the iteration at its next step. Jobs that have been read can be answered until `close`."""
+        self._feed.is_finishing = True
+        call_in_loop(self._service.loop, self._feed.notify)
 
     @in_broker_loop
     async def add(

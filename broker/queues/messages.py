@@ -16,6 +16,7 @@ OFFSET_PAIR_BYTES = 11  # without the digits
 BLOCK_LENGTHS = tuple(map(varint_bytes, range(400)))  # enough for the longest name of a queue
 
 DEAD_FIELDS = ("dead-queue", "dead-index", "dead-reason", "dead-consumer")
+DEAD_TIME = "dead-timestamp"  # only in a dead letter that has moved within its queue
 # The broker's own notes on a stored record. Each is the last User Property, and no subscriber sees it.
 RETRY = "$retry"
 DUE = "$due"
@@ -112,8 +113,16 @@ def dead_letter(queue: str, record: Record, reason: str, consumer: str) -> Messa
 
 def read_dead_letter(message: Message) -> tuple[Message, dict[str, str]]:
     """Return the original message, and the User Properties that `dead_letter` has added."""
-    fields = {name: value for name, value in _pairs(message) if name in DEAD_FIELDS}
-    return without_pairs(message, *DEAD_FIELDS), fields
+    fields = {name: value for name, value in _pairs(message) if name in (*DEAD_FIELDS, DEAD_TIME)}
+    return without_pairs(message, *DEAD_FIELDS, DEAD_TIME), fields
+
+
+def moved_dead_letter(record: Record) -> Message:
+    """Return the copy for the end of the dead-letter queue, which remembers when the job failed."""
+    message = without_pairs(record.message)
+    if DEAD_TIME not in dict(_pairs(message)):
+        _add_pairs(message, [(DEAD_TIME, str(record.timestamp_ms))])
+    return message
 
 
 class Retry(NamedTuple):

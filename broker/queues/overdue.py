@@ -6,12 +6,11 @@ runs only for the oldest job that a member holds, and nothing is repeated unless
 
 from __future__ import annotations
 
-import logging
-
 from broker.diagnostics import quote
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 
 MAX_PATIENCE_FACTOR = 20  # long jobs stretch the default `ack_wait` by up to this much
+LONG_HOLD_SECONDS = 300.0  # a job that has no time limit is reported after this
 RETRY_STALLED_AFTER_WAITS = 10  # then a stalled member gets one job, in case it has only lost the others
 
 
@@ -23,6 +22,8 @@ def check_members(context: ConsumerContext, consumer: Consumer, now: float) -> N
             wait = _allowed_seconds(context, consumer, member)
             if wait and now - progress.oldest_since >= wait:
                 overdue[member] = (progress, wait)
+            elif not wait and member.assigned and now - progress.oldest_since >= LONG_HOLD_SECONDS:
+                _warn(context, consumer, member, now - progress.oldest_since, "it has no ack_wait")
     if not overdue:
         return
     has_successor = consumer.count_workers() > len(consumer.members) or any(
@@ -31,7 +32,8 @@ def check_members(context: ConsumerContext, consumer: Consumer, now: float) -> N
     for member, (progress, wait) in overdue.items():
         waits = int((now - progress.oldest_since) // wait)
         if member.assigned:
-            _warn(context, consumer, member, now - progress.oldest_since)
+            outcome = "it is offered to the other members of its group (queues.ack_wait)"
+            _warn(context, consumer, member, now - progress.oldest_since, outcome)
         if member.assigned and now - progress.answered_at < wait:  # it goes on with its other jobs
             consumer.withdraw([next(iter(member.assigned.values()))])
             progress.oldest_since = now
@@ -53,7 +55,11 @@ def _allowed_seconds(context: ConsumerContext, consumer: Consumer, member: Membe
     if member.requested_ack_wait is not None:
         return member.requested_ack_wait
     ack_wait = context.core.config.queues.ack_wait
-    return max(ack_wait, min(2 * consumer.longest_job_seconds, MAX_PATIENCE_FACTOR * ack_wait))
+    # Each attempt gets twice the time, so that a job that is merely long neither occupies all workers nor is
+    # taken for a poison job.
+    failures = context.attempts.get(consumer.cursor, next(iter(member.assigned), 0)).failures
+    wanted = max(2 * consumer.longest_job_seconds, ack_wait * (1 << min(failures, MAX_PATIENCE_FACTOR)))
+    return min(wanted, MAX_PATIENCE_FACTOR * ack_wait)
 
 
 def _is_working(member: Member) -> bool:
@@ -61,11 +67,7 @@ def _is_working(member: Member) -> bool:
     return not (is_stalled or member.is_draining) and member.may_read(member.target.log_name)
 
 
-def _warn(context: ConsumerContext, consumer: Consumer, member: Member, seconds: float) -> None:
-    context.warnings.log(
-        logging.WARNING, "overdue", member.client_id,
-        "client %s has not answered message %d of %s for %d s; it is offered to the other members of %s "
-        "(queues.ack_wait)",
-        quote(member.client_id), next(iter(member.assigned)), consumer.log.name, seconds,
-        quote(member.target.group),
-    )  # fmt: skip
+def _warn(context: ConsumerContext, consumer: Consumer, member: Member, seconds: float, outcome: str) -> None:
+    job = f"message {next(iter(member.assigned))} of {consumer.log.name}"
+    text = f"client {quote(member.client_id)} has not answered {job} for {seconds:.0f} s; {outcome}"
+    context.report("overdue", member.client_id, text)

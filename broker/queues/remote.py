@@ -24,6 +24,7 @@ from broker.queues.arguments import build_job, check_client_name, check_group, q
 from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, parse_in_flight, parse_start
 from broker.queues.remote_links import Answer, Job, Publisher, Server, Subscriber
 from broker.threads import await_in_loop
+from broker.timing import monotonic
 
 T = TypeVar("T")
 Position = str | int | datetime
@@ -31,6 +32,7 @@ Position = str | int | datetime
 ACKNOWLEDGE = Answer(0, NO_PROPERTIES)
 RETRY = Answer(ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR, NO_PROPERTIES)
 DEAD_LETTER = Answer(ReasonCode.UNSPECIFIED_ERROR, NO_PROPERTIES)
+QUICK_JOB_SECONDS = 0.001  # the answers to quicker jobs are sent in the background, many at once
 MESSAGES_PER_TURN = 100  # a worker that never waits still lets its other tasks run after this many
 
 
@@ -188,7 +190,9 @@ class RemoteSession:
         self._first = (self._filters(queues), first_options)
         self._is_started = False
         self._is_closed = False
+        self._is_finishing = False
         self._reads = 0
+        self._read_at = 0.0
 
     def _filters(self, queues: str | Iterable[str]) -> list[str]:
         return [self._prefix + log_name for log_name in queue_log_names(queues)]
@@ -213,6 +217,12 @@ class RemoteSession:
         if self in self._owner._sessions:
             self._owner._sessions.remove(self)
             await self._owner._call(self._subscriber.close())
+
+    def finish(self) -> None:
+        """End the iteration at its next step. Jobs that have been read can be answered until `close`."""
+        self._is_finishing = True
+        if self in self._owner._sessions:
+            self._owner._loop().call_soon_threadsafe(self._subscriber.wake_waiters)
 
     async def add(
         self, queues: str | Iterable[str], *, start: Position | None = None, seek: Position | None = None
@@ -241,18 +251,25 @@ class RemoteSession:
             await asyncio.sleep(0)
         subscriber = self._subscriber
         loop = asyncio.get_running_loop()
-        while not self._is_closed:
+        while not (self._is_closed or self._is_finishing):
             if (job := subscriber.take()) is not None:
+                self._read_at = monotonic()
                 return RemoteDelivery(job, self)
             arrival: asyncio.Future[None] = loop.create_future()
-            if subscriber.wait_for_job(partial(loop.call_soon_threadsafe, resolve, arrival)):
+            if (
+                subscriber.wait_for_job(partial(loop.call_soon_threadsafe, resolve, arrival))
+                and not self._is_finishing
+            ):
                 await arrival
         raise StopAsyncIteration
 
-    def _answer(self, job: Job, answer: Answer) -> bool:
+    async def _answer(self, job: Job, answer: Answer) -> bool:
         if self._is_closed:
             raise LeaseLost(f"this session of client {self._subscriber.client_id!r:.100} has ended")
-        return self._subscriber.answer(job, answer)
+        is_sent = self._subscriber.answer(job, answer)
+        if monotonic() - self._read_at > QUICK_JOB_SECONDS:  # the next job might end the process
+            await self._owner._call(self._subscriber.flush())
+        return is_sent
 
     async def _renew(self, job: Job) -> bool:
         return await self._owner._call(self._subscriber.renew(job))
@@ -288,14 +305,14 @@ class RemoteDelivery:
 
     async def ack(self, *, durable: bool = False) -> bool:
         """Acknowledge the job. With *durable*, wait until the broker has stored that."""
-        is_sent = self._session._answer(self._job, ACKNOWLEDGE)
+        is_sent = await self._session._answer(self._job, ACKNOWLEDGE)
         return await self._session._renew(self._job) if is_sent and durable else is_sent
 
     async def ack_all(self) -> None:
         """Acknowledge this job and the earlier ones of its queue that this session has read."""
         for job in self._session._subscriber.unanswered():
             if job.key[:2] == self._job.key[:2] and job.key[2] < self.offset:
-                self._session._answer(job, ACKNOWLEDGE)
+                await self._session._answer(job, ACKNOWLEDGE)
         await self.ack()
 
     async def retry(self, delay: float | timedelta | None = None) -> bool:
@@ -304,11 +321,11 @@ class RemoteDelivery:
         if delay is not None:
             pair = (DELAY_PROPERTY, format_seconds("delay", delay))
             answer = replace(RETRY, properties={"user_property": [pair]})
-        return self._session._answer(self._job, answer)
+        return await self._session._answer(self._job, answer)
 
     async def reject(self, requeue: bool = True) -> bool:
         """Like `retry`, or else move the job to `<queue>.dead`."""
-        return self._session._answer(self._job, RETRY if requeue else DEAD_LETTER)
+        return await self._session._answer(self._job, RETRY if requeue else DEAD_LETTER)
 
     async def extend(self) -> bool:
         """Start `ack_wait` again, for all jobs that this session holds from the job's queue."""

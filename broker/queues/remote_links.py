@@ -267,6 +267,12 @@ class Subscriber:
             return True
         return False
 
+    async def flush(self) -> None:
+        """Hand the answers to the operating system."""
+        self._send_answers()
+        if self._connection is not None:
+            self._connection.flush()
+
     async def close(self) -> None:
         await cancel_and_wait([*self._tasks, *filter(None, [self._task])])
         if self._connection is not None:
@@ -376,7 +382,7 @@ class Subscriber:
         if jobs:
             with self._lock:
                 self._inbox += jobs
-            self._wake_waiters()
+            self.wake_waiters()
 
     def _continue_interrupted(self, job: Job) -> bool:
         """If the program has this job already, let its answer apply to the new delivery."""
@@ -433,9 +439,9 @@ class Subscriber:
         with self._lock:
             self._failure = error
         self._is_connected.set()
-        self._wake_waiters()
+        self.wake_waiters()
 
-    def _wake_waiters(self) -> None:
+    def wake_waiters(self) -> None:
         with self._lock:
             waiters = self._waiters
             self._waiters = []

@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 RETENTION_INTERVAL_SECONDS = 60.0
 STATUS_INTERVAL_SECONDS = 1.0
-RECENT_LOSS_SECONDS = 60.0
+RECENT_SECONDS = 60.0
 
 
 class QueueService(Service):
@@ -56,7 +56,6 @@ class QueueService(Service):
 
         context = self._context = ConsumerContext(core, self.logs, LogLimiter(logger, core.clock))
         self.logs.clients.on_unread_deleted = self._report_unread
-        self._last_loss = (-inf, "")
         self._delays: Delays | None = None
         self.membership = self._make_membership(context)
         self._provider = QueueProvider(context, self.membership, self._prefixes)
@@ -93,17 +92,16 @@ class QueueService(Service):
         stats.dropped["queue_trimmed"] += count
         stats.drops += count
         unread = f"{quote(client_name)} had not acknowledged" if client_name else "no consumer had read"
-        text = f"deleted {count} messages of {log.name} that {unread}"
-        self._last_loss = (self.core.clock(), text)
-        self._context.warnings.log(
-            logging.WARNING, "unread", log.name,
-            "%s: the queue was trimmed, or reached a limit of [queues] [queue_trimmed]", text,
-        )  # fmt: skip
+        text = (
+            f"deleted {count} messages of {log.name} that {unread}: the queue was trimmed, or reached a "
+            f"limit of [queues] [queue_trimmed, {stats.dropped['queue_trimmed']} in all]"
+        )
+        self._context.report("unread", log.name, text)
 
     def problems(self) -> Iterator[Problem]:
-        lost_at, text = self._last_loss
-        if self.core.clock() - lost_at < RECENT_LOSS_SECONDS:
-            yield Problem(f"the broker has {text}", "queues")
+        for reported_at, text in self._context.problems.values():
+            if self.core.clock() - reported_at < RECENT_SECONDS:
+                yield Problem(text, "queues")
 
     async def load(self) -> None:
         self.loop = asyncio.get_running_loop()

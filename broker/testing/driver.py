@@ -67,7 +67,7 @@ class Driver:
         self.injector.install(self.broker._mqtt_server._context)
         core = self.broker._core
         core.hooks.caller.failure_observers.append(self.history.record_hook_error)
-        core.publishing._drop_reporter.refusal_observers.append(self.history.record_refusal)
+        core.publishing.drop_reporter.refusal_observers.append(self.history.record_refusal)
         self.broker._mqtt_server.failure_observers.append(self._record_outcome)
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

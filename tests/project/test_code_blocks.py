@@ -98,9 +98,10 @@ def test_getting_started(tmp_path):
             run(greet, port)
 
 
-def test_worker():
-    code = blocks(DOCS / "queues.md", "python")[0]
-    assert len(code.splitlines()) <= 10
+@pytest.mark.parametrize(("number", "status"), [(0, -15), (1, 0)])
+def test_worker(number, status):
+    code = blocks(DOCS / "queues.md", "python")[number].replace("Queues()", 'Queues("tcp://localhost:1883")')
+    assert number or len(code.splitlines()) <= 10
 
     async def run():
         async with Broker(listen="127.0.0.1:0") as broker:
@@ -112,7 +113,7 @@ def test_worker():
                 await broker.publish("$queue/emails", b"hello", qos=1)
                 assert await asyncio.wait_for(worker.stdout.readline(), 30) == b"sending b'hello'\n"
             finally:
-                worker.kill()
-                await worker.wait()
+                worker.terminate()
+            assert await asyncio.wait_for(worker.wait(), 30) == status
 
     asyncio.run(run())

@@ -34,7 +34,7 @@ def serve(listen="tcp://127.0.0.1:0", hooks=(), **queues):
     ("local", "remote", "names"),
     [
         (LocalQueues, RemoteQueues, "publish subscribe"),
-        (QueueSession, RemoteSession, "add remove close"),
+        (QueueSession, RemoteSession, "add remove finish close"),
         (QueueDelivery, RemoteDelivery, "ack ack_all retry reject extend"),
     ],
 )
@@ -187,3 +187,22 @@ async def test_blocking_job_keeps_the_connection_alive():
     async with serve() as broker:
         await fill(broker, "q", 1)
         assert await asyncio.to_thread(asyncio.run, work(broker.addresses[0]))
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("count", [1, 3])
+@run_async
+async def test_finish_lets_the_current_job_be_answered(is_remote, count):
+    async with serve() as broker, RemoteQueues(broker.addresses) as remote:
+        await fill(broker, "q", count)
+        async with (remote if is_remote else broker.queues).subscribe("w", "q", group="g") as jobs:
+            async for job in jobs:
+                if count == 1:  # it waits for the next job by then
+                    await job.ack()
+                    asyncio.get_running_loop().call_later(0.05, jobs.finish)
+                else:
+                    jobs.finish()
+                    assert await job.ack()
+        await fill(broker, "q", 1)
+        async with broker.queues.subscribe("other", "q", group="g") as jobs:
+            assert (await anext(jobs)).index == 2

@@ -405,3 +405,42 @@ async def test_invalid_delay_is_refused(tmp_path):
             await machine.broker.queues.publish("p", "q", "x", delay=1, expect=0)
         with pytest.raises(ValueError, match="delay"):
             await machine.broker.queues.publish("p", "q", "x", delay=float("nan"))
+
+
+@run_async
+async def test_each_attempt_at_a_long_job_gets_more_time(tmp_path):
+    async with Machine(tmp_path, settings()) as machine:
+        workers = [await worker(machine, name) for name in "abcd"]
+        await fill(machine.broker, "q", 1)
+        starts = []
+        for seconds in range(0, 200, 10):
+            starts += [seconds for client in workers for _ in await pending(client)]
+            await machine.advance(10)
+        assert starts == [0, 30, 90]
+
+
+@run_async
+async def test_job_without_a_time_limit_is_reported(tmp_path, caplog):
+    async with Machine(tmp_path, settings()) as machine:
+        client = await worker(machine, "w", ack_wait="0")
+        await fill(machine.broker, "q", 1)
+        await client.take(1)
+        await machine.advance(301)
+        assert "'w' has not answered message 1 of $queue/q for 301 s" in caplog.text
+
+
+@run_async
+async def test_retrying_one_dead_letter_leaves_the_others_as_they_were(tmp_path):
+    async with Machine(tmp_path, settings()) as machine:
+        queues = machine.broker.queues
+        await fill(machine.broker, "q", 3)
+        async with queues.subscribe("w", "q") as jobs:
+            for _ in range(3):
+                await (await anext(jobs)).reject(requeue=False)
+        await queues.publish("p", "barrier", b"")
+        first = (await queues.dead_letters("q"))[0]
+        for index in (3, 2):
+            await machine.advance(100)
+            assert await queues.retry_dead_letters("q", index=index) == 1
+        (left,) = await queues.dead_letters("q")
+        assert (left.index, left.timestamp, left.message) == (1, first.timestamp, first.message)
