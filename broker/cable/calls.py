@@ -2,6 +2,9 @@
 
 Connects, commands and disconnects each have a line, and the lines take turns. A burst of one kind therefore
 neither refuses nor starves the others. A connection has at most one call in the queue.
+
+Connects give up their turn while a `subscribe` is late. A client repeats a connect, but `@anycable/core`
+closes a channel for good if its subscription takes ten seconds.
 """
 
 from __future__ import annotations
@@ -10,13 +13,16 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from math import inf
 
 from broker.cable.controller import CallDiscarded, CallNotSent, Connection
 from broker.config import Cable
 from broker.store.budget import ByteBudget
+from broker.timing import monotonic
 
 CALL_OVERHEAD_BYTES = 4000  # estimated memory of a waiting task and its Connection
 BUDGET_DIVISOR = 8  # each line may take an eighth of the memory budget
+LATE_SUBSCRIBE_SECONDS = 0.25
 
 
 class Line:
@@ -34,18 +40,26 @@ class CallQueue:
         self._free_slots = settings.rpc_concurrency
         # The first line has the next turn.
         self._lines = OrderedDict((name, Line()) for name in ("connect", "command", "disconnect"))
+        self._subscribes: OrderedDict[Connection, float] = OrderedDict()  # when the waiting ones arrived
 
     def __len__(self) -> int:
         return sum(len(line.waiters) for line in self._lines.values())
 
     @asynccontextmanager
-    async def slot(self, name: str, connection: Connection, size: int, seconds: float) -> AsyncIterator[None]:
+    async def slot(
+        self, name: str, connection: Connection, size: int, seconds: float, is_subscribe: bool
+    ) -> AsyncIterator[None]:
         """Hold a slot for a request of *size* bytes. Wait for up to *seconds*, or raise CallNotSent."""
         check_wanted(name, connection)
         if self._free_slots:
             self._free_slots -= 1
         else:
-            await self._wait(name, connection, 2 * size + CALL_OVERHEAD_BYTES, seconds)
+            if is_subscribe:
+                self._subscribes[connection] = monotonic()
+            try:
+                await self._wait(name, connection, 2 * size + CALL_OVERHEAD_BYTES, seconds)
+            finally:
+                self._subscribes.pop(connection, None)
         try:
             yield
         finally:
@@ -86,6 +100,8 @@ class CallQueue:
             raise CallDiscarded
 
     def _pass_slot(self) -> None:
+        if monotonic() - next(iter(self._subscribes.values()), inf) > LATE_SUBSCRIBE_SECONDS:
+            self._lines.move_to_end("connect")
         for name, line in tuple(self._lines.items()):
             self._lines.move_to_end(name)
             while line.waiters:

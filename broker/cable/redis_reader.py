@@ -114,6 +114,8 @@ class RedisReader:
             self._delay = min(2 * self._delay, self.maximum_delay)
 
     def _reset_delay(self) -> None:
+        if self._delay > FIRST_RETRY_SECONDS:
+            logger.info("reading from Redis again")
         self._delay = FIRST_RETRY_SECONDS
 
     async def _stage(self, body: bytes) -> list[PendingPublication]:

@@ -17,7 +17,7 @@ from broker.cable.protocol import parse_object
 from broker.cable.publications import optional
 from broker.cable.signing import derive_key
 from broker.diagnostics import quote
-from broker.timing import sleep
+from broker.timing import monotonic, sleep
 from broker.web.json_text import dump, is_json, parse
 
 try:
@@ -31,6 +31,7 @@ STATUS_NAMES = {"ERROR": 0, "SUCCESS": SUCCESS, "FAILURE": REFUSAL}  # Ruby's pr
 FIRST_RETRY_SECONDS = 0.05
 MAX_RETRY_SECONDS = 1.0
 WAIT_FACTOR = 10  # a call may remain unsent for this many times `cable.rpc_timeout`
+CLIENT_PATIENCE_SECONDS = 10  # of @anycable/core, for a subscription
 BUSY_STATUSES = (429, 502, 503)  # from a proxy whose application is overloaded or restarting
 STATUS_ADVICE = {
     301: "use the final URL; Rails redirects plain HTTP if force_ssl is set",
@@ -78,6 +79,7 @@ class RpcController(Controller):
         self._settings = hub.settings
         self._maximum_reply_bytes = hub.core.config.limits.maximum_outbound_bytes
         self._cancelled_disconnects = 0
+        self._is_unreachable = False
         self._header_names = {name.lower() for name in self._settings.rpc_headers}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by sid
         self._http: aiohttp.ClientSession | None = None
@@ -107,7 +109,12 @@ class RpcController(Controller):
         return reply.status == SUCCESS
 
     async def subscribe(self, channel: Channel) -> bool:
-        return await self._command("subscribe", channel)
+        started_at = monotonic()
+        is_accepted = await self._command("subscribe", channel)
+        if (seconds := monotonic() - started_at) > CLIENT_PATIENCE_SECONDS:
+            text = "a subscribe took %d s, so its client may have given up (cable.rpc_concurrency)"
+            self._hub.log.log(logging.WARNING, "late", "", text, seconds)
+        return is_accepted
 
     async def unsubscribe(self, channel: Channel) -> None:
         await self._command("unsubscribe", channel)
@@ -154,19 +161,20 @@ class RpcController(Controller):
         headers["REMOTE_ADDR"] = connection.address.rpartition(":")[0].strip("[]")
         async with self._locks.setdefault(connection.sid, asyncio.Lock()):
             env = {"url": connection.url, "headers": headers, "cstate": connection.state, "istate": state}
-            reply = await self._post(name, connection, dump({**request, "env": env}).encode())
+            body = dump({**request, "env": env}).encode()
+            reply = await self._post(name, connection, body, request.get("command") == "subscribe")
             if reply.status not in (SUCCESS, REFUSAL):
                 raise ControllerError(f"the application reported an error: {quote(reply.error)}")
             _merge(connection.state, reply.connection_state)
             _merge(state, reply.channel_state)
             return reply
 
-    async def _post(self, name: str, connection: Connection, body: bytes) -> Reply:
+    async def _post(self, name: str, connection: Connection, body: bytes, is_subscribe: bool) -> Reply:
         """Wait for a slot and send the request. Try again while no connection can be made."""
         clock = asyncio.get_running_loop().time
         patience = WAIT_FACTOR * self._settings.rpc_timeout
         delay = FIRST_RETRY_SECONDS
-        async with self._hub.calls.slot(name, connection, len(body), patience):
+        async with self._hub.calls.slot(name, connection, len(body), patience, is_subscribe):
             # Nothing is lost if a connect fails early, because the client connects again.
             deadline = clock() + (self._settings.rpc_timeout if name == "connect" else patience)
             while True:
@@ -181,6 +189,7 @@ class RpcController(Controller):
                     problem = str(error)
                     if name != "disconnect" or clock() + delay > deadline:
                         raise
+                self._is_unreachable = True
                 self._hub.log.log(logging.WARNING, "unreachable", "", "%s (retrying)", problem)
                 await sleep(delay)
                 delay = min(2 * delay, MAX_RETRY_SECONDS)
@@ -205,6 +214,9 @@ class RpcController(Controller):
         async with self._http.post(url, data=body, headers=headers, allow_redirects=False) as response:
             if response.status != 200:
                 raise _status_error(response.status)
+            if self._is_unreachable:
+                self._is_unreachable = False
+                self._hub.log.log(logging.INFO, "reachable", "", "cable.rpc_url answers again")
             received = bytearray()
             async for chunk in response.content.iter_any():
                 received += chunk

@@ -145,7 +145,8 @@ class CableSocket(WebSocket):
             self.disconnect("token_expired" if isinstance(refusal, LoginExpired) else "unauthorized", False)
 
     def _time_out(self) -> None:
-        self.report("slow", "the login took too long (limits.authentication_timeout)")
+        cause = "; the application may be too slow" if self.hub.controller.is_remote else ""
+        self.report("slow", f"the login took too long (limits.authentication_timeout){cause}")
         self._refuse(MqttError("the login took too long", ReasonCode.SERVER_BUSY), False)
 
     async def _restore(self, old_sid: str, session: Session) -> None:

@@ -159,7 +159,8 @@ class Subscription:
         return True
 
     def _reject(self, cause: Exception, *, reply: bool) -> None:
-        self._socket.report("subscription", f"rejected {quote(self.identifier)}: {cause}")
+        outcome = "did not answer" if isinstance(cause, ControllerError) and not reply else "rejected"
+        self._socket.report("subscription", f"{outcome} {quote(self.identifier)}: {cause}")
         if reply:
             self._reply("reject_subscription")
         self.close()

@@ -137,6 +137,22 @@ async def test_connect_of_a_client_that_gave_up_is_discarded(polite):
 
 
 @run_async
+async def test_connects_give_way_to_late_subscribes():
+    async with behind_application() as (app, server):
+        first = await server.subscriber("A")
+        clients = [await server.connect() for _ in range(3)]
+        await occupy_slot(app, first)
+        arriving = await server.connect(greeted=False)
+        for client in clients:
+            client.send("subscribe", "A")
+        await waiting(server, 4)
+        await asyncio.sleep(0.3)
+        app.open.set()
+        assert await arriving.take(1) == ["welcome"]
+        assert app.calls == ["message", "subscribe", "subscribe", "subscribe", "connect"]
+
+
+@run_async
 async def test_waiting_disconnect_does_not_count_as_a_connection():
     sections = {"capacity": Capacity(maximum_connections=2)}
     async with behind_application(sections=sections) as (app, server):
