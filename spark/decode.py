@@ -10,7 +10,6 @@ import argparse
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 
 from pyspark.sql import SparkSession
@@ -28,8 +27,7 @@ from spark.session import (
     pairs,
 )
 from spark.silver.decoder import Decoder, check
-from spark.silver.rules import DEFAULT, Rule, read_rules
-from spark.silver.times import configured_zone
+from spark.silver.rules import DEFAULT, load_rules
 from spark.storage import locate
 from spark.tables import LAYOUTS
 
@@ -49,6 +47,7 @@ def parser() -> argparse.ArgumentParser:
     add("--out", required=True, help="folder or URL of the tables")
     add("--schemas", type=Path, default=DEFAULT, metavar="FILE.toml", help="the rules; default: %(default)s")
     add("--zone", help="time zone of payload times that name none; overrides the rules")
+    add("--compat", choices=["0.1"], help="one point per array, and new tables in <rule>/schema=1")
     when = made.add_mutually_exclusive_group()
     when.add_argument("--once", action="store_true", help="what is there now, then end")
     when.add_argument("--trigger", default="5 seconds", metavar="INTERVAL", help="default: %(default)r")
@@ -71,7 +70,7 @@ def run(chosen: argparse.Namespace, session: SparkSession | None = None) -> int:
     if not chosen.redo and (chosen.rule or chosen.since or chosen.until):
         raise Refused("--rule, --since and --until need --redo")
     period = [key and hour_of(key) for key in period_keys(chosen.since, chosen.until)]
-    rules = load_rules(chosen.schemas, chosen.zone)
+    rules = load_rules(chosen.schemas, chosen.zone, getattr(chosen, "compat", None))
     out = locate(chosen.out)
     once = chosen.once or chosen.redo
     if not out.is_dir():
@@ -91,22 +90,6 @@ def run(chosen: argparse.Namespace, session: SparkSession | None = None) -> int:
             if not decoder.step() and (once or ending.wait(pause)):
                 break
     return DONE
-
-
-def load_rules(path: Path, zone: str | None = None) -> list[Rule]:
-    """Read the rules of --schemas and apply --zone. Raise Refused."""
-    try:
-        rules = read_rules(path)
-        if zone is None:
-            return rules
-        configured_zone(zone)
-    except ValueError as error:
-        raise Refused(str(error)) from error
-    except OSError as error:
-        raise Refused(f"--schemas: {error}", UNREADABLE) from error
-    return [
-        replace(rule, event_time=rule.event_time and replace(rule.event_time, zone=zone)) for rule in rules
-    ]
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import json
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -16,12 +16,14 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import StructType
 
 from spark.session import Refused, age_of, announce
-from spark.silver import upgrade
+from spark.silver import changes, upgrade
 from spark.silver.ddl import Type, read_ddl, write_type
+from spark.silver.documents import binary_parser
 from spark.silver.formats import SCALAR_TYPES
 from spark.silver.progress import Offsets, next_plan, reached
 from spark.silver.rules import Router, Rule
 from spark.silver.scan import (
+    TASK_ROWS,
     FooterCache,
     RowGroup,
     before,
@@ -32,9 +34,16 @@ from spark.silver.scan import (
     topic_in,
 )
 from spark.silver.sparkplug_reader import BIRTH_TOPIC, SPARKPLUG_TYPE, edge_key
-from spark.silver.staging import POINTS_TABLE, QUARANTINE_TABLE, SHARED_TABLES
+from spark.silver.staging import POINTS_TABLE, QUARANTINE_TABLE, SHARED_TABLES, UNMATCHED_TABLE
 from spark.silver.tables import FORMAT_FILE, has_current_format, rules_in, type_of, versions
-from spark.silver.tasks import Context, Rewrite, decode_edges, decode_messages, distinct_topics
+from spark.silver.tasks import (
+    Context,
+    Rewrite,
+    decode_edges,
+    decode_messages,
+    distinct_topics,
+    topics_by_hour,
+)
 from spark.silver.times import configured_zone
 from spark.silver.transaction import Catalog, Transaction, recover, repair
 from spark.silver.values import arrow_type, column_type, merge, only_adds_fields
@@ -44,6 +53,8 @@ from spark.tables import Batch, Hour, hour_in, open_table
 from spark.tasks import run_tasks
 
 EDGES_FILE = "silver/_edges.json"
+HOURS_PER_TASK = 24
+CATCH_ALL = "auto"  # the built-in rule for topics that no other rule matches
 
 
 def check(session: SparkSession | None, rules: Sequence[Rule]) -> dict[str, Type]:
@@ -51,6 +62,7 @@ def check(session: SparkSession | None, rules: Sequence[Rule]) -> dict[str, Type
     kinds = {}
     for rule in rules:
         try:
+            binary_parser(rule)
             if rule.event_time is not None:
                 configured_zone(rule.event_time.zone)
             if rule.schema is not None:
@@ -118,7 +130,29 @@ class Decoder:
         print_batch(transaction.batch, outcome, began, {"start": plan.start, "schemas": schemas})
         return True
 
-    def redo(self, names: Sequence[str] = (), since: Hour | None = None, until: Hour | None = None) -> None:
+    def adopt_rules(self) -> list[str]:
+        """If the rules changed, decode the topics that had no rule of their own and now have one.
+
+        Return the names of the other changed rules, whose earlier results remain.
+        """
+        recorded = changes.recorded_rules(self.out)
+        current = changes.fingerprints(self.rules)
+        if recorded == current:
+            return []
+        self.redo(only_unmatched=True)
+        changes.record_rules(self.out, self.rules)
+        previous = {each[0]: each[1] for each in recorded or ()}
+        digests = {each[0]: each[1] for each in current}
+        names = [name for name in rules_in(self.out) if name in previous and name != CATCH_ALL]
+        return [name for name in names if previous[name] != digests.get(name)]
+
+    def redo(
+        self,
+        names: Sequence[str] = (),
+        since: Hour | None = None,
+        until: Hour | None = None,
+        only_unmatched: bool = False,
+    ) -> None:
         """Decode again the hours from *since* to before *until*, one transaction per hour.
 
         With *names*, only topics that those rules match now, or decoded before, are affected.
@@ -130,7 +164,11 @@ class Decoder:
             return
         hours = list(files_by_hour(self.bronze))
         chosen = [hour for hour in hours if (not since or hour >= since) and (not until or hour < until)]
+        matched = self._newly_matched(chosen) if only_unmatched else {}
+        if only_unmatched:
+            chosen = list(matched)
         edges: dict[str, str] = {}
+        replayed = 0
         for hour in chosen:
             began = time.monotonic()
             number += 1
@@ -140,15 +178,35 @@ class Decoder:
                     # A new Sparkplug rule needs the past BIRTH messages for future batches too.
                     current = self._replay_births(transaction, hours, self._stored_edges())
                     transaction.texts[EDGES_FILE] = json.dumps(current)
-                    edges = self._replay_births(transaction, hours[: hours.index(hour)], {})
+                edges = self._replay_births(transaction, hours[replayed : hours.index(hour)], edges)
+                replayed = hours.index(hour) + 1
                 files = files_of_hour(self.bronze, hour)
                 selected = topic_in(self._topics_of(names, hour, files)) if names else pc.scalar(True)
+                if only_unmatched:
+                    selected = topic_in(matched[hour])
                 outcome = self._decode(transaction, row_groups(files), before(end), edges, selected)
                 edges |= outcome.edges
-                schemas = self._stage(transaction, outcome, hour, ~selected if names else None)
+                schemas = self._stage(
+                    transaction, outcome, hour, ~selected if names or only_unmatched else None
+                )
                 transaction.commit()
             details = {"start": end, "schemas": schemas, "redo": f"{hour[0]}T{hour[1]:02}"}
             print_batch(transaction.batch, outcome, began, details)
+
+    def _newly_matched(self, hours: Sequence[Hour]) -> dict[Hour, set[str]]:
+        """Return, by hour, the topics that were unmatched or left to the catch-all, and now have a rule."""
+        router = Router(self.rules)
+        found: dict[Hour, set[str]] = {}
+        for key, rules in ((UNMATCHED_TABLE, None), (CATCH_ALL, None), (QUARANTINE_TABLE, [CATCH_ALL])):
+            files = {hour: each for hour, each in files_by_hour(self.catalog[key]).items() if hour in hours}
+            shares = pack(files.items(), lambda _: TASK_ROWS // HOURS_PER_TASK)
+            for result in run_tasks(self.session, [partial(topics_by_hour, each, rules) for each in shares]):
+                for hour, topics in result.items():
+                    for topic in topics:
+                        rule = router.match(topic)
+                        if rule and (key == UNMATCHED_TABLE or rule.name != CATCH_ALL):
+                            found.setdefault(hour, set()).add(topic)
+        return dict(sorted(found.items()))
 
     def _prepare(self) -> tuple[str, int, Offsets]:
         """Finish interrupted work and upgrade old tables. Return the last batch: query, number and end."""
@@ -166,6 +224,8 @@ class Decoder:
                 transaction.commit()
             (self.out / upgrade.PLAN).unlink(missing_ok=True)
         if not self.is_repaired:
+            for name in {rule.name for rule in self.rules if rule.like_0_1} - set(rules_in(self.out)):
+                (self.out / "silver" / name / "schema=1").mkdir(parents=True, exist_ok=True)
             repair(self.catalog, [*SHARED_TABLES, *rules_in(self.out)])
             self.is_repaired = True
         done = reached(self.catalog[POINTS_TABLE].progress())
@@ -213,10 +273,10 @@ class Decoder:
         return outcome
 
     def _replay_births(
-        self, transaction: Transaction, hours: Iterable[Hour], edges: dict[str, str]
+        self, transaction: Transaction, hours: Collection[Hour], edges: dict[str, str]
     ) -> dict[str, str]:
         """Return *edges* with the names and types declared during *hours*. Sequence numbers are unchanged."""
-        if not any(rule.format == "sparkplug" for rule in self.rules):
+        if not hours or not any(rule.format == "sparkplug" for rule in self.rules):
             return edges
         files = files_by_hour(self.bronze)
         groups = row_groups(file for hour in hours for file in files[hour])
@@ -307,8 +367,10 @@ def print_batch(batch: Batch, outcome: Outcome, began: float, details: dict[str,
         "rules": {name: count for name, count in outcome.messages.items() if name},
         "reasons": reasons,
         "unreadable_times": outcome.unreadable_times,
+        "missing_times": outcome.missing_times,
     }
     counts = {"unmatched": outcome.messages[None], "unreadable times": outcome.unreadable_times.total()}
+    counts["without an event time"] = outcome.missing_times.total()
     notes = [f"{count:,} {name}" for name, count in counts.items() if count]
     notes += [
         f"{name} has a new type" for name, schema in details["schemas"].items() if schema["version"] > 1

@@ -10,12 +10,14 @@ from typing import Any
 
 from spark.silver import senml
 from spark.silver.ddl import Type, write_type
+from spark.silver.paths import lookup
 from spark.silver.points import Points
 from spark.silver.rules import Rule
 from spark.silver.times import configured_zone, parse_time
 from spark.silver.values import BOOLEANS, NUMBER, Converter, to_text
 
 SCALAR_TYPES: dict[str, Type] = {"number": "DOUBLE", "boolean": "BOOLEAN", "text": "STRING", "raw": "BINARY"}
+SCALAR_TYPES["auto"] = "STRING"  # unrelated topics share the table, so no inferred type would last
 PADDING = " \t\r\n\0"
 # The first alternative skips strings, terminated or not, so that only bare words are replaced.
 NONSTANDARD = re.compile(
@@ -67,6 +69,7 @@ class PayloadReader:
         self.rule = rule
         self.kind = kind
         self.unreadable_times = 0
+        self.missing_times = 0
 
     def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
         """Add the payload's points to *points*. Raise ValueError with the reason for quarantine."""
@@ -104,7 +107,7 @@ class ScalarReader(PayloadReader):
 class JsonReader(PayloadReader):
     def __init__(self, rule: Rule, kind: Type) -> None:
         super().__init__(rule, kind)
-        self.zone = configured_zone(rule.event_time.zone if rule.event_time else "UTC")
+        self.zone = configured_zone(rule.event_time.zone if rule.event_time else rule.zone or "UTC")
         self.converter = Converter(coerce=True, zone=self.zone)
         needs_all_digits = rule.schema is not None and "DECIMAL(" in write_type(kind).upper()
         self.decoder = json.JSONDecoder(parse_float=Decimal if needs_all_digits else None, strict=False)
@@ -118,12 +121,17 @@ class JsonReader(PayloadReader):
             if self.rule.fallback is None or text.startswith(("{", "[")):
                 raise
             return self._as_text(points, text)
+        return value, self._add(points, document, value, received_at), None
+
+    def _add(self, points: Points, document: Any, value: Any, received_at: int) -> int | None:
+        """Add the points of *value*, which is the declared part of *document*. Return the event time."""
         if isinstance(value, list):
-            return value, self._add_array(points, value, received_at), None
-        time = self._event_time(document)
+            return self._add_array(points, value, received_at)
+        setting = self.rule.event_time
+        time = None if setting is None else self._time(lookup(document, setting.path), received_at)
         points.begin_group(time)
         points.add_document(value)
-        return value, time, None
+        return time
 
     def _declared(self, document: Any) -> Any:
         value = self.converter.convert(document, self.kind)
@@ -148,22 +156,24 @@ class JsonReader(PayloadReader):
             times = senml.add_pack(points, items, received_at)
             self.unreadable_times += times.count(None)
         else:
-            times = [self._event_time(item) for item in items]
-            is_series = None not in times and len(set(times)) == len(times)
+            times = [None] * len(items)
+            is_series = False
+            if setting := self.rule.event_time:
+                stated = [lookup(item, setting.path) for item in items]
+                is_series = None not in stated
+                whole = lookup(items, setting.path)  # a path such as [0].time
+                times = [self._time(whole if each is None else each, received_at) for each in stated]
             for index, (item, time) in enumerate(zip(items, times, strict=True)):
                 points.begin_group(time)
                 points.add_document(item, "" if is_series else f"[{index}]")
         return max((time for time in times if time is not None), default=None)
 
-    def _event_time(self, document: Any) -> int | None:
-        setting = self.rule.event_time
-        if setting is None:
+    def _time(self, value: Any, received_at: int) -> int | None:
+        if value is None:
+            self.missing_times += 1
             return None
-        for key in setting.path:
-            document = document.get(key) if isinstance(document, dict) else None
-        if document is None:
-            return None
-        time = parse_time(document, setting.unit, self.zone)
+        unit = self.rule.event_time.unit if self.rule.event_time else "iso"
+        time = parse_time(value, unit, self.zone, received_at)
         if time is None:
             self.unreadable_times += 1
         return time

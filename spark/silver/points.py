@@ -32,6 +32,7 @@ class Points:
         self.groups: list[tuple[int, int, int | None, Tags]] = []  # first point, message, time, added tags
         self.message = 0
         self.message_start = 0
+        self.splits_arrays = True  # otherwise an array is one point, as JSON text
 
     def begin_message(self, message: int) -> None:
         self.message = message
@@ -89,7 +90,7 @@ class Points:
                 number, text = float(value), None
             elif kind is str:
                 number, text = float(value) if NUMERIC_TEXT.fullmatch(value) else None, value
-            elif kind is dict or kind is list:
+            elif kind is dict or (kind is list and self.splits_arrays):
                 self._add_children(name, value, depth + 1, quote)
                 is_nested = True
                 continue

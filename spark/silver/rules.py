@@ -6,16 +6,28 @@ import codecs
 import re
 import tomllib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-FORMATS = ("json", "number", "text", "boolean", "raw", "sparkplug")
+from spark.errors import UNREADABLE, Refused
+from spark.silver.layout import SERIES_TAG, Layout, describe, layout_of
+from spark.silver.paths import parse_path
+from spark.silver.times import configured_zone
+
+DOCUMENT_FORMATS = ("json", "jsonl", "csv", "influx", "cbor", "msgpack", "protobuf", "python")
+FORMATS = (*DOCUMENT_FORMATS, "auto", "number", "text", "boolean", "raw", "sparkplug")
+FORMAT_KEYS = {
+    "protobuf": ("descriptor", "message"),
+    "python": ("function",),
+    "csv": ("columns", "delimiter"),
+}
 UNITS = ("iso", "s", "ms", "us", "ns")
 NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
 ZONE = re.compile(r"[+-]\d\d:\d\d|[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
 RESERVED = {"points"}
 KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes", "fallback"}
+KEYS |= {"records", "payload_tags", "series", "compression"}.union(*FORMAT_KEYS.values())
 DEFAULT = Path(__file__).parent.parent / "schemas.toml"
 
 
@@ -41,10 +53,20 @@ class Rule:
     max_bytes: int = 16 << 20
     fallback: str | None = None  # "text": plain words are kept as text instead of being quarantined
     other_filters: tuple[str, ...] = ()
+    layout: Layout = field(default_factory=Layout)
+    series: tuple[str, ...] = ()  # the tags that identify a series; empty: the topic and the payload's tags
+    compression: str | None = None
+    columns: tuple[str, ...] = ()
+    delimiter: str = ","
+    message: str = ""
+    function: str = ""
+    attachment: bytes = b""  # the descriptor set, or the function's file
+    zone: str | None = None  # of --zone
+    like_0_1: bool = False  # an array is one point, and a new table is silver/<rule>/schema=1
 
     @property
     def is_inferred(self) -> bool:
-        return self.format == "json" and self.schema is None
+        return self.format in DOCUMENT_FORMATS and self.schema is None
 
     def tags_for(self, topic_name: str) -> dict[str, str] | None:
         """Name the topic's levels. A name with a leading * takes all levels that the others leave."""
@@ -57,6 +79,19 @@ class Rule:
                 levels[at:stop] = ["/".join(levels[at:stop]) or None]
         pairs = zip((name.removeprefix("*") for name in self.tags), levels, strict=False)
         return {name: level for name, level in pairs if name and level is not None}
+
+    def point_tags(
+        self, topic_name: str, of_topic: dict[str, str] | None, added: Sequence[tuple[str, str]]
+    ) -> dict[str, str] | None:
+        """Combine the tags of the topic and the payload, and name the series if the topic does not."""
+        if not added and not self.series:
+            return of_topic
+        tags = dict(added) | (of_topic or {})
+        if label := describe({"topic": topic_name} | tags, self.series):
+            tags[SERIES_TAG] = label
+        elif SERIES_TAG in tags:
+            tags[SERIES_TAG] = f"{topic_name} {tags[SERIES_TAG]}"
+        return tags
 
     @property
     def levels(self) -> list[str]:
@@ -78,29 +113,50 @@ def read_rules(path: Path) -> list[Rule]:
         place = re.search(r"\(at line (\d+), column \d+\)$", str(error))
         line = ": " + repr(text.split("\n")[int(place[1]) - 1][:100]) if place else ""
         raise RulesError(f"{path}: {error}{line}") from error
-    return rules_of(raw, str(path))
+    return rules_of(raw, str(path), path.parent)
 
 
-def rules_of(raw: dict[str, Any], where: str = "rules") -> list[Rule]:
+def load_rules(path: Path, zone: str | None = None, compat: str | None = None) -> list[Rule]:
+    """Read the rules of --schemas, and apply --zone and --compat. Raise Refused."""
+    try:
+        rules = [replace(rule, like_0_1=compat == "0.1") for rule in read_rules(path)]
+        if zone is None:
+            return rules
+        configured_zone(zone)
+    except ValueError as error:
+        raise Refused(str(error)) from error
+    except OSError as error:
+        raise Refused(f"--schemas: {error}", UNREADABLE) from error
+    return [
+        replace(rule, zone=zone, event_time=rule.event_time and replace(rule.event_time, zone=zone))
+        for rule in rules
+    ]
+
+
+def rules_of(raw: dict[str, Any], where: str = "rules", folder: Path = Path()) -> list[Rule]:
     tables = raw.get("rule")
     if not isinstance(tables, list) or not tables:
         raise RulesError(f"{where}: no [[rule]]")
-    if unknown := set(raw) - {"rule"}:
+    if unknown := set(raw) - {"rule", "builtin"}:
         raise RulesError(f"{where}: {', '.join(sorted(unknown))} is not known; rules are in [[rule]]")
+    if not isinstance(raw.get("builtin", False), bool):
+        raise RulesError(f"{where}: builtin is true or false")
     found: list[Rule] = []
     for number, table in enumerate(tables, 1):
         try:
-            found.append(rule_of(table))
-        except (RulesError, TypeError, KeyError, AttributeError) as error:
+            found.append(rule_of(table, folder))
+        except (ValueError, OSError, TypeError, KeyError, AttributeError) as error:
             named = table.get("name", number) if isinstance(table, dict) else number
             raise RulesError(f"{where}: rule {named}: {error}") from error
     names = [rule.name for rule in found]
     if twice := {name for name in names if names.count(name) > 1}:
         raise RulesError(f"{where}: more than one rule is named {', '.join(sorted(twice))}")
+    if raw.get("builtin"):
+        found += [rule for rule in read_rules(DEFAULT) if rule.name not in names]
     return found
 
 
-def rule_of(table: dict[str, Any]) -> Rule:
+def rule_of(table: dict[str, Any], folder: Path = Path()) -> Rule:
     if unknown := set(table) - KEYS:
         raise RulesError(f"{', '.join(sorted(unknown))} is not known; a rule has {', '.join(sorted(KEYS))}")
     filters = table["filter"] if isinstance(table.get("filter"), list) else [table.get("filter")]
@@ -118,8 +174,8 @@ def rule_of(table: dict[str, Any]) -> Rule:
     if "fallback" in table and (table["fallback"] != "text" or table["format"] == "sparkplug"):
         raise RulesError('fallback must be "text", and does not apply to Sparkplug')
     schema = table.get("schema", "infer")
-    if schema != "infer" and table["format"] != "json":
-        raise RulesError('schema is for format = "json" alone')
+    if schema != "infer" and table["format"] not in DOCUMENT_FORMATS:
+        raise RulesError('schema is for format = "json" and other formats with fields')
     if not isinstance(schema, str) or not schema.strip():
         raise RulesError('schema is "infer", or the fields as DDL: "a INT, b STRING"')
     return Rule(
@@ -132,7 +188,45 @@ def rule_of(table: dict[str, Any]) -> Rule:
         event_time=event_time_of(table.get("event_time"), table["format"]),
         tags=tags_of(table.get("tags", [])),
         max_bytes=size_of(table.get("max_bytes", Rule.__dataclass_fields__["max_bytes"].default)),
+        **payload_settings(table, folder),
     )
+
+
+def payload_settings(table: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Read the keys for encodings, records and series. Files are relative to *folder*."""
+    format = table["format"]
+    for owner, keys in FORMAT_KEYS.items():
+        for key in keys:
+            if key in table and format != owner:
+                raise RulesError(f'{key} is for format = "{owner}" alone')
+            if format == owner != "csv" and not isinstance(table.get(key), str):
+                raise RulesError(f'format = "{owner}" needs {key}')
+    if table.keys() & {"records", "payload_tags"} and format not in {"auto", *DOCUMENT_FORMATS} - {"influx"}:
+        raise RulesError(f'records and payload_tags do not apply to format = "{format}"')
+    if table.get("compression", "gzip") != "gzip":
+        raise RulesError('compression must be "gzip"')
+    found = {key: table[key] for key in ("compression", "delimiter", "message", "function") if key in table}
+    for key in table.keys() & {"series", "columns"}:
+        if not isinstance(table[key], list) or not all(isinstance(name, str) for name in table[key]):
+            raise RulesError(f"{key} is a list of names")
+        found[key] = tuple(table[key])
+    delimiter = found.get("delimiter", ",")
+    if not isinstance(delimiter, str) or not re.fullmatch('[^"\r\n]', delimiter):
+        raise RulesError("delimiter is one character")
+    layout = found["layout"] = layout_of(table.get("records"), table.get("payload_tags", []))
+    known = {"topic", *(name.removeprefix("*") for name in table.get("tags", []))}
+    only_topic_tags = not layout.tags and format not in ("auto", "influx")
+    if only_topic_tags and (unknown := set(found.get("series", ())) - known):
+        raise RulesError(f"series: {', '.join(sorted(unknown))} is in neither tags nor payload_tags")
+    if format == "protobuf":
+        found["attachment"] = (folder / table["descriptor"]).read_bytes()
+    if format == "python":
+        module, _, name = table["function"].rpartition(":")
+        if not module or not name:
+            raise RulesError('function is "file.py:name" or "module:name"')
+        if module.endswith(".py"):
+            found["attachment"] = (folder / module).read_bytes()
+    return found
 
 
 def check_filter(topic_filter: str) -> None:
@@ -150,8 +244,8 @@ def check_filter(topic_filter: str) -> None:
 def event_time_of(raw: dict[str, Any] | None, format: str) -> EventTime | None:
     if raw is None:
         return None
-    if format != "json":
-        raise RulesError('event_time is for format = "json" alone: other payloads have no fields')
+    if format not in ("auto", *DOCUMENT_FORMATS):
+        raise RulesError('event_time is for format = "json" and other formats with fields')
     if not isinstance(raw, dict) or not isinstance(raw.get("path"), str):
         raise RulesError('event_time is a table with a path: { path = "time.at", unit = "ms" }')
     if unknown := set(raw) - {"path", "unit", "zone"}:
@@ -161,7 +255,7 @@ def event_time_of(raw: dict[str, Any] | None, format: str) -> EventTime | None:
         raise RulesError(f"event_time: unit {unit!r} is none of {', '.join(UNITS)}")
     if not isinstance(zone, str) or not ZONE.fullmatch(zone):
         raise RulesError(f"event_time: zone {zone!r} is no zone")
-    return EventTime(path=tuple(raw["path"].split(".")), unit=unit, zone=zone)
+    return EventTime(path=parse_path(raw["path"]) or ("",), unit=unit, zone=zone)
 
 
 def tags_of(raw: Sequence[str]) -> tuple[str, ...]:

@@ -20,8 +20,10 @@ def is_pack(records: list[Any]) -> bool:
     for record in records:
         if not isinstance(record, dict):
             return False
-        if any(type(value) not in LABELS.get(label, ()) for label, value in record.items()):
-            return False
+        for label, value in record.items():
+            # Unknown labels are ignored, unless they end in an underscore (section 4.4).
+            if type(value) not in LABELS[label] if label in LABELS else label.endswith("_"):
+                return False
     named = any("n" in record or "bn" in record for record in records)
     return named and any(VALUES.intersection(record) for record in records)
 

@@ -141,3 +141,9 @@ def distinct_topics(files: Sequence[Location], rules: Sequence[str] | None = Non
     where = pc.field("rule").isin(rules) if rules else pc.field("topic").is_valid()
     chunks = read_chunks(row_groups(files), columns, where)
     return {topic for rows in chunks for topic in rows["topic"].unique().to_pylist()}
+
+
+def topics_by_hour(
+    hours: Sequence[tuple[Hour, Sequence[Location]]], rules: Sequence[str] | None
+) -> dict[Hour, set[str]]:
+    return {hour: distinct_topics(files, rules) for hour, files in hours}

@@ -19,6 +19,7 @@ MAX_TIME_CHARACTERS = 100
 NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 OFFSET = re.compile(r"(?:UTC|GMT|UT)?([+-])(\d\d?)(?::?([0-5]\d))?")
 ZONE_SUFFIX = re.compile(r"(?<=\d) ?((?:UTC|GMT)[-+\d:]*|[A-Za-z]{2}[\w/+-]*)$")
+NAMED_ZONE = re.compile(r":\d\d(?:[.,]\d+)? ?(?:[Zz]|UTC|GMT|[-+]\d|\[)")
 ORDINAL_DATE = re.compile(r"^(\d{4})-?(\d{3})(?=T|$)")
 LEAP_SECOND = re.compile(r"(?<=:59:)60")
 UNPADDED = re.compile(r"(?<=[-+T :])\d(?!\d)")
@@ -71,8 +72,11 @@ def configured_zone(name: str) -> tzinfo:
     return parse_zone(ZONE_ALIASES.get(name, name))
 
 
-def parse_time(value: object, unit: str, zone: tzinfo) -> int | None:
-    """Return the time in *value*, or None if there is none. *zone* applies to text that names no zone."""
+def parse_time(value: object, unit: str, zone: tzinfo, near: int | None = None) -> int | None:
+    """Return the time in *value*, or None if there is none. *zone* applies to text that names no zone.
+
+    A local time in the hour that repeats when summer time ends is read as the one closer to *near*.
+    """
     if isinstance(value, str):
         text = value.strip()
         if len(text) > MAX_TIME_CHARACTERS:
@@ -81,13 +85,25 @@ def parse_time(value: object, unit: str, zone: tzinfo) -> int | None:
         if NUMBER.fullmatch(text) and not is_basic_date:
             return from_number(Decimal(text), unit)
         try:
-            microseconds = (from_text(text, zone) - EPOCH) // MICROSECOND
+            moment = from_text(text, zone)
+            microseconds = (moment - EPOCH) // MICROSECOND
+            if near is not None and isinstance(moment.tzinfo, ZoneInfo):
+                later = (moment.replace(fold=1) - EPOCH) // MICROSECOND
+                if later > microseconds and abs(later - near) < abs(microseconds - near):
+                    microseconds = later
         except (ValueError, OverflowError):
             return None
         return microseconds if FIRST_SECOND <= microseconds // 10**6 <= LAST_SECOND else None
     if isinstance(value, int | float | Decimal) and not isinstance(value, bool):
         return from_number(value, unit)
     return None
+
+
+def has_zone(text: str) -> bool:
+    """Return True if the time in *text* does not depend on a configured zone."""
+    return len(text) <= MAX_TIME_CHARACTERS and bool(
+        NUMBER.fullmatch(text) or NAMED_ZONE.search(text.strip())
+    )
 
 
 def from_number(number: int | float | Decimal, unit: str) -> int | None:

@@ -14,9 +14,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from spark.silver.ddl import Type, width
+from spark.silver.documents import AutoReader, DocumentReader
+from spark.silver.encodings import GZIP_MAGIC, gunzip
 from spark.silver.formats import JsonReader, PayloadReader, Reading, ScalarReader
+from spark.silver.layout import Layout
 from spark.silver.points import MAX_NAME_CHARACTERS, Points, Tags
-from spark.silver.rules import Router, Rule
+from spark.silver.rules import DOCUMENT_FORMATS, Router, Rule
 from spark.silver.sparkplug import EdgeNode
 from spark.silver.sparkplug_reader import SparkplugReader
 from spark.silver.staging import (
@@ -33,6 +36,7 @@ from spark.tables import Hour
 
 HEAD_BYTES = 256  # of a payload in quarantine
 BUFFERED_POINTS = 400_000
+EXPANDED_BYTES = 64 << 20  # of compressed payloads, before their results are written
 ROW_GROUP_BYTES = 128 << 20  # at most, with the longest possible names
 ROW_GROUP_CELLS = 4_000_000
 NUMBER_IN_REASON = r"(^| )[0-9]+"  # replaced when reasons are counted; does not match "UTF-8"
@@ -48,6 +52,7 @@ class Outcome:
     messages: Counter[str | None] = field(default_factory=Counter)  # by rule; None is unmatched
     reasons: Counter[tuple[str, str]] = field(default_factory=Counter)  # by rule and reason
     unreadable_times: Counter[str] = field(default_factory=Counter)
+    missing_times: Counter[str] = field(default_factory=Counter)
     newest: int = 0  # received_at, in microseconds
     edges: dict[str, str] = field(default_factory=dict)  # the new state of each edge node, as JSON
 
@@ -56,6 +61,7 @@ class Outcome:
         self.messages += other.messages
         self.reasons += other.reasons
         self.unreadable_times += other.unreadable_times
+        self.missing_times += other.missing_times
         self.newest = max(self.newest, other.newest)
         self.edges |= other.edges
 
@@ -72,6 +78,16 @@ def without_cycle_collection() -> Iterator[None]:
             gc.enable()
 
 
+def reader_for(rule: Rule, kind: Type, edges: dict[str, EdgeNode]) -> PayloadReader:
+    if rule.format == "sparkplug":
+        return SparkplugReader(rule, edges)
+    if rule.format == "auto":
+        return AutoReader(rule, kind)
+    if rule.format == "json" and rule.layout == Layout():
+        return JsonReader(rule, kind)
+    return DocumentReader(rule, kind) if rule.format in DOCUMENT_FORMATS else ScalarReader(rule, kind)
+
+
 class Worker:
     """Decodes rows into files in *folder*. *kinds* has the current `value` type of each rule."""
 
@@ -79,17 +95,13 @@ class Worker:
         self.folder = folder
         self.router = Router(rules)
         self.edges: dict[str, EdgeNode] = {}
-        self.readers = {rule.name: self._reader(rule, kinds[rule.name]) for rule in rules}
+        self.readers = {rule.name: reader_for(rule, kinds[rule.name], self.edges) for rule in rules}
         self.outcome = Outcome()
-
-    def _reader(self, rule: Rule, kind: Type) -> PayloadReader:
-        if rule.format == "sparkplug":
-            return SparkplugReader(rule, self.edges)
-        return JsonReader(rule, kind) if rule.format == "json" else ScalarReader(rule, kind)
 
     def finish(self) -> Outcome:
         for name, reader in self.readers.items():
             self.outcome.unreadable_times[name] = reader.unreadable_times
+            self.outcome.missing_times[name] = reader.missing_times
         self.outcome.edges = {key: edge.to_json() for key, edge in self.edges.items()}
         return self.outcome
 
@@ -162,20 +174,25 @@ class Chunk:
         received = self.rows["received_at"].cast(pa.int64()).to_pylist()
         is_cut = pc.less(pc.binary_length(self.rows["payload"]), self.rows["size"])
         truncated = set(pc.indices_nonzero(is_cut).to_pylist())
+        expanded = 0
         for position, (topic_id, payload) in enumerate(zip(self.topic_ids, payloads, strict=True)):
             rule = self.rules[topic_id]
             if rule is None:
                 self.unmatched.append(position)
                 continue
-            if len(points.fields) + len(points.groups) > BUFFERED_POINTS:
+            if len(points.fields) + len(points.groups) > BUFFERED_POINTS or expanded > EXPANDED_BYTES:
                 return position
             topic = self.topics[topic_id]
             points.begin_message(position)
+            points.splits_arrays = not rule.like_0_1
             try:
                 is_unusual = not payload or len(payload) > rule.max_bytes or position in truncated
                 if is_unusual and self._is_removal(rule, position, payload, position in truncated):
                     reading: Reading = (None, None, None)
                 else:
+                    if rule.compression or (rule.format == "auto" and payload.startswith(GZIP_MAGIC)):
+                        payload = gunzip(payload, rule.max_bytes)
+                        expanded += len(payload)
                     reading = readers[rule.name].read(points, topic, payload, received[position])
             except (ValueError, ArithmeticError, RecursionError) as error:
                 points.discard_message()
@@ -199,6 +216,8 @@ class Chunk:
             return False
         if truncated:
             raise ValueError("truncated by message_log.max_payload")
+        if rule.format == "protobuf" and not self.rows["retain"][position].as_py():
+            return False  # every field has its default value
         if rule.fallback is None and not self.rows["retain"][position].as_py():
             raise ValueError("empty")
         return True
@@ -216,7 +235,10 @@ class Chunk:
         keys = zip(map(self.topic_ids.__getitem__, positions), marks, strict=True)
         tag_set_of = pa.array([tag_sets.setdefault(key, len(tag_sets)) for key in keys], pa.int32())
         tags = [
-            dict(added) | (self.tags[topic] or {}) if added else self.tags[topic] for topic, added in tag_sets
+            rule.point_tags(self.topics[topic], self.tags[topic], added)
+            if (rule := self.rules[topic])
+            else None
+            for topic, added in tag_sets
         ]
         step = ROW_GROUP_BYTES // (max(map(len, self.topics)) + MAX_NAME_CHARACTERS)
         for start in range(0, len(fields), step):

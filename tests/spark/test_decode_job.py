@@ -67,7 +67,7 @@ def test_redo_command(spark: SparkSession, tmp_path: Path) -> None:
     (tmp_path / "rules.toml").write_text(RULES)
     flags = [f"--out={lake.out.as_uri()}", f"--schemas={tmp_path}/rules.toml", "--redo", "--rule=numbers"]
     assert decode.run(decode.parser().parse_args([*flags, "--since=2026-11-27T12:30"]), spark) == 0
-    assert (lake.values("numbers"), lake.balance()) == ([1], (1, 0, 1))
+    assert (lake.values("numbers"), lake.balance()) == ([1], (2, 0, 0))
 
 
 RULES = """

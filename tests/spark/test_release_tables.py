@@ -51,7 +51,7 @@ def test_upgrade_keeps_every_row_once(release, monkeypatch, layout, crash):
         assert len(DeltaTable(lake.out / "silver" / "points").to_pyarrow_dataset().to_table()) == 9
     lake.decoder().redo()
     assert lake.results()[2] == {"value": "unavailable"}
-    assert lake.balance() == (5, 1, 1)
+    assert lake.balance() == (6, 1, 0)
 
 
 @pytest.mark.parametrize("layout", ["parquet", pytest.param("delta", marks=pytest.mark.full)])

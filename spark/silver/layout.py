@@ -1,0 +1,49 @@
+"""Where a payload keeps its records, and the tags that tell one sensor from another."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from spark.silver.paths import Path, parse_path
+
+SERIES_TAG = "_series"  # names the series of a point, where its topic alone does not
+RECORD_KEYS = ("path", "name", "value", "time")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layout:
+    """All paths but *records* start at one record. Tags and the time are also sought in the whole payload."""
+
+    records: Path | None = None  # of a list; None if the payload is one record
+    name: Path | None = None
+    value: Path | None = None
+    time: Path | None = None
+    tags: tuple[tuple[str, Path], ...] = ()  # a path to an object gives one tag for each of its keys
+
+
+def layout_of(records: Any, tags: Any) -> Layout:
+    """Read the keys `records` and `payload_tags` of a rule. Raise ValueError."""
+    if isinstance(tags, list) and all(isinstance(path, str) for path in tags):
+        tags = {path: path for path in tags}
+    if not isinstance(tags, dict) or not all(path and isinstance(path, str) for path in tags.values()):
+        raise ValueError('payload_tags is a list of paths, or a table such as { sensor = "device.id" }')
+    tag_paths = tuple((name, parse_path(path)) for name, path in tags.items())
+    if records is None:
+        return Layout(tags=tag_paths)
+    if not isinstance(records, dict) or not all(isinstance(path, str) for path in records.values()):
+        raise ValueError('records is a table of paths, such as { path = "values", name = "id", value = "v" }')
+    if unknown := set(records) - set(RECORD_KEYS):
+        raise ValueError(f"records: {', '.join(sorted(unknown))} is not known; use {', '.join(RECORD_KEYS)}")
+    paths = {key: parse_path(path) for key, path in records.items()}
+    return Layout(records=paths.pop("path", ()), tags=tag_paths, **paths)
+
+
+def describe(tags: Mapping[str, str], names: Sequence[str]) -> str:
+    """Return `name=value` for each of *names* that is present. Different tags never give the same text."""
+
+    def quoted(text: str) -> str:
+        return repr(text) if any(character in text for character in " ='\"") else text
+
+    return " ".join(f"{quoted(name)}={quoted(tags[name])}" for name in names if name in tags)

@@ -1,0 +1,83 @@
+"""Recognize the layouts of well-known JSON payloads, for `format = "auto"`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any
+
+from spark.silver.layout import Layout
+from spark.silver.paths import Path
+
+TIME_KEYS = ("timestamp", "Timestamp", "ts", "time", "Time", "tst", "received_at", "last_seen")
+# A plain `id` is missing on purpose: it often numbers the message, not the sensor.
+DEVICE_KEYS = (
+    "device_id",
+    "deviceId",
+    "sensor_id",
+    "sensorId",
+    "devEUI",
+    "dev_eui",
+    "device",
+    "sensor",
+    "mac",
+)
+RTL_433_SIGNS = frozenset({"model", "temperature_C", "temperature_F", "battery_ok"})
+
+
+def _tags(*keys: str) -> tuple[tuple[str, Path], ...]:
+    return tuple((key, (key,)) for key in keys)
+
+
+TELEGRAF = Layout(value=("fields",), time=("timestamp",), tags=_tags("name", "tags"))
+INFLUX = Layout(records=(), value=("fields",), time=("time",), tags=_tags("measurement", "tags"))
+KEPWARE = Layout(name=("id",), value=("v",), time=("t",))
+OPC_UA = Layout(value=("Payload",), time=("Timestamp",), tags=_tags("PublisherId", "DataSetWriterId"))
+THINGSBOARD = Layout(value=("values",), time=("ts",))
+RTL_433 = Layout(time=("time",), tags=_tags("model", "channel", "id"))
+# The keys that a record must have.
+KNOWN = (
+    ({"name", "fields"}, TELEGRAF),
+    ({"id", "v", "t"}, KEPWARE),
+    ({"DataSetWriterId", "Payload"}, OPC_UA),
+    ({"ts", "values"}, THINGSBOARD),
+)
+ENVELOPES = (("metrics", TELEGRAF), ("values", KEPWARE), ("Messages", OPC_UA))
+
+
+def recognize(document: Any) -> Layout:
+    """Return the layout of *document*. An unknown shape is a single record without tags."""
+    if isinstance(document, list):
+        layout = _of_first(document)
+        return layout if layout == Layout() else replace(layout, records=())
+    if not isinstance(document, dict):
+        return Layout()
+    for key, layout in ENVELOPES:
+        if isinstance(document.get(key), list) and _of_first(document[key]) is layout:
+            return replace(layout, records=(key,))
+    return _of_record(document)
+
+
+def _of_first(records: list[Any]) -> Layout:
+    is_records = records and all(isinstance(record, dict) for record in records)
+    return _of_record(records[0]) if is_records else Layout()
+
+
+def _of_record(record: dict[str, Any]) -> Layout:
+    layout = _of_keys(tuple(record))
+    if layout.value is None:  # an object named `device` or `sensor` may hold measurements
+        scalars = tuple(tag for tag in layout.tags if not isinstance(record.get(tag[0]), dict | list))
+        return layout if scalars == layout.tags else replace(layout, tags=scalars)
+    return layout
+
+
+@lru_cache(maxsize=64)
+def _of_keys(keys: tuple[str, ...]) -> Layout:
+    present = set(keys)
+    for required, layout in KNOWN:
+        if required <= present:
+            return layout
+    if "id" in present and present & RTL_433_SIGNS:
+        return RTL_433
+    time = next(((key,) for key in TIME_KEYS if key in present), None)
+    return Layout(time=time, tags=_tags(*(key for key in DEVICE_KEYS if key in present)))
