@@ -1,5 +1,6 @@
 # make run           start a broker on tcp://127.0.0.1:1883; pass flags with ARGS="--listen ..."
 #                    its dashboard is on port 9883; HTTP=PORT moves it, and HTTP= leaves it to your settings
+# make demo          publish sample devices to a broker, run the Spark pipeline and print the report's path
 # make check         run ruff, mypy, the import contracts, and pyright and mypy on the manual's examples
 # make test          run the checks and the short tests of every feature, installing what they need
 # make test-full     run everything; docs/testing.md lists its parts
@@ -28,12 +29,15 @@ RESOLVE := $(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group bui
 SERVES := $(filter -% serve,$(firstword $(ARGS) serve))
 FULL := check test-matrix test-long test-compiled test-readable test-lowest test-newest
 
-.PHONY: run test test-full $(FULL) test-env compiled docs constraints wheel clean
+.PHONY: run demo test test-full $(FULL) test-env compiled docs constraints wheel clean
 .DEFAULT_GOAL := run
 .NOTPARALLEL:
 
 run: $(VENV)/.run
 	@exec $(BIN)/pybroker $(if $(SERVES),$(HTTP:%=--http %)) $(ARGS)
+
+demo: $(VENV)/.demo
+	@exec $(BIN)/python -m spark.demo $(ARGS)
 
 check: $(VENV)/.test
 	$(BIN)/ruff check .
@@ -97,6 +101,13 @@ clean:
 $(VENV)/.run: pyproject.toml | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install --editable .
 	touch $@
+
+# Without root, the demo says how to install Java.
+$(VENV)/.demo: pyproject.toml constraints.txt | $(BIN)/python
+	-@command -v "$${JAVA_HOME:+$$JAVA_HOME/bin/}java" >/dev/null || [ "$$(id -u)" != 0 ] || \
+		{ apt-get -qq update && apt-get -qq install -y --no-install-recommends default-jre-headless; }
+	$(PINNED) $(BIN)/python $(PIP) install --editable '.[spark]'
+	touch $@ $(VENV)/.run
 
 $(VENV)/.docs: pyproject.toml constraints.txt | $(BIN)/python
 	$(PINNED) $(BIN)/python $(PIP) install --editable '.[docs]'

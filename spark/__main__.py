@@ -8,20 +8,18 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from pyspark.sql import SparkSession
 
-from spark import decode, ingest, report
-from spark.session import build, carried_out, pairs
-from spark.silver.decoder import check
+from spark import report
+from spark.pipeline import SUFFIXES as SUFFIXES
+from spark.pipeline import Pipeline
+from spark.session import Ending, build, carried_out, pairs
 from spark.silver.rules import DEFAULT
 from spark.storage import locate
 from spark.tables import LAYOUTS
-
-SUFFIXES = {"html": "html", "json": "json", "table": "txt"}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -37,7 +35,7 @@ def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(
         prog="python -m spark",
         description="Turn a message log into tables and a report. Run it again to add new messages.",
-        epilog="For continuous jobs and more options, see spark.ingest, spark.decode and spark.report.",
+        epilog="For more options, see spark.ingest, spark.decode and spark.report.",
     )
     add = made.add_argument
     add("--log", type=locate, required=True, help="folder or URL of the message log")
@@ -49,7 +47,15 @@ def parser() -> argparse.ArgumentParser:
     add("--table", choices=LAYOUTS, help="layout of new tables")
     add("--format", choices=report.FORMATS, default="html", help="of the report; default: %(default)s")
     add("--output", type=Path, metavar="FILE", help="default: report.html, report.json or report.txt")
-    add("--max-records", type=int, default=decode.MAX_RECORDS, metavar="N", help="per batch: %(default)s")
+    add("--series", default="", metavar="WORDS", help="plot only series whose names contain these words")
+    add("--last", metavar="TIME", help="period of the report, such as 12h; default: all, or 7d with --follow")
+    add("--follow", action="store_true", help="keep running: ingest, decode, compact and refresh the report")
+    add("--trigger", default="30 seconds", metavar="INTERVAL", help="pause of --follow; default: %(default)r")
+    add("--redo", action="store_true", help="first decode all earlier messages again with these rules")
+    add("--consumer", metavar="NAME", help="make the log's retention wait for this job")
+    add("--allow-loss", action="store_true", help="continue past missing segments")
+    add("--compat", choices=["0.1"], help="one point per array, and new tables in <rule>/schema=1")
+    add("--max-records", type=int, metavar="N", help="per batch; default: 100,000 for each core")
     add("--master", help="default: that of spark-submit, or local[2]")
     add("--conf", action="append", default=[], metavar="KEY=VALUE", help="a Spark setting; repeatable")
     return made
@@ -57,36 +63,11 @@ def parser() -> argparse.ArgumentParser:
 
 def run(options: argparse.Namespace, given: SparkSession | None = None) -> int:
     """Run the three jobs, in a new session unless one is *given*. Raise Refused."""
-    began = time.monotonic()
-
-    def progress(text: str) -> None:
-        print(f"[{time.monotonic() - began:4.0f} s] {text}", file=sys.stderr, flush=True)
-
-    def flags(*names: str) -> list[str]:
-        values = {name: getattr(options, name.replace("-", "_")) for name in names}
-        return [f"--{name}={value}" for name, value in values.items() if value is not None]
-
-    shared = ["--once", *flags("out", "table", "max-records")]
-    ingesting = ingest.parser().parse_args([*shared, "--tail", *flags("log")])
-    decoding = decode.parser().parse_args([*shared, *flags("schemas", "zone")])
-    output = options.output or Path(f"report.{SUFFIXES[options.format]}")
-    out = options.out
-    ingest.check(ingesting)
-    rules = decode.load_rules(options.schemas, options.zone)
-    progress("starting Spark")
+    pipeline = Pipeline(options)
+    pipeline.progress("starting Spark")
     session = given or build("spark", options.master, pairs(options.conf))
     try:
-        check(session, rules)
-        progress(f"1/3 ingesting {options.log}")
-        if code := ingest.run(ingesting, session):
-            return code
-        progress(f"2/3 decoding with {len(rules)} rules")
-        if (out / "bronze" / "messages").is_dir():
-            decode.run(decoding, session)
-        progress("3/3 computing the report")
-        code = report.report(lambda: session, out, None, None, options.format, output)
-        progress(f"wrote {output}")
-        return code
+        return pipeline.follow(session, Ending().listen()) if options.follow else pipeline.run_once(session)
     finally:
         if given is None:
             session.stop()

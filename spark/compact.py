@@ -76,8 +76,8 @@ def run(chosen: argparse.Namespace) -> int:
         return go(chosen, ended_before)
 
 
-def go(chosen: argparse.Namespace, ended_before: dt.datetime) -> int:
-    code, session = DONE, None
+def go(chosen: argparse.Namespace, ended_before: dt.datetime, given: SparkSession | None = None) -> int:
+    code, session = DONE, given
     for table in tables_below(chosen.out):
         if isinstance(table, ParquetTable) and not chosen.dry_run:
             tidy(table.path)
@@ -92,16 +92,16 @@ def go(chosen: argparse.Namespace, ended_before: dt.datetime) -> int:
                 code = LOSS
         if isinstance(table, DeltaLakeTable) and not chosen.dry_run:
             table.tidy({})
-    if session is not None:
+    if session is not given:
         session.stop()
     return code
 
 
-def seconds_of(text: str) -> float:
+def seconds_of(text: str, flag: str = "--after") -> float:
     """Of `2h`. Raises Refused."""
     found = re.fullmatch(r"(\d{1,6})([smhd])", text.strip())
     if not found:
-        raise Refused(f"--after {text!r} is no time: write 90s, 30m, 2h or 1d")
+        raise Refused(f"{flag} {text!r} is no time: write 90s, 30m, 2h or 1d")
     return int(found[1]) * UNITS[found[2]]
 
 

@@ -28,8 +28,10 @@ from spark.session import (
 )
 from spark.silver.decoder import Decoder, check
 from spark.silver.rules import DEFAULT, load_rules
+from spark.silver.scan import TASK_ROWS
 from spark.storage import locate
 from spark.tables import LAYOUTS
+from spark.tasks import parallelism
 
 __all__ = ["Decoder", "check", "interval", "load_rules", "main", "parser", "run"]
 
@@ -55,7 +57,7 @@ def parser() -> argparse.ArgumentParser:
     add("--rule", action="append", default=[], metavar="NAME", help="with --redo: only this rule; repeatable")
     add("--since", metavar="TIME", help="with --redo: from this hour (ISO 8601, UTC)")
     add("--until", metavar="TIME", help="with --redo: to before this time")
-    add("--max-records", type=int, default=MAX_RECORDS, metavar="N", help="in a batch: %(default)s or so")
+    add("--max-records", type=int, metavar="N", help="per batch; default: 100,000 for each core")
     add("--table", choices=LAYOUTS, help="default: what is there, or parquet")
     add("--master", help="default: local[2]")
     add("--conf", action="append", default=[], metavar="KEY=VALUE", help="of Spark; may be given again")
@@ -65,7 +67,7 @@ def parser() -> argparse.ArgumentParser:
 def run(chosen: argparse.Namespace, session: SparkSession | None = None) -> int:
     """Run the job, in a session of its own unless one is given. Raise Refused."""
     pause = interval(chosen.trigger)
-    if chosen.max_records < 1:
+    if chosen.max_records is not None and chosen.max_records < 1:
         raise Refused("--max-records wants a number above 0")
     if not chosen.redo and (chosen.rule or chosen.since or chosen.until):
         raise Refused("--rule, --since and --until need --redo")
@@ -82,7 +84,7 @@ def run(chosen: argparse.Namespace, session: SparkSession | None = None) -> int:
         if owns_session:
             session = build("spark.decode", chosen.master, pairs(chosen.conf))
             cleanup.callback(session.stop)
-        decoder = Decoder(session, out, rules, chosen.table, chosen.max_records)
+        decoder = Decoder(session, out, rules, chosen.table, batch_limit(session, chosen.max_records))
         if chosen.redo:
             decoder.redo(chosen.rule, *period)
         ending = Ending().listen() if owns_session else Ending()
@@ -90,6 +92,11 @@ def run(chosen: argparse.Namespace, session: SparkSession | None = None) -> int:
             if not decoder.step() and (once or ending.wait(pause)):
                 break
     return DONE
+
+
+def batch_limit(session: SparkSession, chosen: int | None) -> int:
+    """Return --max-records, or a limit that gives each core a full task."""
+    return chosen or max(MAX_RECORDS, TASK_ROWS * parallelism(session))
 
 
 if __name__ == "__main__":

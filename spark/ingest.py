@@ -68,7 +68,7 @@ from spark.session import (
 from spark.source import Options, StreamReader
 from spark.storage import hadoop_path, locate, relative_name, remove_tree
 from spark.tables import LAYOUTS, Batch, Hour, Staged, open_table, schema_json
-from spark.tasks import run_tasks
+from spark.tasks import TASKS_PER_CORE, parallelism, run_tasks
 
 MAX_TASKS = 1000  # per batch; a larger backlog puts several segments into each task
 IDLE_SECONDS = 0.05  # the shortest pause after finding nothing new
@@ -395,7 +395,7 @@ class Job:
         ingested = round(self.checkpoint.planned_at(batch.number).timestamp() * 1e6)
         steps = [part.step for part in self.reader.partitions(self.position, batch.end)]
         incoming = self.bronze.incoming.absolute()
-        count = min(len(steps), MAX_TASKS)
+        count = min(len(steps), MAX_TASKS, TASKS_PER_CORE * parallelism(session))
         tasks = [ConvertTask(self.reader.rows, steps[n::count], incoming, ingested) for n in range(count)]
         outputs = [file for result in run_tasks(session, tasks) for file in result]
         files: dict[str, dict[Hour | None, list[str]]] = {"rows": {}, "bad": {}, "gaps": {}}

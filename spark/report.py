@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -26,7 +27,7 @@ from spark.gold.summary import summary
 from spark.page.document import document
 from spark.page.text import text
 from spark.session import DONE, LOSS, UNREADABLE, Ending, Refused, alone, build, carried_out, pairs
-from spark.storage import Location, locate
+from spark.storage import Location, locate, write_whole
 
 __all__ = ["FORMATS", "hour_key", "main", "parser", "report", "run", "written"]
 
@@ -46,6 +47,7 @@ def parser() -> argparse.ArgumentParser:
     add("--until", metavar="TIME", help="to before this time")
     add("--format", choices=FORMATS, default="table", help="default: %(default)s")
     add("--output", type=Path, metavar="FILE", help="write the report here, not to stdout")
+    add("--series", default="", metavar="WORDS", help="plot only series whose names contain these words")
     add("--live", action="store_true", help="rates as they come, until SIGTERM; late rows are dropped")
     add("--once", action="store_true", help="with --live: what is there now, then end")
     add("--trigger", default="5 seconds", metavar="INTERVAL", help="of --live; default: %(default)r")
@@ -75,7 +77,7 @@ def run(chosen: argparse.Namespace) -> int:
             at_end.callback(made.stop)
             return made
 
-        return report(built, out, since, until, chosen.format, chosen.output)
+        return report(built, out, since, until, chosen.format, chosen.output, getattr(chosen, "series", ""))
 
 
 def report(
@@ -85,19 +87,26 @@ def report(
     until: str | None,
     format: str,
     output: Path | None,
+    search: str = "",
+    all_hours: bool = False,
 ) -> int:
-    """*session* is asked for one where gold is not up to date."""
+    """*session* is asked for one where gold is not up to date. *all_hours*: also outside the period."""
     began = time.monotonic()
     gold = Gold(session, out)
     with alone(out / "_checkpoints" / "report"):
-        gold.refresh(since, until)
-        made = summary(gold, since, until)
+        gold.refresh(*(() if all_hours else (since, until)))
+        made = summary(gold, since, until, search, explorer=format == "html")
     shown = written(made, format)
     if output is None:
         sys.stdout.write(shown)
     else:
         try:
-            output.write_text(shown, "utf-8")
+            if output.is_file() and not output.is_symlink() and os.access(output.parent, os.W_OK):
+                mode = output.stat().st_mode
+                write_whole(output, shown)  # a browser may be reading the previous report
+                output.chmod(mode)
+            else:
+                output.write_text(shown, "utf-8")
         except OSError as error:
             raise Refused(f"cannot write the report: {error}") from error
     spent = time.monotonic() - began

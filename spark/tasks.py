@@ -8,12 +8,37 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 T = TypeVar("T")
+
+TASKS_PER_CORE = 3
+MAX_ASSUMED_CORES = 16
+
+
+def parallelism(session: SparkSession | None) -> int:
+    """Return how many tasks can run at once. Spark Connect does not say, so its shuffle setting stands in."""
+    if session is None:
+        return 1
+    try:
+        return session.sparkContext.defaultParallelism
+    except (AttributeError, NotImplementedError):
+        return min(int(session.conf.get("spark.sql.shuffle.partitions") or 1), MAX_ASSUMED_CORES)
+
+
+def run_jobs(session: SparkSession | None, jobs: Sequence[Callable[[], None]]) -> None:
+    """Share small *jobs* among a few tasks for each core, because a task costs more than most of them."""
+    count = min(len(jobs), TASKS_PER_CORE * parallelism(session))
+    run_tasks(session, [partial(_run_all, jobs[start::count]) for start in range(count)])
+
+
+def _run_all(jobs: Sequence[Callable[[], None]]) -> None:
+    for job in jobs:
+        job()
 
 
 def run_tasks(session: SparkSession | None, tasks: Sequence[Callable[[], T]]) -> list[T]:

@@ -16,7 +16,7 @@ from spark.session import Refused
 from spark.storage import Location, write_whole
 from spark.tables import Hour, Table, hour_in
 
-VERSION = 2  # of what the tables of gold have: another number computes all of them again
+VERSION = 3  # of what the tables of gold have: another number computes all of them again
 Marks = dict[str, dict[str, str]]  # {source: {hour: digest of file names}}
 
 

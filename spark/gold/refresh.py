@@ -1,7 +1,7 @@
 """Computes the tables of gold for the hours that changed, and the books of the audit.
 
     OUT/gold/rates, topic_hours, client_hours, top, latency, drops, late, blocks    by date and hour
-    OUT/gold/decoding, unmatched, series                                            by date and hour
+    OUT/gold/decoding, unmatched, series, values                                    by date and hour
     OUT/gold/topics, clients                                                        by date
     OUT/gold/audit                                                                  one file
 
@@ -12,47 +12,41 @@ bytes, and what comes late changes the hour that it belongs to and no other.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-import pyarrow.compute as pc
 from pyarrow import parquet
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from spark.gold import audit, decoding, delivery, traffic
+from spark.gold import audit, daily, decoding, hourly
 from spark.gold.hours import (
     Marks,
     after,
     before,
-    condition,
     days_of,
     hour_of,
     key_of,
     marks,
-    of_days,
     read_marks,
     touched,
     within,
     write_marks,
 )
-from spark.gold.rows import rows, write_table
+from spark.gold.rows import rows
 from spark.schema import KINDS, Column
 from spark.silver.progress import Offsets, reached
 from spark.silver.scan import files_by_hour
 from spark.silver.staging import POINTS_TABLE, QUARANTINE_TABLE, SHARED_TABLES, UNMATCHED_TABLE
 from spark.silver.tables import has_current_format, points_table, rules_in, version_folders
-from spark.storage import Location, hadoop_path, remove_tree
-from spark.tables import bronze, hour_in, open_table, read_files
-from spark.tasks import run_tasks
+from spark.storage import Location, hadoop_path
+from spark.tables import hour_in, open_table, read_files
+from spark.tasks import run_jobs
 
 HOUR, DAY = ("date", "hour"), ("date",)
 LATE_TYPES = {"received_at": "timestamp", "event_time": "timestamp", "date": "date", "hour": "int"}
-LATE_COLUMNS = tuple(Column("", name, type) for name, type in LATE_TYPES.items())
-NO_CLIENT_HOURS = "date DATE, hour INT, client_id STRING, messages BIGINT, bytes BIGINT"
-MAX_TASKS = 24  # for the hourly tables about decoding; a task costs more than a quiet hour
 DROPPED_WITHIN = 1  # hours after its message that a dropped delivery still finds it
 
 
@@ -131,14 +125,38 @@ class Gold:
 
     def compute(self, messages: set[str], events: set[str], silver: set[str]) -> None:
         """The tables that are made from the given hours of each source, and no others."""
-        if messages:
-            self.of_messages(messages)
-        if events:
-            self.of_events(events)
-        if messages or events:
-            self.of_both(messages, events)
-        if silver:
-            self.of_silver(silver)
+        if not (messages or events or silver):
+            return
+        bronze = {kind: files_by_hour(open_table(self.out, f"bronze/{kind}")) for kind in KINDS}
+
+        def files(kind: str, keys: set[str]) -> list[Location]:
+            return [file for key in sorted(keys) for file in bronze[kind].get(hour_of(key), ())]
+
+        jobs = []
+        for kind, keys, write in (
+            ("messages", messages, hourly.write_traffic),
+            ("events", events, hourly.write_latency),
+        ):
+            for key in sorted(keys):
+                jobs.append(partial(write, self.path, hour_of(key), files(kind, {key})))
+            for key in sorted(keys):
+                jobs.append(partial(hourly.write_blocks, self.path, hour_of(key), kind, files(kind, {key})))
+        for key in sorted(events | after(messages, DROPPED_WITHIN)):
+            earlier = files("messages", before([key], DROPPED_WITHIN) - {key})
+            sources = (files("events", {key}), files("messages", {key}), earlier)
+            jobs.append(partial(hourly.write_drops, self.path, hour_of(key), *sources))
+        rules: dict[str, dict[str, list[Location]]] = {key: {} for key in sorted(silver)}
+        for name in self.silver_tables() if silver else ():
+            for hour, found in files_by_hour(open_table(self.out, f"silver/{name}")).items():
+                if key_of(hour) in rules:
+                    rules[key_of(hour)].setdefault(name.partition("/")[0], []).extend(found)
+        jobs += [partial(hourly.write_late, self.path, hour_of(key), each) for key, each in rules.items()]
+        run_jobs(self.session, jobs)
+        jobs = [partial(daily.write_topics, self.path, day) for day in sorted(days_of(messages))]
+        for day in sorted(days_of(messages | events)):
+            hours = {key_of((day, hour)) for hour in range(24)}
+            jobs.append(partial(daily.write_clients, self.path, day, files("events", hours)))
+        run_jobs(self.session, jobs)
 
     def sources(self) -> Marks:
         tables = [open_table(self.out, f"bronze/{kind}") for kind in KINDS]
@@ -171,79 +189,8 @@ class Gold:
                 for hour, found in files_by_hour(open_table(self.out, name)).items():
                     if hour in files:
                         files[hour][role] += found
-        shares = (list(files.items())[start::MAX_TASKS] for start in range(MAX_TASKS))
-        tasks = [partial(decoding.compute_hours, self.path, share, end) for share in shares if share]
-        run_tasks(self.session, tasks)
-
-    def bronze(self, kind: str, where: str) -> DataFrame:
-        return bronze(self.session, self.out, kind).filter(where)
-
-    def of_messages(self, hours: set[str]) -> None:
-        mine = self.bronze("messages", condition(hours))
-        minutes = traffic.client_minutes(mine).persist()
-        clients, topics = traffic.client_hours(minutes).persist(), traffic.topic_hours(mine).persist()
-        self.write("rates", traffic.rates(minutes), HOUR, ("minute", "root"), hours)
-        self.write("client_hours", clients, HOUR, ("client_id",), hours)
-        self.write("topic_hours", topics, HOUR, ("topic",), hours)
-        self.write("top", traffic.top(topics, clients), HOUR, ("by", "measure", "rank"), hours)
-        for each in (minutes, clients, topics):
-            each.unpersist()
-        self.write("blocks/messages", audit.blocks(mine), HOUR, ("node", "epoch", "block"), hours)
-        days = days_of(hours)
-        if (every := self.read("topic_hours", days)) is not None:
-            self.write("topics", traffic.topics(every.filter(of_days(days))), DAY, ("topic",), days)
-
-    def of_events(self, hours: set[str]) -> None:
-        mine = self.bronze("events", condition(hours))
-        self.write("latency", delivery.latency(mine), HOUR, ("minute", "qos"), hours)
-        self.write("blocks/events", audit.blocks(mine), HOUR, ("node", "epoch", "block"), hours)
-
-    def of_both(self, messages: set[str], events: set[str]) -> None:
-        """A dropped delivery looks for its message in its own hour and in those before."""
-        days = days_of(messages | events)
-        hours = self.read("client_hours", days)
-        if hours is None:
-            hours = self.session.createDataFrame([], NO_CLIENT_HOURS)
-        clients = traffic.clients(hours.filter(of_days(days)), self.bronze("events", of_days(days)))
-        self.write("clients", clients, DAY, ("client_id",), days)
-        every = messages | events | after(messages, DROPPED_WITHIN)
-        mine, told = (self.bronze(kind, condition(every)) for kind in ("messages", "events"))
-        recent = self.bronze("messages", condition(before(every, DROPPED_WITHIN)))
-        drops = delivery.drops(told, recent).unionByName(delivery.overflow(mine, told))
-        self.write("drops", drops, HOUR, ("reason", "root"), every)
-
-    def of_silver(self, hours: set[str]) -> None:
-        where = condition(hours)
-        wide = [(name.partition("/")[0], self.wide(name).filter(where)) for name in self.silver_tables()]
-        late = delivery.late(wide)
-        if late is not None:
-            self.write("late", late, HOUR, ("rule",), hours)
-
-    def wide(self, name: str) -> DataFrame:
-        return open_table(self.out, f"silver/{name}").read(self.session, LATE_COLUMNS)
-
-    def write(
-        self, name: str, rows: DataFrame, parts: Sequence[str], keys: Sequence[str], changed: set[str]
-    ) -> None:
-        """One sorted file for each hour or day; an hour of *changed* without rows loses its file."""
-        path = self.path / name
-        for key in changed if parts == DAY else ():
-            remove_tree(path / f"date={key}")
-        for key in changed if parts == HOUR else ():
-            date, _, hour = key.partition("T")
-            remove_tree(path / f"date={date}" / f"hour={int(hour)}")
-        if not isinstance(path, Path):  # the JVM cannot reach it
-            table = rows.toArrow().sort_by([(key, "ascending") for key in keys])
-            for values in table.group_by(list(parts)).aggregate([]).to_pylist():
-                folder, selected = path, table
-                for part in parts:
-                    folder /= f"{part}={values[part]}"
-                    selected = selected.filter(pc.field(part) == values[part])
-                write_table(folder, selected.drop_columns(list(parts)))
-            return
-        ordered = rows.repartition(*parts).sortWithinPartitions(*parts, *keys)
-        writer = ordered.write.mode("overwrite").option("partitionOverwriteMode", "dynamic")
-        writer.partitionBy(*parts).parquet(hadoop_path(path))
+        jobs = [partial(decoding.compute_hour, self.path, hour, found, end) for hour, found in files.items()]
+        run_jobs(self.session, jobs)
 
     def audit(self) -> None:
         """The books of all nodes and epochs, whatever the period: what is missing may be anywhere."""

@@ -16,6 +16,7 @@ from spark.gold.hours import key_of, within
 from spark.gold.refresh import Gold
 from spark.gold.rows import added, best, moment, pieces, rows, sketches
 from spark.gold.sketch import middle, quantile_of
+from spark.gold.values import FEATURED_SERIES, MAX_SERIES, Plots
 from spark.silver.scan import row_groups
 from spark.silver.worker import NUMBER_IN_REASON
 from spark.storage import Location
@@ -34,9 +35,12 @@ TROUBLE = ("messages", "bytes", "connections", "refused", "takeovers", "keep_ali
 PLACE = ("worst_latency", "worst_node", "worst_epoch", "worst_offset", "minute")  # no ties
 
 
-def summary(gold: Gold, since: str | None, until: str | None) -> dict[str, Any]:
-    """Return the report for a period, as `--format json` prints it."""
+def summary(
+    gold: Gold, since: str | None, until: str | None, search: str = "", explorer: bool = False
+) -> dict[str, Any]:
+    """Return the report for a period, as `--format json` prints it. *explorer* adds the page's series."""
     tables = Tables(gold, since, until)
+    plots = tables.plots(search, MAX_SERIES if explorer else FEATURED_SERIES)
     period = tables.period()
     step = step_of(minutes_of(period))
     rates = tables.rates(step)
@@ -45,7 +49,8 @@ def summary(gold: Gold, since: str | None, until: str | None) -> dict[str, Any]:
         "totals": tables.totals(),
         "rates": rates,
         "detailed_rates": tables.detailed_rates(period, rates["roots"]),
-        "values": tables.values(period),
+        "values": None if period["first"] is None else plots.featured(),
+        **({"explorer": plots.explorer()} if explorer else {}),
         "unmatched": tables.unmatched(),
         "decoding": tables.decoding(),
         "latency": tables.latency(step),
@@ -105,10 +110,10 @@ class Tables:
         return timeline.detailed_rates(self.source_files("bronze/messages"), *ends, roots)
 
     def values(self, period: dict[str, Any]) -> dict[str, Any] | None:
-        if period["first"] is None:
-            return None
-        ends = (timeline.microseconds(period[name]) for name in ENDS)
-        return timeline.decoded_values(self.files("series"), self.source_files("silver/points"), *ends)
+        return None if period["first"] is None else self.plots().featured()
+
+    def plots(self, search: str = "", limit: int = FEATURED_SERIES) -> Plots:
+        return Plots(self.files("values"), self.source_files("silver/points"), search, limit)
 
     def unmatched(self) -> list[dict[str, Any]]:
         found = added(

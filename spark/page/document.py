@@ -1,4 +1,4 @@
-"""The report as one HTML file: no script, no request, light and dark as the reader has it."""
+"""The report as one HTML file: no request, light and dark as the reader has it."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+from spark.page import explorer, plots
 from spark.page import numbers as n
-from spark.page import plots
 from spark.page.series import figure
 from spark.page.text import balance, reason
 
@@ -17,7 +17,7 @@ COLORS = ("c1", "c2", "c3", "c4", "c5", "c6")
 REST = "c7"  # of what is added up as others
 OTHERS = "(others)"
 LONG = 200  # characters of a name that is shown where one hovers over it
-# The browser itself holds the page to it: no request, no script.
+# The browser itself holds the page to it: no request, and no script but the explorer's.
 POLICY = (
     '<meta http-equiv="Content-Security-Policy" '
     "content=\"default-src 'none'; style-src 'unsafe-inline'; img-src data:\">"
@@ -43,16 +43,24 @@ def document(report: dict[str, Any]) -> str:
         last = n.moment(period["last"], pattern)
         same_day = period["first"][:10] == period["last"][:10]
         when = f"{n.moment(period['first'], pattern)} to {last[11:] if same_day else last} UTC"
+    policy, scripts = POLICY, ""
+    if has_explorer(report):
+        policy = POLICY.replace("; style-src", f"; {explorer.script_policy()}; style-src")
+        scripts = explorer.script_elements(report["explorer"])
     cards = "".join(part(report) for part in CARDS)
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        f'{POLICY}<link rel="icon" href="data:,">'
+        f'{policy}<link rel="icon" href="data:,">'
         f"<title>{title}</title><style>{STYLE.read_text('utf-8')}</style></head><body><main>"
         f"<header><div><h1>{title}</h1><p>{when}</p></div>{pill(report)}</header>"
         f'{facts(report)}<div class="cards">{cards}</div>'
-        f"<footer>{foot(report)}</footer></main></body></html>\n"
+        f"<footer>{foot(report)}</footer></main>{scripts}</body></html>\n"
     )
+
+
+def has_explorer(report: dict[str, Any]) -> bool:
+    return bool(report.get("explorer", {}).get("series") and explorer.scripts())
 
 
 def pill(report: dict[str, Any]) -> str:
@@ -161,7 +169,14 @@ def rate_points(report: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def values(report: dict[str, Any]) -> str:
-    title, note = "Decoded values", "Mean and range by time of arrival."
+    title, note = "Decoded values", "Mean and range by event time, or by time of arrival where there is none."
+    if has_explorer(report):
+        shown, total = len(report["explorer"]["series"]), report["explorer"]["total"]
+        if shown < total:
+            note += f" These are the {shown:,} most frequent of {total:,} series; --series chooses others."
+        return card(title, note + " Drag to zoom, double-click to reset.", explorer.MARKUP, wide=True)
+    if report.get("explorer", {}).get("series"):
+        note += " Install plotly to search all series."
     found = report.get("values")
     if not found or not found["series"]:
         return card(title, note, empty("No numbers were decoded in this period."), wide=True)
@@ -174,7 +189,7 @@ def values(report: dict[str, Any]) -> str:
 
 def unmatched(report: dict[str, Any]) -> str:
     title = "Unmatched topics"
-    note = "The busiest topics without a rule. Add one, then run spark.decode with --redo."
+    note = "The busiest topics without a rule. Add one, then run python -m spark again."
     if not report.get("unmatched"):
         return card(title, note, empty("No unmatched topics."), wide=True)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
@@ -433,5 +448,5 @@ def epoch(number: int) -> str:
 
 
 CARDS: tuple[Callable[[dict[str, Any]], str], ...] = (
-    *(rates, values, audit, unmatched, latency, sizes, top, drops, quarantine, late, dead, clients),
+    *(values, rates, audit, unmatched, latency, sizes, top, drops, quarantine, late, dead, clients),
 )

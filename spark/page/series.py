@@ -44,7 +44,7 @@ def figure(series: dict[str, Any], moments: Sequence[int], color: str) -> str:
         plots.times(moments),
         tips,
     )
-    note = f"{numbers.name(series['topic'])} · {numbers.count(series['count'])} values"
+    note = f"{numbers.name(series.get('series', series['topic']))} · {numbers.count(series['count'])} values"
     if base:
         note += f" · axis relative to {base:.12g}"
     return f'<div class="series"><h3>{escape(field)}</h3><p class="note">{escape(note)}</p>{picture}</div>'

@@ -33,7 +33,8 @@ def text(report: dict[str, Any]) -> str:
 
 def report_rows(report: dict[str, Any], key: str) -> list[dict[str, Any]]:
     if key == "values":
-        return report["values"]["series"] if report.get("values") else []
+        found = report["values"]["series"] if report.get("values") else []
+        return [row | {"topic": row.get("series", row["topic"])} for row in found]
     rows: list[dict[str, Any]] = report["latency"]["all"] if key == "latency" else report.get(key, [])
     return rows
 

@@ -50,7 +50,7 @@ from spark.silver.values import arrow_type, column_type, merge, only_adds_fields
 from spark.silver.worker import Outcome
 from spark.storage import Location
 from spark.tables import Batch, Hour, hour_in, open_table
-from spark.tasks import run_tasks
+from spark.tasks import parallelism, run_tasks
 
 EDGES_FILE = "silver/_edges.json"
 HOURS_PER_TASK = 24
@@ -255,9 +255,8 @@ class Decoder:
         context = Context(transaction.folder, self.rules, kinds | self.fixed_kinds, selected)
         outcome = Outcome()
         deferred = []
-        tasks = [
-            partial(decode_messages, context, part, where) for part in pack(groups, lambda group: group.rows)
-        ]
+        parts = pack(groups, lambda group: group.rows, parallelism(self.session))
+        tasks = [partial(decode_messages, context, part, where) for part in parts]
         for result, waiting in run_tasks(self.session, tasks):
             outcome.add(result)
             deferred += waiting

@@ -20,6 +20,7 @@ T = TypeVar("T")
 
 IDENTITY = ("node", "epoch", "offset")
 TASK_ROWS = 100_000
+MIN_TASK_ROWS = 10_000
 CHUNK_ROWS = 50_000
 CHUNK_BYTES = 16 << 20
 READ_ROWS = 8192
@@ -131,16 +132,18 @@ class FooterCache:
         return [group for groups in footers.values() for group in groups]
 
 
-def pack(items: Iterable[T], rows: Callable[[T], int]) -> list[list[T]]:
-    """Divide *items* among tasks of about TASK_ROWS rows."""
+def pack(items: Iterable[T], rows: Callable[[T], int], cores: int = 1) -> list[list[T]]:
+    """Divide *items* among tasks of about TASK_ROWS rows, or smaller ones if that keeps all *cores* busy."""
+    sized = [(item, rows(item)) for item in items]
+    limit = min(TASK_ROWS, max(MIN_TASK_ROWS, sum(size for _, size in sized) // cores))
     tasks: list[list[T]] = []
-    total = TASK_ROWS
-    for item in items:
-        if total >= TASK_ROWS:
+    total = limit
+    for item, size in sized:
+        if total >= limit:
             tasks.append([])
             total = 0
         tasks[-1].append(item)
-        total += rows(item)
+        total += size
     return tasks
 
 

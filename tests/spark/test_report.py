@@ -43,7 +43,7 @@ def test_marks_of_another_version_are_forgotten(tmp_path: Path) -> None:
     assert read_marks(file) == {}
     write_marks(file, {"bronze/messages": {"2026-11-27T12": "a"}})
     assert read_marks(file) == {"bronze/messages": {"2026-11-27T12": "a"}}
-    file.write_text(file.read_text().replace('"version": 2', '"version": 0'))
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"version": 2}))
     assert read_marks(file) == {}
 
 

@@ -1,0 +1,132 @@
+"""`python -m spark.demo`: from a broker to a report, with sample devices. `make demo` runs this."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, redirect_stdout
+from pathlib import Path
+
+from spark import __main__ as pipeline
+from spark.errors import UNREADABLE, Refused
+from spark.mqtt.line import Line, Window
+from spark.mqtt.options import Address
+from spark.session import carried_out, needs_java
+from spark.tools import samples
+
+HOST = "127.0.0.1"
+START_SECONDS = 120
+SAMPLES_PER_SECOND = 400
+
+
+def parser() -> argparse.ArgumentParser:
+    result = argparse.ArgumentParser(
+        prog="spark.demo", description="Run a broker and the pipeline on samples."
+    )
+    add = result.add_argument
+    add("--folder", type=Path, default=Path("build/demo"), help="for all files; default: %(default)s")
+    add("--port", type=int, default=1883, help="for MQTT; default: %(default)s, or a free one")
+    add("--http", type=int, default=9883, help="for the dashboard; default: %(default)s, or a free one")
+    add("--messages", type=int, default=2000, help="from the sample devices; default: %(default)s")
+    add("--once", action="store_true", help="stop after the first report; the default without a terminal")
+    return result
+
+
+def available_port(preferred: int) -> int:
+    with socket.socket() as probe:
+        try:
+            probe.bind((HOST, preferred))
+        except OSError:
+            probe.bind((HOST, 0))
+        return int(probe.getsockname()[1])
+
+
+@contextmanager
+def running_broker(folder: Path, port: int, http: int) -> Iterator[None]:
+    command = [sys.executable, "-m", "broker", "--listen", f"tcp://{HOST}:{port}", "--http", str(http)]
+    settings = {"store.path": folder / "broker.db", "message_log.path": folder / "log"}
+    for name, value in (settings | {"message_log.also": "wills", "message_log.fsync": "ack"}).items():
+        command += ["--set", f"{name}={value}"]
+    with (folder / "broker.log").open("wb") as log:
+        broker = subprocess.Popen(command, stdout=log, stderr=log)
+    try:
+        deadline = time.monotonic() + START_SECONDS
+        while True:
+            with socket.socket() as probe:
+                if probe.connect_ex((HOST, port)) == 0:
+                    break
+            if broker.poll() is not None or time.monotonic() > deadline:
+                raise Refused(f"the broker did not start: see {folder / 'broker.log'}", UNREADABLE)
+            time.sleep(0.1)
+        yield
+    finally:
+        broker.terminate()
+        broker.wait()
+
+
+def publish_backlog(port: int) -> None:
+    """Upload a day of readings at once, from a room and a freezer that share a topic."""
+    now = int(time.time())
+    with Line(Address(HOST, port)) as line:
+        line.connect("demo-gateway")
+        window = Window(line, 100)
+        for moment in range(now - 86_400, now, 300):
+            room = 20 + 2 * math.sin(moment / 86_400 * math.tau)
+            freezer = -20 + moment % 5400 / 1800
+            for model, sensor, temperature in (("Room", 11, room), ("Freezer", 77, freezer)):
+                reading = {
+                    "time": moment,
+                    "model": model,
+                    "id": sensor,
+                    "temperature_C": round(temperature, 2),
+                }
+                window.publish("rtl_433/events", json.dumps(reading).encode(), 1, False, {})
+        window.settle()
+
+
+def run_pipeline(flags: list[str]) -> int:
+    """Show the progress on stderr, but not the JSON lines for programs."""
+    with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
+        return pipeline.main(flags)
+
+
+def run(options: argparse.Namespace) -> int:
+    needs_java()
+    folder = options.folder.absolute()
+    folder.mkdir(parents=True, exist_ok=True)
+    port = available_port(options.port)
+    http = available_port(options.http)
+    report = folder / "report.html"
+    flags = [f"--log={folder / 'log'}", f"--out={folder / 'tables'}", f"--output={report}"]
+    with running_broker(folder, port, http):
+        print(f"Broker: tcp://{HOST}:{port}\nDashboard: http://{HOST}:{http}\nPublishing samples", flush=True)
+        devices = samples.Options(messages=options.messages, devices=30, late=0, future=0)
+        samples.publish(devices, HOST, port, SAMPLES_PER_SECOND, current_time=True)
+        publish_backlog(port)
+        if code := run_pipeline(flags):
+            return code
+        print(f"\nReport: {report}", flush=True)
+        if options.once or not sys.stdin.isatty():
+            return 0
+        print(f"Dashboard: http://{HOST}:{http}")
+        print(f"Publish a value, then reload the report: mosquitto_pub -p {port} -t plant/oven -m 121.5\n")
+        return run_pipeline([*flags, "--follow", "--trigger=5 seconds"])
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    options = parser().parse_args(arguments)
+    try:
+        return carried_out("spark.demo", lambda: run(options))
+    except KeyboardInterrupt:
+        return 130
+
+
+if __name__ == "__main__":
+    sys.exit(main())

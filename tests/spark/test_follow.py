@@ -1,0 +1,110 @@
+"""`python -m spark --follow`, and the demo."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from broker.message_log.line import MessageRecord, Publisher
+from spark import __main__ as command
+from spark import ingest, pipeline
+from spark.session import ROOT, Ending
+from spark.silver.scan import pack
+from spark.tools.logfiles import Segments
+from tests.spark import jvm
+from tests.spark.bronze import NOON
+from tests.spark.jobs import Program
+from tests.spark.lake import Lake
+from tests.support.ports import free_port
+
+LONG_AGO = NOON - 400 * 86_400 * 1_000_000
+RULES = '[[rule]]\nname = "{0}"\nfilter = "{0}"\nformat = "{1}"\n'
+
+
+class Script(Ending):
+    """Runs the next step of a test in each pause of the pipeline, and ends it after the last."""
+
+    def __init__(self, steps):
+        super().__init__()
+        self.steps = steps
+
+    def wait(self, seconds):
+        self.asked = next(self.steps, True)
+        return self.asked
+
+
+@pytest.mark.parametrize("layout", ["parquet", pytest.param("delta", marks=pytest.mark.full)])
+def test_follow_ingests_reloads_rules_retries_compacts_and_reports(
+    spark, tmp_path, monkeypatch, capsys, layout
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(pipeline, "REPORT_PAUSE_FACTOR", 0)
+    log = Segments(tmp_path / "log", "messages", "n", 1, 100, False)
+    lake = Lake(None, tmp_path / "out", layout)
+    rules = tmp_path / "rules.toml"
+
+    def publish(*topics):
+        for topic in topics:
+            log.add(
+                MessageRecord(LONG_AGO + log.next, topic, 0, Publisher("c", 1, 5, None), b"1", None, None)
+            )
+        log.close()
+
+    def counts():
+        decoding = json.loads((tmp_path / "report.json").read_text())["decoding"]
+        assert not decoding["failed_hours"]
+        return decoding["decoded"], decoding["unmatched"]
+
+    def steps():
+        assert counts() == (1, 1)
+        publish("a")
+        rules.write_text("[[rule")
+        yield False
+        assert counts() == (2, 1) and "keeping the previous rules" in capsys.readouterr().err
+        publish("a")
+        with monkeypatch.context() as patch:
+            patch.setattr(ingest.Job, "advance", lambda *_: open(tmp_path / "missing"))  # noqa: SIM115
+            yield False
+        assert "will try again" in capsys.readouterr().err
+        rules.write_text(RULES.format("a", "text") + RULES.format("b", "number"))
+        yield False
+        assert counts() == (4, 0) and "changed rules: a. " in capsys.readouterr().err
+        assert len(list(lake.out.glob("bronze/messages/**/part-*"))) == 3
+
+    publish("a", "b")
+    rules.write_text(RULES.format("a", "number"))
+    flags = f"--log log --out out --schemas rules.toml --format json --table {layout} --last 99999d --follow"
+    options = command.parser().parse_args(flags.split())
+    assert pipeline.Pipeline(options).follow(spark, Script(steps())) == 0
+    capsys.readouterr()
+    assert pipeline.Pipeline(options).follow(spark, Script(iter(()))) == 0
+    assert '"files_after": 1' in capsys.readouterr().out
+    assert counts() == (4, 0)
+
+
+def test_a_batch_is_spread_over_all_cores():
+    assert [len(pack([20_000] * 10, int, cores)) for cores in (1, 2, 5, 64)] == [2, 2, 5, 10]
+
+
+@pytest.mark.full
+def test_sigterm_ends_follow(tmp_path):
+    jvm.require_java()
+    samples = [sys.executable, "-m", "spark.tools.samples", "--log", tmp_path / "log", "--messages", "10"]
+    subprocess.run(samples, check=True, cwd=ROOT)
+    flags = ["--log", str(tmp_path / "log"), "--out", "out", "--follow"]
+    with Program(tmp_path / "job", "-m", "spark", *flags, **jvm.environment(tmp_path)) as job:
+        job.wait_for(3)
+        assert job.terminate() == 0
+    assert (tmp_path / "job" / "report.html").exists()
+
+
+@pytest.mark.full
+def test_the_demo_prints_the_path_of_a_report(tmp_path):
+    jvm.require_java()
+    flags = ["--port", str(free_port()), "--http", str(free_port()), "--messages", "50", "--once"]
+    with Program(tmp_path, "-m", "spark.demo", *flags, **jvm.environment(tmp_path)) as demo:
+        assert demo.end() == 0, demo.errors.read_text()
+    report = tmp_path / "build" / "demo" / "report.html"
+    assert demo.out.read_text().endswith(f"Report: {report}\n")
+    assert "rtl_433/events model=Freezer id=77" in report.read_text()
