@@ -28,7 +28,7 @@ class Peer:
 
 
 class Members:
-    """*describe* returns the fields of this node's record that are meant for people."""
+    """*describe* returns the fields of this node's record that describe its name and load."""
 
     def __init__(self, shared: SharedRecords, lease: Lease, describe: Callable[[], dict[str, Any]]) -> None:
         self.on_dead: list[Callable[[str], None]] = []
@@ -71,6 +71,16 @@ class Members:
     def name_of(self, node_id: str) -> str:
         peer = self._peers.get(node_id)
         return node_id if peer is None else str(peer.fields["name"])
+
+    def memory_fill(self, node_id: str) -> float:
+        """Return the share of its memory budget that a node used when it last renewed its record."""
+        peer = self._peers.get(node_id)
+        return 1.0 if peer is None else float(peer.fields.get("memory_fill", 0))
+
+    def memory_budget(self, node_id: str) -> int:
+        """Return 0 for a node of release 0.2.0, which does not tell."""
+        peer = self._peers.get(node_id)
+        return 0 if peer is None else int(peer.fields.get("memory_budget", 0))
 
     def describe(self) -> list[dict[str, Any]]:
         return [

@@ -113,7 +113,14 @@ class Node(ClusterNode):
         return self.members.describe()
 
     def _describe(self) -> dict[str, Any]:
-        return {"name": self.name, "clients": len(self.core.clients), "started_at": self._started_at}
+        budget = self.core.budget
+        return {
+            "name": self.name,
+            "clients": len(self.core.clients),
+            "started_at": self._started_at,
+            "memory_fill": budget.used / budget.maximum,
+            "memory_budget": budget.maximum,
+        }
 
     def gauges(self) -> dict[str, int | str]:
         follower = self.log.follower

@@ -26,13 +26,17 @@ def link_to(cluster, kind, value):
     return link
 
 
+def backlog(name, count, size):
+    return [f"{name} {number}".encode().rjust(size) for number in range(count)]
+
+
 def leave_backlogs(node, names, count, size):
     """Leave sessions that subscribe to their own names, with *count* messages each."""
     publisher = node.connect("publisher")
     for name in names:
         subscriber(node, name, client_id=name).disconnect()
-        for number in range(count):
-            publisher.publish(name, b"%*d" % (size, number), 1)
+        for payload in backlog(name, count, size):
+            publisher.publish(name, payload, 1)
     publisher.disconnect()
 
 
@@ -93,6 +97,60 @@ def test_adopted_sessions_share_a_payload_in_memory(cluster):
     wait_for(lambda: gauge(b, "adopted_sessions") >= 20)
     assert b.broker._core.budget.used < 2 << 20
     expect_only(resume(b, "device7"), b.connect("publisher"), bytes(300_000))
+
+
+def memory_fill(node):
+    budget = node.broker._core.budget
+    return budget.used / budget.maximum
+
+
+@pytest.mark.full
+def test_cluster_holds_its_offline_sessions_after_a_restart(cluster, caplog):
+    """Each of three nodes is 37 % full, and the first to return is alone for a while."""
+    cluster.settings["capacity.maximum_bytes"] = 4 << 20
+    size = 15_000
+    names = [f"device{number}" for number in range(30)]
+    nodes = [cluster.node() for _ in range(3)]
+    for number, name in enumerate(names):
+        leave_backlogs(nodes[number % 3], [name], 10, size)
+    for node in nodes:
+        node.stop()
+    caplog.clear()
+
+    nodes = [cluster.node()]
+    wait_for(lambda: "no node has room" in caplog.text)
+    publisher = nodes[0].connect("publisher")
+    for name in names:
+        publisher.publish(name, b"alone", 1)
+    nodes += [cluster.node(), cluster.node()]
+    wait_for(lambda: min(map(memory_fill, nodes)) > 0.2, "the sessions to spread")
+    for name in names:
+        publisher.publish(name, b"together", 1)
+
+    for number, name in enumerate(names):
+        device = resume(nodes[number % 3], name)
+        expect_only(device, publisher, *backlog(name, 10, size), b"alone", b"together", topic_name=name)
+
+
+def test_offline_sessions_move_to_a_new_node_without_loss_or_repeats(cluster):
+    cluster.settings["capacity.maximum_bytes"] = 4 << 20
+    first = cluster.node()
+    names = [f"device{number}" for number in range(16)]
+    leave_backlogs(first, names, 5, 20_000)
+    second = cluster.node()
+    publisher = first.connect("publisher")
+    later = []
+
+    def publish_and_check():
+        if len(later) < 100:
+            later.append(b"%d" % len(later))
+            publisher.publish(names[0], later[-1], 1)
+        return memory_fill(second) > 0.1
+
+    wait_for(publish_and_check, "the sessions to spread")
+    for name in names:
+        extra = later if name == names[0] else []
+        expect_only(resume(first, name), publisher, *backlog(name, 5, 20_000), *extra, topic_name=name)
 
 
 @pytest.mark.parametrize("topic_filter", ["$share/workers/jobs", "$stream/new"])

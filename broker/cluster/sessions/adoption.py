@@ -1,4 +1,8 @@
-"""Divides the sessions of dead nodes among the live ones."""
+"""Divides the sessions of dead nodes among the live ones.
+
+An offline session goes to a node that has room. If none has, it waits for one to join, as happens when all
+nodes restart. Its new messages are safe in the log meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -6,62 +10,113 @@ import asyncio
 import logging
 import zlib
 
+from broker.cluster.entries import INDEX_BITS
 from broker.cluster.errors import Fenced
 from broker.cluster.node import Node
 from broker.cluster.sessions.claims import Claims
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.diagnostics import quote
-from broker.timing import sleep
+from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 
 SESSIONS_PER_STEP = 5000  # each has a task
 RESCAN_SECONDS = 1.0
+MAX_FILL = 1 / 2  # of the memory budget; offline backlogs stop growing at five eighths
+MAX_WAIT_SECONDS = 60.0
+SESSION_BYTES = 2048  # about the memory of an empty session
 
 
-async def adopt_sessions(node: Node, claims: Claims, node_died: asyncio.Event) -> None:
-    """Run until cancelled. A dead node's record holds its checkpoint, so it is deleted last."""
-    while True:
-        node_died.clear()
-        if not node.members.dead():
-            await node_died.wait()
-            continue
-        try:
-            if await _adopt_share(node, claims):
+class Adoption:
+    def __init__(self, node: Node, claims: Claims, node_died: asyncio.Event) -> None:
+        self._node = node
+        self._claims = claims
+        self._node_died = node_died
+        self._wait_until: float | None = None  # set once sessions have begun to wait for room
+
+    async def run(self) -> None:
+        """Run until cancelled. A dead node's record holds its checkpoint, so it is deleted last."""
+        while True:
+            self._node_died.clear()
+            if not self._node.members.dead():
+                self._wait_until = None
+                await self._node_died.wait()
                 continue
-        except Fenced:
-            raise
-        except Exception:
-            log.exception("cannot adopt the sessions of a dead node")
-        await sleep(RESCAN_SECONDS)
+            try:
+                if await self._adopt_share():
+                    continue
+            except Fenced:
+                raise
+            except Exception:
+                log.exception("cannot adopt the sessions of a dead node")
+            await sleep(RESCAN_SECONDS)
+
+    async def _adopt_share(self) -> bool:
+        """Take this node's share. Return True if no session was left for any node."""
+        node = self._node
+        dead = list(node.members.dead())
+        orphans = await _find_orphans(node)
+        if not orphans:
+            await node.groups.settle()
+            for node_id in dead:
+                await node.members.forget(node_id)
+            await node.shared.catch_up()
+            return True
+        live = node.members.live()
+        with_room = self._nodes_with_room()
+        must_wait = not with_room and any(orphans.values()) and await self._may_wait()
+        room = MAX_FILL * node.core.budget.maximum - node.core.budget.used
+        share = []
+        for client_id, size in orphans.items():
+            needs_room = size and (with_room or must_wait)
+            candidates = with_room if needs_room else live
+            if not candidates or candidates[zlib.crc32(client_id.encode()) % len(candidates)] != node.id:
+                continue
+            if room > 0 or not needs_room:
+                share.append(client_id)
+                room -= size
+        for start in range(0, len(share), SESSIONS_PER_STEP):
+            await self._claims.adopt(share[start : start + SESSIONS_PER_STEP])
+        if must_wait and all(orphans.values()):
+            while not (self._nodes_with_room() or self._node_died.is_set()) and await self._may_wait():
+                await sleep(RESCAN_SECONDS)
+        return False
+
+    def _nodes_with_room(self) -> list[str]:
+        members = self._node.members
+        return [node_id for node_id in members.live() if members.memory_fill(node_id) < MAX_FILL]
+
+    async def _may_wait(self) -> bool:
+        """Return False after a while, or once the log is halfway to discarding what the sessions need."""
+        node = self._node
+        if self._wait_until is None:
+            self._wait_until = monotonic() + MAX_WAIT_SECONDS
+            log.warning(
+                "no node has room for the offline sessions of a former node; they wait up to %g s for "
+                "another node to start (capacity.maximum_bytes)",
+                MAX_WAIT_SECONDS,
+            )
+        if monotonic() > self._wait_until:
+            return False
+        bounds = await node.streams.log.bounds()
+        checkpoints = [each["checkpoint"] for each in node.members.describe() if each["state"] != "live"]
+        unsaved = bounds.last - (min(checkpoints, default=0) >> INDEX_BITS)
+        needed_share = min(1, unsaved / max(1, bounds.last + 1 - bounds.first))
+        return needed_share * bounds.size < node.settings.log_bytes / 2
 
 
-async def _adopt_share(node: Node, claims: Claims) -> bool:
-    """Take this node's share. Return True if no session was left for any node."""
-    dead = list(node.members.dead())
-    orphans = await _find_orphans(node)
-    if not orphans:
-        await node.groups.settle()
-        for node_id in dead:
-            await node.members.forget(node_id)
-        await node.shared.catch_up()
-        return True
-    live = node.members.live()
-    share = [each for each in orphans if live[zlib.crc32(each.encode()) % len(live)] == node.id]
-    for start in range(0, len(share), SESSIONS_PER_STEP):
-        await claims.adopt(share[start : start + SESSIONS_PER_STEP])
-    return False
-
-
-async def _find_orphans(node: Node) -> list[str]:
-    owners = {}
+async def _find_orphans(node: Node) -> dict[str, int]:
+    """Return the ClientIDs without a live owner, each with the room to wait for, which may be 0."""
+    found = {}
     async for record in node.records.scan(RECORD_KIND):
         try:
-            owner = Head.decode(record.value).owner
+            head = Head.decode(record.value)
         except ValueError as error:
             log.error("cannot read session %s: %s", quote(record.name), error)
             continue
-        if not node.members.is_live(owner):
-            owners[record.name] = owner
+        if not node.members.is_live(head.owner):
+            is_urgent = head.connected or head.loading or head.will_id
+            size = 0 if is_urgent else SESSION_BYTES + head.paged_bytes + len(head.tail)
+            found[record.name] = (head.owner, size)
     await node.shared.catch_up()  # an unknown owner may have just joined
-    return [client_id for client_id, owner in owners.items() if not node.members.is_live(owner)]
+    return {client_id: size for client_id, (owner, size) in found.items() if not node.members.is_live(owner)}

@@ -5,6 +5,7 @@
 3. It tells the former owner, which forgets the session unless its own token is newer.
 
 Only step 2 decides. If the owner does not answer, the claimant continues from the owner's last checkpoint.
+An owner can also offer an offline session to another node, which then begins at step 2.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ log = logging.getLogger("broker.cluster")
 
 CLOSE = "close_session"
 LOSE = "lose_session"
+OFFER = "offer_session"
+OFFER_SECONDS = 5.0
 POLL_SECONDS = 0.5
 CONCURRENT_CLAIMS = 128  # the renewal of the lease queues behind their requests
 CONCURRENT_REMINDERS = 32  # for each former owner, which may be dead and have had any number of sessions
@@ -51,9 +54,11 @@ class Claims:
         self._tasks: dict[str, asyncio.Task[Any]] = {}  # by ClientID
         self._slots = NewestFirstSlots(CONCURRENT_CLAIMS)
         self._reminder_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by owner
+        self.takes_offers = True  # until the node begins to stop
         self._waiters: set[asyncio.Future[None]] = set()  # one for each client that waits for a claim
         node.on_command(CLOSE, self._on_close)
         node.on_command(LOSE, self._on_lose)
+        node.on_command(OFFER, self._on_offer)
 
     async def claim(self, client_id: str, user_name: str | None) -> None:
         """Make this node the owner for a client that is connecting. Raise MqttError to refuse it."""
@@ -152,10 +157,11 @@ class Claims:
         if core.budget.is_critical:
             raise QuotaExceeded("not enough memory for the session (capacity.maximum_bytes)")
 
-    async def _adopt(self, client_id: str, slots: asyncio.Semaphore) -> None:
+    async def _adopt(self, client_id: str, slots: asyncio.Semaphore, offered_by: str = "") -> None:
         try:
             head, sequence = await self._read(client_id)
-            if not head.owner or self._node.members.is_live(head.owner):
+            is_offered = head.owner == offered_by and not (head.connected or head.loading)
+            if not head.owner or (self._node.members.is_live(head.owner) and not is_offered):
                 return
             recorder = await self._take(head, sequence)
         finally:
@@ -165,6 +171,18 @@ class Claims:
             self._node.counters["adopted_sessions"] += 1
             async with slots:
                 await self._settle(recorder)
+
+    async def _on_offer(self, data: bytes) -> bytes:
+        owner, client_id = data.decode().split(" ", 1)
+        is_busy = client_id in self._tasks or not self._core.turns.is_free(client_id)
+        if is_busy or not (self.takes_offers and self._node.is_available):
+            return b""
+        try:
+            self._check_room()
+        except QuotaExceeded:
+            return b""
+        await asyncio.wait([self._start(client_id, self._adopt(client_id, asyncio.Semaphore(0), owner))])
+        return b"taken" if client_id in self._writer.owned else b""
 
     async def has_session(self, client_id: str) -> bool:
         head, _ = await self._read(client_id)
@@ -227,6 +245,29 @@ class Claims:
                     return
 
     # ---- the former owner
+
+    def may_move(self, session: Session) -> bool:
+        """Return True if the session only waits for its client."""
+        recorder = session.recorder
+        if session.connected or not isinstance(recorder, Recorder):
+            return False
+        return recorder.is_persistent and recorder.will is None and self._writer.owns(recorder)
+
+    async def hand_over(self, session: Session, node_id: str) -> bool:
+        """Offer an offline session to another node. Return True if that has taken it."""
+        client_id = session.client_id
+        async with self._core.turns.lock(client_id):
+            if not self.may_move(session):
+                return False
+            recorder = self._writer.owned[client_id]
+            if recorder.is_group_member:
+                self._node.groups.expect_move(session)
+            self._writer.save_now(recorder)
+            await self._writer.wait_saved(recorder)
+            offer = f"{self._node.id} {client_id}".encode()
+            with suppress(NoAnswer):
+                return bool(await self._node.ask(node_id, OFFER, offer, OFFER_SECONDS))
+            return False
 
     async def _owned_since(self, client_id: str, sequence: int) -> Recorder | None:
         """Return the recorder, unless this node has claimed the ClientID again after *sequence*."""

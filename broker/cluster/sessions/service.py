@@ -10,7 +10,8 @@ from typing import Any
 
 from broker.cluster.errors import Fenced
 from broker.cluster.node import Node
-from broker.cluster.sessions.adoption import adopt_sessions
+from broker.cluster.sessions.adoption import Adoption
+from broker.cluster.sessions.balancing import balance_sessions
 from broker.cluster.sessions.claims import Claims
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.writer import RecordWriter
@@ -54,10 +55,12 @@ class ClusterSessions(Service):
         self._tasks = [
             node.spawn(self._run_checkpoints()),
             node.spawn(self._claims.refuse_during_outages()),
-            node.spawn(adopt_sessions(node, self._claims, self._node_died)),
+            node.spawn(Adoption(node, self._claims, self._node_died).run()),
+            node.spawn(balance_sessions(node, self._claims)),
         ]
 
     async def stop(self) -> None:
+        self._claims.takes_offers = False
         tasks = [*self._tasks, *self._claims.cancel()]
         while tasks := [task for task in tasks if task.cancel()]:  # nats-py can swallow a cancellation
             await asyncio.wait(tasks, timeout=0.1)
