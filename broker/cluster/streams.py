@@ -161,6 +161,19 @@ class Stream:
         state = (await self._call("STREAM.INFO", {}))["state"]
         return Bounds(state["first_seq"], state["last_seq"], state["bytes"])
 
+    async def list_subjects(self, pattern: str) -> set[str]:
+        """Return the subjects that match *pattern* and have records."""
+        subjects: set[str] = set()
+        offset = 0
+        while True:
+            query = {"subjects_filter": pattern, "offset": offset}
+            answer = await self._call("STREAM.INFO", query, is_bulk=True)
+            page = answer["state"].get("subjects") or ()
+            subjects.update(page)
+            if not page or offset + len(page) >= answer.get("total", 0):
+                return subjects
+            offset += (len(page) + 1) // 2  # pages overlap, because a purge shifts the later subjects
+
     async def last(self, subject: str, is_bulk: bool = True) -> Stored | None:
         """Return the subject's newest record. Clear *is_bulk* if it is small and should not wait."""
         return await self._get({"last_by_subj": subject}, is_bulk)

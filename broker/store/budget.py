@@ -130,6 +130,11 @@ class ByteBudget:
         """Return True if *data* is already counted."""
         return id(data) in self._shared
 
+    def holder_count(self, data: object) -> int:
+        """Return the number of holders that `share` has added."""
+        entry = self._shared.get(id(data))
+        return 0 if entry is None else entry[0]
+
     def is_widely_shared(self, data: object) -> bool:
         """Return True if a copy of *data* for each holder would take much memory."""
         entry = self._shared.get(id(data))

@@ -153,6 +153,13 @@ class Cluster:
     def server(self) -> NatsServer:
         return self.servers[0]
 
+    def limit_store(self, size: str):
+        """Restart the only server with this `max_file_store`."""
+        self.server.kill()
+        path = self.folder / f"{self.server.name}.conf"
+        path.write_text(re.sub(r"max_file_store: \w+", f"max_file_store: {size}", path.read_text()))
+        self.server.start()
+
     def _sets(self, settings, cluster_settings) -> list[str]:
         merged = self.settings | (settings or {})
         merged |= {f"cluster.{key}": value for key, value in cluster_settings.items()}

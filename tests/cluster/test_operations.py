@@ -1,5 +1,6 @@
 """A full or emptied NATS store, deleted streams, and many sessions that move at once."""
 
+import os
 import shutil
 import socket
 from collections import Counter
@@ -30,10 +31,7 @@ def check_delivery(source, target):
 @pytest.mark.parametrize("has_new_node", [False, True])
 def test_node_recovers_when_a_full_store_is_replaced_by_an_empty_one(cluster, has_new_node, caplog):
     server = cluster.server
-    server.kill()
-    config = cluster.folder / f"{server.name}.conf"
-    config.write_text(config.read_text().replace("64GB", "2MB"))
-    server.start()
+    cluster.limit_store("2MB")
     cluster.settings |= {"cluster.log_bytes": 1 << 20, "cluster.lease": 3}
     node = cluster.node()
     client = node.connect()
@@ -70,11 +68,11 @@ def test_many_large_backlogs_move_at_once(cluster):
     names = [f"device{number}" for number in range(50)]
     for name in names:
         client = a.connect(name, **KEPT)
-        client.subscribe("firmware", qos=1)
+        client.subscribe(name, qos=1)
         client.disconnect()
     publisher = a.connect("publisher")
-    for _ in range(8):
-        publisher.publish("firmware", bytes(500_000), 1)
+    for name in names * 8:
+        publisher.publish(name, os.urandom(500_000), 1)
     wait_for(lambda: cluster.server.api("STREAM.INFO.MQ_STATE").get("state", {}).get("bytes", 0) > 200e6)
     a.stop()
     wait_for(lambda: gauge(b, "adopted_sessions") >= len(names) or gauge(b, "fences"))

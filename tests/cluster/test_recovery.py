@@ -99,6 +99,56 @@ def test_adopted_sessions_share_a_payload_in_memory(cluster):
     expect_only(resume(b, "device7"), b.connect("publisher"), bytes(300_000))
 
 
+@pytest.mark.parametrize("ending", ["read", "clean start"])
+def test_large_payload_is_stored_once_until_its_last_session_is_done(cluster, ending):
+    def stored_payloads():
+        state = cluster.server.api("STREAM.INFO.MQ_STATE", subjects_filter="mq.s.payload.>").get("state")
+        return len(state.get("subjects", ())) if state else None
+
+    names = [f"device{number}" for number in range(10)]
+    kept, freed = b"k" * 500_000, b"f" * 500_000
+    first = cluster.node()
+    for name in names:
+        subscriber(first, "firmware", client_id=name).disconnect()
+    subscriber(first, "t", client_id="last").disconnect()
+    publisher = first.connect("publisher")
+    subscriber(first, "t", client_id=names[0]).disconnect()
+    publisher.publish("firmware", freed, 1)
+    publisher.publish("t", kept, 1, content_type="image")
+    first.stop()
+    assert stream_state(cluster, "MQ_STATE")["bytes"] < 1_100_000
+
+    nodes = [cluster.node(), cluster.node()]
+    for number, name in enumerate(names):
+        if ending == "read":
+            device = resume(nodes[number % 2], name)
+            for payload in [freed] if number else [freed, kept]:
+                device.ack(device.expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS))
+        else:
+            nodes[number % 2].connect(name).disconnect()
+    wait_for(lambda: stored_payloads() == 1, "a sweep")
+    for node in nodes:
+        node.stop()
+    resume(cluster.node(), "last").expect("PUBLISH", payload=kept, content_type="image", timeout=WAIT_SECONDS)
+
+
+@pytest.mark.full
+def test_one_publish_to_many_offline_sessions_does_not_fill_the_store(cluster):
+    cluster.limit_store("64MB")
+    node = cluster.daemon(log_bytes="8MiB")
+    for number in range(100):
+        subscriber(node, client_id=f"device{number}").disconnect()
+    with Bystander(node.port()) as bystander:
+        node.connect("publisher").publish("t", bytes(1_000_000), 1)
+        wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 1_000_000)
+        bystander.check()
+    node.stop()
+    node = cluster.daemon(log_bytes="8MiB")
+    for number in range(100):
+        resume(node, f"device{number}").expect("PUBLISH", payload=bytes(1_000_000), timeout=WAIT_SECONDS)
+    assert stream_state(cluster, "MQ_STATE")["bytes"] < 2_000_000
+
+
 def memory_fill(node):
     budget = node.broker._core.budget
     return budget.used / budget.maximum

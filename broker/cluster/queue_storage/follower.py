@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Awaitable, Callable
 
 from broker.cluster.connection import Stored
@@ -25,25 +24,12 @@ class BlockFollower(Follower):
         else:
             self.offer(stored)
 
-    async def list_subjects(self) -> set[str]:
-        stream = self._stream
-        subjects: set[str] = set()
-        offset = 0
-        while True:
-            query = json.dumps({"subjects_filter": stream.subjects, "offset": offset}).encode()
-            answer = await stream.nats.call(f"$JS.API.STREAM.INFO.{stream.name}", query)
-            page = answer["state"].get("subjects") or ()
-            subjects.update(page)
-            if not page or offset + len(page) >= answer.get("total", 0):
-                return subjects
-            offset += (len(page) + 1) // 2  # pages overlap, because a purge shifts the later subjects
-
     async def load(
         self, on_listed: Callable[[set[str]], None], apply_head: Callable[[Stored], Awaitable[None]]
     ) -> None:
         """Apply the last block of every log, and follow the stream until the lease ends."""
         last = (await self._stream.bounds()).last
-        subjects = await self.list_subjects()
+        subjects = await self._stream.list_subjects(self._stream.subjects)
         on_listed(subjects)
 
         async def read_heads() -> None:

@@ -15,6 +15,7 @@ from broker.cluster.errors import Fenced
 from broker.cluster.node import Node
 from broker.cluster.sessions.claims import Claims
 from broker.cluster.sessions.format import RECORD_KIND, Head
+from broker.cluster.sessions.payloads import MIN_PAYLOAD_BYTES
 from broker.diagnostics import quote
 from broker.timing import monotonic, sleep
 
@@ -116,7 +117,8 @@ async def _find_orphans(node: Node) -> dict[str, int]:
             continue
         if not node.members.is_live(head.owner):
             is_urgent = head.connected or head.loading or head.will_id
-            size = 0 if is_urgent else SESSION_BYTES + head.paged_bytes + len(head.tail)
+            backlog_bytes = head.paged_bytes + len(head.tail) + len(head.payloads) * MIN_PAYLOAD_BYTES
+            size = 0 if is_urgent else SESSION_BYTES + backlog_bytes
             found[record.name] = (head.owner, size)
     await node.shared.catch_up()  # an unknown owner may have just joined
     return {client_id: size for client_id, (owner, size) in found.items() if not node.members.is_live(owner)}

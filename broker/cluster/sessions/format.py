@@ -20,7 +20,8 @@ from broker.store.rows import message_of, message_row
 from broker.topic.subscription import Subscription
 
 RECORD_KIND = "session"
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
+PLAIN_VERSION = 1  # a head without `payloads`, which release 0.2.0 can read too
 HEAD = struct.Struct(">BI")  # format version, size of the JSON
 CHANGE = struct.Struct(">BHI")  # kind, size of the key, size of the value (0 deletes the item)
 MESSAGE = struct.Struct(">B?dHHI")  # QoS, RETAIN, expiry, sizes of the topic, ClientID and properties
@@ -62,19 +63,22 @@ class Head:
     last_delivery: int = 0  # the highest number given to a delivery
     pages: dict[str, int] = field(default_factory=dict)  # the number of pages in each series, oldest first
     paged_bytes: int = 0
+    payloads: dict[str, str] = field(default_factory=dict)  # digests by delivery; see payloads.py
     tail: bytes = b""
 
     def encode(self) -> bytes:
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__ if name != "tail"}
+        if not self.payloads:
+            del fields["payloads"]
         text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
-        return HEAD.pack(FORMAT_VERSION, len(text)) + text + self.tail
+        return HEAD.pack(FORMAT_VERSION if self.payloads else PLAIN_VERSION, len(text)) + text + self.tail
 
     @classmethod
     def decode(cls, data: bytes) -> Head:
         """Raise ValueError if *data* is damaged or has another format."""
         try:
             version, size = HEAD.unpack_from(data)
-            if version != FORMAT_VERSION:
+            if version not in (PLAIN_VERSION, FORMAT_VERSION):
                 raise ValueError(f"the record has format {version}, but this node reads {FORMAT_VERSION}")
             end = HEAD.size + size
             return cls(**json.loads(data[HEAD.size : end]), tail=data[end:])
@@ -123,12 +127,13 @@ def decode_message(data: bytes, clock_offset: float) -> Message:
     return message_of(Row(values, (data[payload_at:], data[block_at:payload_at])), clock_offset)
 
 
-def encode_delivery(delivery: Delivery, clock_offset: float) -> bytes:
+def encode_delivery(delivery: Delivery, clock_offset: float, has_payload: bool = True) -> bytes:
+    message = delivery.message if has_payload else delivery.message.with_(payload=b"")
     shared = delivery.shared_filter.encode()
     count = len(delivery.subscription_ids)
     header = DELIVERY.pack(delivery.qos, delivery.retain, delivery.from_subscribe, len(shared), count)
     identifiers = struct.pack(f">{count}I", *delivery.subscription_ids)
-    return b"".join((header, shared, identifiers, encode_message(delivery.message, clock_offset)))
+    return b"".join((header, shared, identifiers, encode_message(message, clock_offset)))
 
 
 def decode_delivery(data: bytes, progress: bytes | None, clock_offset: float) -> Delivery:

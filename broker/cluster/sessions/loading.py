@@ -112,7 +112,8 @@ class Loader:
         slots = self._large_page_slots if has_large_pages(head) else self._page_slots
         try:
             items = apply_changes(await read_changes(self._node, head, slots))
-            session = self._build_session(recorder, items)
+            payloads = {key: await self._writer.payloads.load(each) for key, each in head.payloads.items()}
+            session = self._build_session(recorder, items, payloads)
         except Fenced:
             raise
         except (LookupError, ValueError, struct.error, MqttError) as error:
@@ -156,7 +157,7 @@ class Loader:
         recorder.will = None
         recorder.held_ids.clear()
 
-    def _build_session(self, recorder: Recorder, items: Items) -> Session:
+    def _build_session(self, recorder: Recorder, items: Items, payloads: dict[str, bytes]) -> Session:
         """Limits are not applied, because everything in the record may have been acknowledged."""
         core = self._core
         head = recorder.head
@@ -180,7 +181,7 @@ class Loader:
             delivery = decode_delivery(value, items[Kind.PROGRESS].get(key), clock_offset)
             delivery.record = recorder
             delivery.row_id = int(key)
-            delivery.message.payload = self._payloads.share(delivery.message.payload)
+            delivery.message.payload = payloads.get(key) or self._payloads.share(delivery.message.payload)
             session.reserve_delivery(delivery)
             if delivery.packet_id:
                 session.ensure_inflight().restore(delivery)

@@ -17,6 +17,7 @@ from broker.cluster.sessions.format import (
     encode_message,
     encode_subscription,
 )
+from broker.cluster.sessions.payloads import Payloads
 from broker.core.source import Sender
 from broker.hook.base import ClientInfo
 from broker.mqtt.state import MqttState
@@ -35,6 +36,7 @@ class Saver(Protocol):
     """Writes records. See `RecordWriter`."""
 
     dirty: set[Recorder]  # to be compared with their records at the next checkpoint
+    payloads: Payloads
 
     @property
     def core(self) -> MqttState: ...
@@ -52,7 +54,7 @@ class Recorder:
     __slots__ = (
         "_changes", "_deliveries", "_last_delivery", "_saver", "_source_bytes", "encode_source", "head",
         "held_ids", "id", "is_persistent", "needs_flush", "needs_rewrite", "prerequisites", "sequence",
-        "session", "token", "will",
+        "session", "token", "unstored_payloads", "will",
     )  # fmt: skip
 
     is_committed = True
@@ -72,6 +74,7 @@ class Recorder:
         self.needs_rewrite = False  # the next save replaces all items
         self.needs_flush = False  # a message has left for the log, and must be there before the next save
         self.prerequisites: list[asyncio.Future[None]] = []  # of the next save
+        self.unstored_payloads: dict[str, bytes] | None = None  # by digest, for the save under way
         self._last_delivery = head.last_delivery
         self._source_bytes = 0
         # The unsaved changes. None deletes an item.
@@ -211,6 +214,7 @@ class Recorder:
             self.needs_rewrite = False
             head.pages = {}
             head.paged_bytes = 0
+            head.payloads = {}
             head.tail = b""
             head.last_delivery = 0
             if session is not None:
@@ -218,6 +222,7 @@ class Recorder:
         if session is None or self.has_ended:
             head.version = 0
             head.connected = False
+            head.payloads = {}
             self.needs_rewrite = True
             return
         core = self._saver.core
@@ -258,6 +263,17 @@ class Recorder:
         if self.encode_source is not None:
             self._changes[Kind.SOURCE, ""] = None
 
+    def _refer_to_payload(self, key: str, payload: bytes) -> bool:
+        """Return True if the payload of this delivery will be stored apart from the session."""
+        digest = self._saver.payloads.digest_for(payload, self.head)
+        if not digest:
+            return False
+        self.head.payloads[key] = digest
+        if self.unstored_payloads is None:
+            self.unstored_payloads = {}
+        self.unstored_payloads[digest] = payload
+        return True
+
     def _encode_changes(self, clock_offset: float) -> Iterator[bytes]:
         for (kind, key), item in self._changes.items():
             value = b""
@@ -272,9 +288,11 @@ class Recorder:
         for number, delivery in self._deliveries.items():
             key = str(number)
             if delivery is None:
+                self.head.payloads.pop(key, None)
                 yield encode_change(Kind.DELIVERY, key, b"")
                 continue
             if number > self.head.last_delivery:
-                yield encode_change(Kind.DELIVERY, key, encode_delivery(delivery, clock_offset))
+                has_payload = not self._refer_to_payload(key, delivery.message.payload)
+                yield encode_change(Kind.DELIVERY, key, encode_delivery(delivery, clock_offset, has_payload))
             if delivery.packet_id:
                 yield encode_change(Kind.PROGRESS, key, PROGRESS.pack(delivery.packet_id, delivery.state))

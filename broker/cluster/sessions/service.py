@@ -56,6 +56,8 @@ class ClusterSessions(Service):
             node.spawn(self._run_checkpoints()),
             node.spawn(self._claims.refuse_during_outages()),
             node.spawn(Adoption(node, self._claims, self._node_died).run()),
+            node.spawn(self._writer.payloads.release_memory_forever()),
+            node.spawn(self._writer.payloads.sweep_forever()),
             node.spawn(balance_sessions(node, self._claims)),
         ]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 
 from broker.cluster.errors import Fenced, WriteConflict
@@ -12,6 +12,7 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.batches import Batches
 from broker.cluster.sessions.format import RECORD_KIND
 from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_pages
+from broker.cluster.sessions.payloads import Payloads
 from broker.cluster.sessions.recorder import Recorder
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, SessionTakenOver
@@ -42,6 +43,7 @@ class RecordWriter:
         self._node = node
         self._flush_source = flush_source
         self.batches = Batches(core.journal)
+        self.payloads = Payloads(node, self._payloads_being_saved)
         self.owned: dict[str, Recorder] = {}  # by ClientID
         self.loading: dict[str, Recorder] = {}  # claimed, but not yet complete enough to be saved
         self.connecting: set[str] = set()  # these ClientIDs stay claimed even without a session
@@ -54,6 +56,10 @@ class RecordWriter:
 
     def owns(self, recorder: Recorder) -> bool:
         return self.owned.get(recorder.head.client_id) is recorder
+
+    def _payloads_being_saved(self) -> Iterator[str]:
+        for recorder in self._running:
+            yield from recorder.head.payloads.values()
 
     def save_now(self, recorder: Recorder) -> int:
         """Begin saving. Return the journal batch that commits when the current state is stored."""
@@ -129,6 +135,7 @@ class RecordWriter:
         """Store the current state. Return False if a message that it no longer includes was not stored."""
         head = recorder.head
         had_pages = bool(head.pages)
+        former_payloads = set(head.payloads.values())
         recorder.update_head(self._node.log.applied)
         encoded_bytes = len(head.tail)  # a second copy of the messages, held for as long as NATS is away
         self.core.budget.reserve(encoded_bytes)
@@ -136,6 +143,9 @@ class RecordWriter:
             return await self._write_head(recorder, replaces_pages=had_pages and not head.pages)
         finally:
             self.core.budget.release(encoded_bytes)
+            recorder.unstored_payloads = None
+            if not former_payloads.issubset(head.payloads.values()):
+                self.payloads.needs_sweep = True
 
     async def _write_head(self, recorder: Recorder, replaces_pages: bool) -> bool:
         node = self._node
@@ -158,6 +168,8 @@ class RecordWriter:
             await node.records.delete(RECORD_KIND, head.client_id, previous)
             self.forget(recorder, SessionTakenOver("the session has ended"))
         else:
+            for digest, payload in (recorder.unstored_payloads or {}).items():
+                await self.payloads.store(digest, payload)
             await write_pages(node, head, recorder.token, previous, self._page_slots)
             recorder.sequence = await node.records.put(RECORD_KIND, head.client_id, head.encode(), previous)
         if replaces_pages:
