@@ -40,6 +40,7 @@ needs_consul() { ! has consul && [ ! -x ../build/consul/bin/consul ]; }
 needs_minio() { ! has minio && [ ! -x ../build/minio/bin/minio ]; }
 needs_nats() { ! PATH=$PATH:/usr/local/sbin:/usr/sbin has nats-server && [ ! -x ../build/nats/usr/sbin/nats-server ]; }
 needs_newer_nats() { [ "$full" = --full ] && [ ! -x ../build/nats-trixie/usr/sbin/nats-server ]; }
+needs_newest_nats() { [ "$full" = --full ] && [ ! -x ../build/nats-sid/usr/sbin/nats-server ]; }
 needs_wine() { [ "$full" = --full ] && [ "$(uname -m)" = x86_64 ]; }
 
 apt_get() {
@@ -62,14 +63,14 @@ unpack() (
         dpkg-deb --extract "$1"_*.deb .
 )
 
-# The same from Debian 13, through the system's own mirror and with private package lists.
-unpack_from_trixie() (
+# The same from Debian's suite $3, through the system's own mirror and with private package lists.
+unpack_from_suite() (
     mkdir -p "../build/$2/lists/partial" && cd "../build/$2" && rm -f ./*.deb || exit
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
     if [ -n "$mirror" ]; then
-        printf 'Types: deb\nURIs: %s\nSuites: trixie\nComponents: main\n' "$mirror" >trixie.sources
+        printf 'Types: deb\nURIs: %s\nSuites: %s\nComponents: main\n' "$mirror" "$3" >suite.sources
     else # the system has no package lists yet
-        sed -n '1,/^$/{s/^Suites:.*/Suites: trixie/;p}' /etc/apt/sources.list.d/debian.sources >trixie.sources
+        sed -n "1,/^\$/{s/^Suites:.*/Suites: $3/;p}" /etc/apt/sources.list.d/debian.sources >suite.sources
     fi || exit
     apt=(apt-get -qq -o Dir::Etc::sourcelist=- -o "Dir::Etc::sourceparts=$PWD" -o "Dir::State::lists=$PWD/lists"
         -o "Dir::Cache=$PWD")
@@ -105,7 +106,10 @@ if needs_nats && has dpkg-deb; then
     unpack nats-server nats || advice+=" Put nats-server on the PATH."
 fi
 if needs_newer_nats && has dpkg-deb; then
-    unpack_from_trixie nats-server nats-trixie || advice+=" Put nats-server 2.10 or later on the PATH."
+    unpack_from_suite nats-server nats-trixie trixie || advice+=" Put nats-server 2.10 or later on the PATH."
+fi
+if needs_newest_nats && has dpkg-deb; then
+    unpack_from_suite nats-server nats-sid sid || advice+=" Put nats-server 2.11 or later on the PATH."
 fi
 if [ -n "$advice" ]; then
     case ${CI:-} in

@@ -51,7 +51,7 @@ class Node(ClusterNode):
         self.settings = core.config.cluster
         self.name = core.config.node_name
         self.state = "stopped"
-        self.counters = Counter(claims=0, adopted_sessions=0, fences=0)
+        self.counters = Counter(claims=0, adopted_sessions=0, fences=0, diverged_logs=0)
         self.on_fence: list[Callable[[], None]] = []  # close clients and forget state, without writing
         self.on_rejoin: list[Callable[[], Awaitable[None]]] = []  # run under the new ID, before "ready"
         self.on_sync: list[Callable[[], Awaitable[None]]] = []  # finish the writes begun so far

@@ -17,7 +17,7 @@ from tests.cluster.traffic import Subscriber, Traffic
 from tests.conformance import wire
 from tests.support.bystander import Bystander
 from tests.support.effort import case
-from tests.support.nats import installed_servers, wait_for
+from tests.support.nats import find_server, wait_for
 
 
 def link_to(cluster, kind, value):
@@ -244,7 +244,7 @@ def test_group_gets_qos_2_once_during_rolling_restarts(cluster):
 
 @pytest.mark.full
 def test_conflicts_on_the_newest_server_are_no_outage(make_cluster, caplog):
-    cluster = make_cluster(3, program=installed_servers()[-1][1])
+    cluster = make_cluster(3, program=find_server((2, 11)))
     nodes = [cluster.node() for _ in range(3)]
     clients = [node.connect(f"publisher{number}") for number, node in enumerate(nodes)]
     for _ in range(40):

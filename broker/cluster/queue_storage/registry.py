@@ -139,6 +139,9 @@ class SharedLogs(Logs):
             log = None
         if block.is_deleted:
             self._tombstones[stored.subject] = (stored.sequence, self._node.core.clock() + TOMBSTONE_SECONDS)
+        elif log is not None and (log.has_diverged or block.previous < log.sequence):
+            self._storage.note_divergence(log, stored.sequence)
+            log.sequence = stored.sequence  # a deletion must follow this block
         else:
             (log or self._add_mirror(block)).apply(block, records, stored.sequence)
             if block.releases and block.writer != self._node.id:
@@ -296,6 +299,8 @@ class SharedLogs(Logs):
 
     async def _maintain(self, log: SharedLog) -> None:
         """Trim the mirror. The log's last writer, or else the first live node, also trims NATS."""
+        if log.has_diverged:
+            return
         await log.enforce_retention()
         has_expired = self._has_expired(log)
         live = self._node.members.live()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Set
 from contextlib import aclosing
 
@@ -14,9 +15,18 @@ from broker.queue_storage import Record
 from broker.queue_storage.storage import LOW_MEMORY_READ_RECORDS, MAX_READ_BYTES, LogStorage, is_at_or_after
 from broker.store.base import LogPoint
 
+logger = logging.getLogger("broker.cluster")
+
 MAX_BOOKMARKS = 4096
 MAX_BLOCKS_PER_READ = 64
 RELEASE_WINDOW_MS = 120_000
+
+
+def _divergence(log: SharedLog) -> str:
+    return (
+        f"the records of {log.name!r:.100} in NATS contradict each other, as after servers of different "
+        "versions have run together; restore a backup, or delete it"
+    )
 
 
 class SharedStorage(LogStorage):
@@ -40,6 +50,19 @@ class SharedStorage(LogStorage):
 
     def subject(self, log_name: str) -> str:
         return self._node.streams.logs.subject(name_hash(log_name))
+
+    def note_divergence(self, log: SharedLog, sequence: int) -> None:
+        """Stop serving a log, because the block at *sequence* does not continue the one before it."""
+        if not log.has_diverged:
+            log.has_diverged = True
+            self._node.counters["diverged_logs"] += 1
+            stream_name = self._node.streams.logs.name
+            logger.error("%s (record %d of stream %s)", _divergence(log), sequence, stream_name)
+
+    def check_intact(self, log: SharedLog) -> None:
+        """Raise StoreUnavailable if the log has diverged."""
+        if log.has_diverged:
+            raise unavailable(_divergence(log))
 
     async def read(self, log_id: int, start: int, limit: int) -> list[Record]:
         if self.budget.used > self.budget.maximum // 2:
@@ -77,9 +100,15 @@ class SharedStorage(LogStorage):
         log = self.logs.get(log_id)
         if log is None:
             return
+        self.check_intact(log)
         sequence = sequence or await self.locate(log, point)
+        block_sequence = 0  # of the block before
         while following := await self._next_block(log, sequence, log.sequence):
+            if block_sequence > following[1].previous and following[1].epoch == log.epoch:
+                self.note_divergence(log, following[0])
+            self.check_intact(log)
             sequence, block = following
+            block_sequence = sequence
             try:
                 records = [each for each in block.records(self.clock_offset) if is_at_or_after(each, point)]
             except ValueError as error:

@@ -65,8 +65,12 @@ class BlockWriter:
                     block.writer = self._node.id
                     if not fill(block, log):
                         return
+                    if log is not None and not block.is_deleted:
+                        self._storage.check_intact(log)
                     try:
                         await self._reach(await stream.append(subject, block.encode(), block.previous))
+                        if log is not None and not block.is_deleted:
+                            self._storage.check_intact(log)
                         return
                     except WriteConflict:
                         if attempt >= CONFLICTS_BEFORE_STARVING:
