@@ -16,6 +16,7 @@ from broker.cluster.entries import DIRECT, Addressee, Codec, encode_properties
 from broker.cluster.errors import Fenced
 from broker.cluster.groups import Groups
 from broker.cluster.outbox import Batch, Outbox
+from broker.cluster.quota import Quota
 from broker.cluster.retained import RetainedMessages
 from broker.cluster.sequencer import Sequencer
 from broker.core.distribution import LocalDistributor
@@ -44,6 +45,7 @@ class ClusterDistributor:
         retained: RetainedMessages,
         groups: Groups,
         congestion: Congestion,
+        quota: Quota,
     ) -> None:
         self._core = core
         self._nats = nats
@@ -53,6 +55,7 @@ class ClusterDistributor:
         self._retained = retained
         self._groups = groups
         self._congestion = congestion
+        self._quota = quota
         self._router = core.router
         self._local = LocalDistributor(core.router, core.journal, core.sessions)
         self._overflowed = core.flow.overflowed
@@ -79,6 +82,9 @@ class ClusterDistributor:
         if self._congestion.reported and message.qos:
             for backlog in self._congestion.matching(message.topic_name):
                 self._core.flow.check_ceiling(source, backlog, message)
+        is_stored = bool(message.payload) if message.retain else message.qos > 0  # a deletion makes room
+        if is_stored and self._quota.is_limited and not message.topic_name.startswith("$SYS/"):
+            self._quota.check(size)
 
     def distribute(
         self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = ""
@@ -98,6 +104,8 @@ class ClusterDistributor:
             return _failed(Fenced())
         members = self._groups.choose(message) if self._groups.members else ()
         entry = self._codec.encode(message, DIRECT, members)
+        if self._quota.is_limited and (message.qos or retain):
+            self._quota.count(len(entry))
         further: Sequence[bytes] = ()
         if len(entry) + FRAMING_BYTES // 2 > self._nats.max_bytes:
             size = len(self._codec.encode(message))

@@ -25,6 +25,7 @@ from broker.cluster.groups import Groups
 from broker.cluster.lease import Lease
 from broker.cluster.members import Members
 from broker.cluster.messages import ClusterDistributor
+from broker.cluster.quota import Quota
 from broker.cluster.records import Records, SharedRecords
 from broker.cluster.retained import RetainedMessages
 from broker.cluster.sequencer import POLL_SECONDS, Sequencer
@@ -62,6 +63,7 @@ class Node(ClusterNode):
         self._lease = lease = Lease(self.settings.lease, self._fence)
         self.nats = nats = Connection(self.settings, self.name, lease, self._on_traffic, self._on_command)
         self.streams = Streams(nats, self.settings)
+        self.quota = Quota(self.streams.log, self.settings)
         self.records = Records(self.streams.state)
         self.shared = SharedRecords(self.streams.shared)
         self.members = Members(self.shared, lease, self._describe)
@@ -72,7 +74,7 @@ class Node(ClusterNode):
         self._retained = RetainedMessages(core, lease, self.shared, codec)
         self.groups = Groups(core, nats, self.shared, self.members, codec, self.log, congestion, self.sync)
         self.distributor = ClusterDistributor(
-            core, nats, codec, self.log, self._retained, self.groups, congestion
+            core, nats, codec, self.log, self._retained, self.groups, congestion, self.quota
         )
 
         self._started_at = 0.0
@@ -134,6 +136,7 @@ class Node(ClusterNode):
             "retries": self.nats.retries,
             "gaps": follower.gaps + self.shared.follower.gaps,
             "qos0_dropped": self.distributor.dropped,
+            "store_full": int(self.quota.is_full),
             **self.counters,
         }
         return {f"cluster/{name}": value for name, value in values.items()}
@@ -168,6 +171,7 @@ class Node(ClusterNode):
         await self.nats.open()
         self._set_state("joining")
         await self.streams.ensure()
+        await self.quota.start()
         await self.shared.load()
         await self.log.start()
         await self.members.join(self.log.applied)

@@ -251,6 +251,7 @@ class SharedLogs(Logs):
         names = list(dict.fromkeys(names))
         append = SharedAppend(names, message, self._encode(names, message, expect, owned), expect, owned)
         append.on_commit = on_commit
+        self._node.quota.count(len(append.encoded) * len(names))
         self.appender.add(append)
         for name in names:
             if name not in self._logs:
@@ -277,6 +278,7 @@ class SharedLogs(Logs):
             self._check_room(self._without_streams(names), len(encoded))
             self._storage.check_memory((len(encoded) + RECORD_OVERHEAD_BYTES) * len(names))
             self.check_define(names)
+            self._node.quota.check(len(encoded) * len(names))
         return encoded
 
     # ---- retention

@@ -119,10 +119,14 @@ class ClusterSessions(Service):
 
     def attach_recorder(self, session: Session) -> None:
         recorder = self._writer.owned.get(session.client_id)
-        if recorder is None:
-            error = MqttError("another node has claimed the session", ReasonCode.SERVER_UNAVAILABLE)
+        try:
+            if recorder is None:
+                raise MqttError("another node has claimed the session", ReasonCode.SERVER_UNAVAILABLE)
+            if session.expiry_interval and not recorder.head.version:  # a new persistent session
+                self._node.quota.check(0)
+        except MqttError as error:
             self._writer.discard_session(session, error)
-            raise error
+            raise
         recorder.attach(session)
 
     # ---- SUBSCRIBE
