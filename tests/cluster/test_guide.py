@@ -56,6 +56,9 @@ def test_three_hosts_survive_the_loss_of_one(cluster, tmp_path):
     first.connect("device", **LOGIN, **KEPT).subscribe("firmware", qos=1)
     second.connect(**LOGIN).publish("firmware", payload, 1)
     assert third.get("/ready")[0] == 200
+    command = [sys.executable, "-m", "broker", "ctl", "nodes", "-c", write("toml", 1)]
+    assert "host3" in subprocess.check_output(command, cwd=ROOT, text=True)
+    assert "storage limit" not in first.log
     first.kill()
     servers[0].kill()
 

@@ -185,8 +185,9 @@ def test_cluster_holds_its_offline_sessions_after_a_restart(cluster, caplog):
 def test_offline_sessions_move_to_a_new_node_without_loss_or_repeats(cluster):
     cluster.settings["capacity.maximum_bytes"] = 4 << 20
     first = cluster.node()
-    names = [f"device{number}" for number in range(16)]
+    names = [f"device{number}" for number in range(12)]  # 29 %, and twice that during the checkpoint
     leave_backlogs(first, names, 5, 20_000)
+    wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 1_200_000, "a checkpoint")
     second = cluster.node()
     publisher = first.connect("publisher")
     later = []
@@ -195,7 +196,7 @@ def test_offline_sessions_move_to_a_new_node_without_loss_or_repeats(cluster):
         if len(later) < 100:
             later.append(b"%d" % len(later))
             publisher.publish(names[0], later[-1], 1)
-        return memory_fill(second) > 0.1
+        return memory_fill(second) > 0.04
 
     wait_for(publish_and_check, "the sessions to spread")
     for name in names:
