@@ -35,12 +35,12 @@ KEPWARE = Layout(name=("id",), value=("v",), time=("t",))
 OPC_UA = Layout(value=("Payload",), time=("Timestamp",), tags=_tags("PublisherId", "DataSetWriterId"))
 THINGSBOARD = Layout(value=("values",), time=("ts",))
 RTL_433 = Layout(time=("time",), tags=_tags("model", "channel", "id"))
-# The keys that a record must have.
-KNOWN = (
-    ({"name", "fields"}, TELEGRAF),
-    ({"id", "v", "t"}, KEPWARE),
-    ({"DataSetWriterId", "Payload"}, OPC_UA),
-    ({"ts", "values"}, THINGSBOARD),
+# The keys that a record must have, and those that it may have. Any other key could hold a measurement.
+KNOWN: tuple[tuple[set[str], set[str] | None, Layout], ...] = (
+    ({"name", "fields"}, {"tags", "timestamp"}, TELEGRAF),
+    ({"id", "v", "t"}, {"q"}, KEPWARE),
+    ({"DataSetWriterId", "Payload"}, None, OPC_UA),  # the others are headers
+    ({"ts", "values"}, set(), THINGSBOARD),
 )
 ENVELOPES = (("metrics", TELEGRAF), ("values", KEPWARE), ("Messages", OPC_UA))
 
@@ -48,19 +48,20 @@ ENVELOPES = (("metrics", TELEGRAF), ("values", KEPWARE), ("Messages", OPC_UA))
 def recognize(document: Any) -> Layout:
     """Return the layout of *document*. An unknown shape is a single record without tags."""
     if isinstance(document, list):
-        layout = _of_first(document)
+        layout = _of_all(document)
         return layout if layout == Layout() else replace(layout, records=())
     if not isinstance(document, dict):
         return Layout()
     for key, layout in ENVELOPES:
-        if isinstance(document.get(key), list) and _of_first(document[key]) is layout:
+        if isinstance(document.get(key), list) and _of_all(document[key]) is layout:
             return replace(layout, records=(key,))
     return _of_record(document)
 
 
-def _of_first(records: list[Any]) -> Layout:
-    is_records = records and all(isinstance(record, dict) for record in records)
-    return _of_record(records[0]) if is_records else Layout()
+def _of_all(records: list[Any]) -> Layout:
+    """Return the layout that the records share, if they do."""
+    layouts = {_of_record(record) if isinstance(record, dict) else Layout() for record in records}
+    return layouts.pop() if len(layouts) == 1 else Layout()
 
 
 def _of_record(record: dict[str, Any]) -> Layout:
@@ -74,8 +75,8 @@ def _of_record(record: dict[str, Any]) -> Layout:
 @lru_cache(maxsize=64)
 def _of_keys(keys: tuple[str, ...]) -> Layout:
     present = set(keys)
-    for required, layout in KNOWN:
-        if required <= present:
+    for required, optional, layout in KNOWN:
+        if required <= present and (optional is None or present <= required | optional):
             return layout
     if "id" in present and present & RTL_433_SIGNS:
         return RTL_433

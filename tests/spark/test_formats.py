@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import random
 from datetime import UTC, datetime
 
 import cbor2
@@ -30,6 +31,7 @@ INFLUX_POINTS = [
     ),
     ("t measurement=air room=b", "t", -18, None),
 ]
+MIXED = ("[0].ts", "[0].values", "[1].a")
 ONE = [("t", "a", 1, None)]
 
 
@@ -58,6 +60,8 @@ def decoded(folder, payload, *rules, topic="t", at=NOON):
         ("OFF", [("t", "value", 0, None)]),
         ("a = b", [("t", "value", "a = b", None)]),
         ([4, 5], [("t", "[0]", 4, None), ("t", "[1]", 5, None)]),
+        ({"ts": T, "values": 1, "a": 2}, [("t", "values", 1, EARLIER), ("t", "a", 2, EARLIER)]),
+        ([{"ts": 1, "values": 2}, {"a": 3}], [("t", name, n, None) for n, name in enumerate(MIXED, 1)]),
         ({"id": 5}, [("t", "id", 5, None)]),
         ({"sensor": {"t": 5}}, [("t", "sensor.t", 5, None)]),
         ({"id": 77, "temperature_C": -18}, [("t id=77", "temperature_C", -18, None)]),
@@ -77,6 +81,28 @@ def decoded(folder, payload, *rules, topic="t", at=NOON):
 )
 def test_ordinary_payloads_need_no_rule_file(tmp_path, payload, points):
     assert decoded(tmp_path, payload) == points
+
+
+def test_no_mixture_of_known_keys_stops_a_batch(tmp_path):
+    rng = random.Random(1)
+    shapes = ["name fields tags timestamp", "id v t", "DataSetWriterId Payload Timestamp", "ts values"]
+    shapes += ["metrics", "values", "Messages", "id model time", "n v bt bn", "device _series mac"]
+
+    def value(depth):
+        kind = rng.randrange(4) if depth else 3
+        if kind < 2:
+            return {key: value(depth - 1) for key in rng.choice(shapes).split()}
+        if kind == 2:
+            return [value(depth - 1) for _ in range(rng.randrange(3))]
+        return rng.choice(
+            [None, "", "x", 1, -1.5, True, T, 10**400, float("nan"), "0001-01-01T00:00:00+01:00"]
+        )
+
+    lake = Lake(None, tmp_path)
+    lake.publish(*(("t", json.dumps(value(3))) for _ in range(1000)))
+    lake.decode()
+    assert sum(lake.balance()) == 1000
+    assert lake.gold().plots(limit=100).explorer()["series"]
 
 
 def cyclic():

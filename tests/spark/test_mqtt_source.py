@@ -6,6 +6,7 @@ import time
 import pytest
 from paho.mqtt import publish as paho
 from paho.mqtt.client import MQTTv5
+from pyspark.sql.types import BinaryType, StringType, StructType
 
 from spark.live import MqttDataSource
 from spark.mqtt.line import Gone, Line, Window
@@ -68,6 +69,18 @@ def test_rows_have_the_topic_and_properties_of_the_publisher(broker):
     assert abs(first["received_at"].timestamp() - time.time()) < 600
     for options in ({"topicFilter": "+/b"}, {"startingOffsets": 2}):
         assert read(source(broker, "$queue/lake", **options).reader(None)) == [second]
+
+
+def test_a_given_schema_selects_columns(broker):
+    data = source(broker, "narrow")
+    data.streamReader(None).initialOffset()  # creates the stream
+    publish(broker, "narrow", [1])
+    schema = StructType().add("payload", BinaryType()).add("topic", StringType())
+    assert [list(row.items()) for row in read(data.reader(schema))] == [
+        [("payload", b"1"), ("topic", "narrow")]
+    ]
+    with pytest.raises(ValueError, match="the schema names value"):
+        data.reader(schema.add("value", StringType()))
 
 
 def test_a_repeated_first_batch_starts_where_it_did(broker):

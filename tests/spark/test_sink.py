@@ -72,7 +72,7 @@ def stream(
 
 def run_batches(df: DataFrame, broker: Restartable, folder: Path, upto: int, **options: Any) -> None:
     """Until batch *upto* is done. Raises StreamingQueryException."""
-    writer = df.writeStream.format("mqtt").option("port", broker.port).options(**options)
+    writer = df.writeStream.queryName("alarms").format("mqtt").option("port", broker.port).options(**options)
     query = writer.option("checkpointLocation", str(folder / "checkpoint")).start()
     done = threading.Event()
     try:
