@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import operator
 import os
 import select
 import socket
@@ -88,7 +89,8 @@ class EpollEngine:
             loop.add_direct_reader(self.epoll.fileno(), self._handle_wakeup)
         else:
             loop.add_reader(self.epoll.fileno(), self._handle_wakeup)
-        keep_from_children(self, EpollEngine._descriptors)
+        # The registry refers to its entries weakly, which a compiled class does not allow.
+        self._find_descriptors = keep_from_children(partial(EpollEngine._descriptors, self), operator.call)
 
     def _descriptors(self) -> list[int]:
         sockets = [each.descriptor for each in self._connections if each is not None]
