@@ -396,6 +396,12 @@ class Access:
             logging.INFO, reason, subject, "refused %s %s: %s", peer.address, quoted_id, cause
         )
 
+    def log_refused_filter(self, client_id: str, topic_filter: str, refusal: MqttError) -> None:
+        self._refusal_log.log(
+            logging.WARNING, ("filter", refusal.reason), client_id,
+            "filter %s of %s refused: %.300s", quote(topic_filter), quote(client_id), refusal,
+        )  # fmt: skip
+
     # ---- quotas
 
     def check_connect_rate(self) -> None:

@@ -96,6 +96,7 @@ async def test_joining_and_moving_a_group_can_be_denied(tmp_path, caplog, rule, 
         for properties, is_allowed in (({}, joins), (SEEK, moves)):
             ann.send(Subscribe(1, [SubscribeRequest("$share/g/$queue/jobs", 1)], properties))
             assert (await ann.expect(Suback)).reason_codes == [1 if is_allowed else 0x87]
+    assert ("of 'ann' refused: the client may not" in caplog.text) is not (joins and moves)
     assert ("'ann' moved group 'g' of $queue/jobs" in caplog.text) is moves
 
 
