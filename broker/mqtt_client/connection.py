@@ -442,7 +442,8 @@ class Connection(asyncio.BufferedProtocol):
             self._fail(ConnectRefused(text, code, properties))
             return
         self.connack = packet
-        self.limits = ServerLimits(*(properties.get(*item) for item in ServerLimits()._asdict().items()))
+        limits = ServerLimits(*(properties.get(*item) for item in ServerLimits()._asdict().items()))
+        self.limits = limits._replace(retain_available=bool(limits.retain_available))
         self._send_quota = asyncio.Semaphore(self.limits.receive_maximum)
         self._keep_alive = properties.get("server_keep_alive") or self._keep_alive
         if self._keep_alive:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import operator
 import os
 import select
 import socket
@@ -16,7 +15,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final
 
-from broker.forks import keep_from_children
 from broker.timing import monotonic
 from broker.transport.base import (
     READ_BYTES,
@@ -27,6 +25,7 @@ from broker.transport.base import (
     Reader,
     raise_malloc_threshold,
 )
+from broker.transport.descriptors import EngineDescriptors
 from broker.transport.loop import DaemonLoop, DirectSelector
 
 # The bits of a connection's state. READ and WRITE are EPOLLIN and EPOLLOUT, which exist only on Linux.
@@ -89,12 +88,7 @@ class EpollEngine:
             loop.add_direct_reader(self.epoll.fileno(), self._handle_wakeup)
         else:
             loop.add_reader(self.epoll.fileno(), self._handle_wakeup)
-        # The registry refers to its entries weakly, which a compiled class does not allow.
-        self._find_descriptors = keep_from_children(partial(EpollEngine._descriptors, self), operator.call)
-
-    def _descriptors(self) -> list[int]:
-        sockets = [each.descriptor for each in self._connections if each is not None]
-        return sockets if self.epoll.closed else [*sockets, self.epoll.fileno()]
+        self._descriptors = EngineDescriptors(self.epoll, self._connections)
 
     def add(self, descriptor: int, name: str | tuple[Any, ...]) -> EpollConnection:
         """Return a connection that owns *descriptor*. Raise OSError.
@@ -204,12 +198,6 @@ class EpollEngine:
                 ready = self._poll() if left > 0 and room > 0 and not self.epoll.closed else ()
         finally:
             self._iteration.end()
-
-    def __del__(self) -> None:
-        """Close the remaining descriptors if the loop ended before its connections."""
-        for connection in self._connections:
-            if connection is not None:
-                os.close(connection.descriptor)
 
 
 class OptionalState:
