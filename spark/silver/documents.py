@@ -17,6 +17,7 @@ from spark.silver.times import has_zone, parse_time
 from spark.silver.values import BOOLEANS, NUMBER, to_text
 
 ROW_FORMATS = ("csv", "jsonl")
+SWITCH_STATES = dict.fromkeys(("ON", "On", "on"), 1.0) | dict.fromkeys(("OFF", "Off", "off"), 0.0)
 
 
 def binary_parser(rule: Rule) -> encodings.Parser | None:
@@ -79,6 +80,9 @@ class DocumentReader(JsonReader):
         elif not isinstance(records, list):
             raise ValueError(f"no list of records at {'.'.join(layout.records) or 'the top level'}")
         encodings.check_count(len(records))
+        path = layout.value if layout is self.rule.layout else None
+        if path and records and all(lookup(record, path) is None for record in records):
+            raise ValueError(f"no record has {'.'.join(path)}")  # probably a typo in the rule
         time_path = layout.time or (self.rule.event_time.path if self.rule.event_time else None)
         latest = None
         for record in records:
@@ -120,6 +124,14 @@ class AutoReader(DocumentReader):
     """Reads JSON, JSON Lines, Influx lines, numbers, switch states and text. The value stays text."""
 
     def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
+        start = len(points.texts)
+        reading = self._read(points, payload, received_at)
+        for index, text in enumerate(points.texts[start:], start):
+            if text in SWITCH_STATES:
+                points.numbers[index] = SWITCH_STATES[text]
+        return reading
+
+    def _read(self, points: Points, payload: bytes, received_at: int) -> Reading:
         text = decode_text(payload).strip(PADDING)
         layout = None
         if text.startswith(("{", "[")):

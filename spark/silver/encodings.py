@@ -8,6 +8,7 @@ from __future__ import annotations
 import csv
 import importlib
 import io
+import json
 import re
 import sys
 import types
@@ -114,6 +115,8 @@ def parse_csv(text: str, columns: Sequence[str], delimiter: str) -> list[dict[st
             if not columns:
                 if len(set(cells)) < len(cells):
                     raise ValueError("a CSV header with a repeated name")
+                if len(cells) == 1 and (other := next((each for each in ";\t|," if each in cells[0]), "")):
+                    raise ValueError(f"a CSV header with one column; set delimiter = {json.dumps(other)}")
                 columns = cells
             elif len(cells) != len(columns):
                 raise ValueError(f"a CSV row has {len(cells)} columns instead of {len(columns)}")

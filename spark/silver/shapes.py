@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
@@ -10,7 +11,8 @@ from spark.silver.layout import Layout
 from spark.silver.paths import Path
 
 TIME_KEYS = ("timestamp", "Timestamp", "ts", "time", "Time", "tst", "received_at", "last_seen")
-# A plain `id` is missing on purpose: it often numbers the message, not the sensor.
+# A plain `id` often numbers the message, so it counts only if it reads like a name, such as "fridge-2".
+NAME = re.compile(r"(?!.*[0-9a-fA-F]{8})[^\W\d][^\d]{1,39}\d{0,2}")
 DEVICE_KEYS = (
     "device_id",
     "deviceId",
@@ -55,7 +57,22 @@ def recognize(document: Any) -> Layout:
     for key, layout in ENVELOPES:
         if isinstance(document.get(key), list) and _of_all(document[key]) is layout:
             return replace(layout, records=(key,))
-    return _of_record(document)
+    return _of_gateway(document) or _of_record(document)
+
+
+def _of_gateway(document: dict[str, Any]) -> Layout | None:
+    """Recognize an object whose only content is a list of records that name their sensors."""
+    content = [key for key in document if key not in TIME_KEYS and key not in DEVICE_KEYS]
+    if len(content) != 1 or not isinstance(document[content[0]], list):
+        return None
+    layout = _of_all(document[content[0]])
+    outer = _of_record(document)
+    if not layout.tags or len(document) != 1 + len(outer.tags) + bool(outer.time):
+        return None
+    if outer.time and layout.time not in (None, outer.time):
+        return None
+    tags = tuple(dict(outer.tags + layout.tags).items())
+    return replace(layout, records=(content[0],), tags=tags, time=layout.time or outer.time)
 
 
 def _of_all(records: list[Any]) -> Layout:
@@ -66,10 +83,15 @@ def _of_all(records: list[Any]) -> Layout:
 
 def _of_record(record: dict[str, Any]) -> Layout:
     layout = _of_keys(tuple(record))
-    if layout.value is None:  # an object named `device` or `sensor` may hold measurements
-        scalars = tuple(tag for tag in layout.tags if not isinstance(record.get(tag[0]), dict | list))
-        return layout if scalars == layout.tags else replace(layout, tags=scalars)
-    return layout
+    if layout.value is not None:
+        return layout
+    # An object named `device` or `sensor` may hold measurements.
+    tags = tuple(tag for tag in layout.tags if not isinstance(record.get(tag[0]), dict | list))
+    if not tags and isinstance(name := record.get("id"), str) and NAME.fullmatch(name):
+        tags = _tags("id")
+    if tags and len(record) <= len(tags) + 1 and record.keys() <= {*dict(tags), *(layout.time or ())}:
+        tags = ()  # in {"sensor": 512}, that is the measurement
+    return layout if tags == layout.tags else replace(layout, tags=tags)
 
 
 @lru_cache(maxsize=64)

@@ -63,6 +63,18 @@ def decoded(folder, payload, *rules, topic="t", at=NOON):
         ({"ts": T, "values": 1, "a": 2}, [("t", "values", 1, EARLIER), ("t", "a", 2, EARLIER)]),
         ([{"ts": 1, "values": 2}, {"a": 3}], [("t", name, n, None) for n, name in enumerate(MIXED, 1)]),
         ({"id": 5}, [("t", "id", 5, None)]),
+        ({"id": "fridge-2", "a": 4}, [("t id=fridge-2", "a", 4, None)]),
+        *(
+            ({"id": number, "a": 4}, [("t", "id", number, None), ("t", "a", 4, None)])
+            for number in ("msg-1234", "deadbeef", "f47ac10b-58cc", "x7Kq2pZ")
+        ),
+        ({"sensor": 512}, [("t", "sensor", 512, None)]),
+        ({"sensor": 21.5, "ts": T}, [("t", "sensor", 21.5, EARLIER)]),
+        ({"state": "ON", "mode": "heat"}, [("t", "state", 1, None), ("t", "mode", "heat", None)]),
+        (
+            {"mac": "m", "ts": T, "readings": [{"sensor": "a", "v": 1}, {"sensor": "b", "v": 2}]},
+            [("t mac=m sensor=a", "v", 1, EARLIER), ("t mac=m sensor=b", "v", 2, EARLIER)],
+        ),
         ({"sensor": {"t": 5}}, [("t", "sensor.t", 5, None)]),
         ({"id": 77, "temperature_C": -18}, [("t id=77", "temperature_C", -18, None)]),
         ({"time": "2026-11-27 12:59:00"}, [("t", "time", "2026-11-27 12:59:00", None)]),
@@ -114,6 +126,8 @@ def cyclic():
 @pytest.mark.parametrize(
     ("keys", "payload", "points"),
     [
+        ({"records": {"name": "n", "value": "val"}}, [{"n": "a", "value": 1}], "no record has val"),
+        ({"format": "csv"}, "dev;t\na;1,5", 'a CSV header with one column; set delimiter = ";"'),
         ({"payload_tags": ["id"]}, {"id": 11, "c": 20}, [("t id=11", "c", 20, None)]),
         (
             {"payload_tags": {"s": "d.id"}, "series": ["s"]},
