@@ -41,7 +41,8 @@ def test_b19__announced_below_the_maximum_of_the_protocol(serve: Serve, limit: i
     server = serve(maximum_packet_size=limit)
     client = server.client()
     client.send(wire.connect("c"))
-    client.expect("CONNACK", maximum_packet_size={limit, None} if limit == 268_435_460 else limit)
+    announced = min(limit, 268_435_455)  # paho-mqtt rejects more
+    client.expect("CONNACK", maximum_packet_size={announced, None} if limit == 268_435_460 else announced)
 
 
 OUTBOUND: dict[str, tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = {

@@ -39,7 +39,7 @@ TOLD: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = [  # setting
     ({"maximum_qos": 1}, {}, {"maximum_qos": 1}),
     ({"maximum_qos": 0}, {}, {"maximum_qos": 0}),
     ({"retain_available": False}, {}, {"retain_available": 0}),
-    ({"maximum_packet_size": 268435459}, {}, {"maximum_packet_size": 268435459}),
+    ({"maximum_packet_size": 268435459}, {}, {"maximum_packet_size": 268435455}),  # paho-mqtt rejects more
     ({}, {"client_id": ""}, {"assigned_client_identifier": "?"}),
     ({"topic_alias_maximum": 1}, {}, {"topic_alias_maximum": 1}),
     ({"wildcard_subscription_available": False}, {}, {"wildcard_subscription_available": 0}),
