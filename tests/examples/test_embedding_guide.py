@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import nbformat
 import paho.mqtt.client as paho
@@ -169,7 +168,7 @@ def test_jupyter(tmp_path):
     cells = [*(each.replace("1883", mqtt_port) for each in NOTEBOOK), "assert message.payload == b'21.5'"]
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(each) for each in cells])
     nbformat.write(notebook, tmp_path / "lab.ipynb")
-    command = [Path(sys.executable).with_name("jupyter-execute"), "--timeout=120", "lab.ipynb"]
+    command = [sys.executable, "-c", "from nbclient.cli import main; main()", "--timeout=120", "lab.ipynb"]
     subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT | {"HOME": str(tmp_path)}, check=True, timeout=240)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import json
+import os
 import random
 import re
 import shutil
@@ -87,6 +88,8 @@ class Process:
 
     def pause(self):
         self.process.send_signal(signal.SIGSTOP)
+        if hasattr(os, "waitid") and self.process.returncode is None:  # its threads stop a moment later
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self):
         self.process.send_signal(signal.SIGCONT)
