@@ -193,6 +193,8 @@ def test_log_disk_full(logged: Callable[..., Logged], tmp_path: Path, fsync: str
         assert code == (0x97 if fsync == "ack" else 0x10)
         disk.write_error = 0
         until(lambda: publish(client, "after") == 0x10, "it is not written again")
+        until(lambda: "messages: can be written again" in daemon.broker.log(), "it has not resumed")
+        publish(client, "last")  # meanwhile, the recorder's thread reports its new state
         daemon.stop()
     logged_now = payloads(daemon.root)
     assert logged_now[0] == "before" and "after" in logged_now

@@ -22,6 +22,7 @@ from broker.queues.api import Queues as LocalQueues
 from broker.queues.local import QueueDelivery, QueueSession
 from broker.queues.remote import RemoteDelivery, RemoteSession
 from tests.queues.helpers import fill, progress, take
+from tests.support.durable import until
 from tests.support.peer import run_async
 from tests.support.ports import free_port
 
@@ -133,7 +134,7 @@ async def test_refusals_raise_the_errors_of_the_embedded_queues():
 
 
 @run_async
-async def test_worker_waits_for_its_broker_and_does_not_repeat_an_interrupted_job():
+async def test_worker_waits_for_its_broker_and_does_not_repeat_an_interrupted_job(caplog):
     address = f"tcp://127.0.0.1:{free_port()}"
     async with RemoteQueues(address) as queues:
         session = queues.subscribe("w", "q", group="g")
@@ -143,6 +144,7 @@ async def test_worker_waits_for_its_broker_and_does_not_repeat_an_interrupted_jo
             job = await reading
             (client_id,) = broker.clients
             await broker.disconnect(client_id)
+            await until(lambda: "is interrupted" in caplog.text)  # an earlier answer could be lost on the way
             await job.ack()
             assert [each.index for each in await take(session, 1)] == [2]
             assert await progress(broker, "$share/g") == (1, [2])
