@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from weakref import WeakKeyDictionary
 
+from broker.errors import StoreUnavailable
 from broker.packet.message import Message
 from broker.queue_storage import Append, Log, Logs, Record
 from broker.queues.messages import DEAD_TIME, moved_dead_letter, read_dead_letter, retry_copy
@@ -51,9 +53,18 @@ def _describe(record: Record, queue: str) -> DeadLetter | None:
     return DeadLetter(int(index), consumer, fields.get("dead-reason", ""), timestamp, message, record.offset)
 
 
+async def _dead_log(logs: Logs, queue: str) -> Log | None:
+    """Return the dead-letter queue, once the jobs that have failed so far can be read from it."""
+    log = logs.get(dead_log_name(queue))
+    if log is not None and log.staged_newest > log.newest:
+        with contextlib.suppress(StoreUnavailable):  # the stored ones are still readable
+            await logs.sync()
+    return log
+
+
 async def read_dead_letters(logs: Logs, queue: str, start: int, limit: int) -> list[DeadLetter]:
     """Return up to *limit* dead letters, from offset *start* of the dead-letter queue."""
-    log = logs.get(dead_log_name(queue))
+    log = await _dead_log(logs, queue)
     letters: list[DeadLetter] = []
     while log is not None and len(letters) < limit and (records := await log.read(start)):
         letters += filter(None, (_describe(record, queue) for record in records))
@@ -67,7 +78,7 @@ async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer
     A log has no holes, so the records before a match move to the end of the dead-letter queue. Each page is
     stored before it is deleted, so an interruption can repeat a dead letter but not lose one.
     """
-    log = logs.get(dead_log_name(queue))
+    log = await _dead_log(logs, queue)
     if log is None:
         return 0
     cursors = logs.clients.cursors_on([QUEUE + queue])
