@@ -40,6 +40,7 @@ MAX_SINGLE_READS = 32  # longer ranges are read with a consumer
 PULL_RECORDS = 512
 PULL_BYTES = 1 << 20  # a larger record is read singly
 SETTING_NAMES = {"num_replicas": "cluster.replicas", "max_bytes": "cluster.log_bytes"}
+UNFINISHED = "unfinished"  # the second token of the subject that marks a stream during an import or restore
 
 
 def name_hash(name: str) -> str:
@@ -53,6 +54,13 @@ class Bounds(NamedTuple):
     size: int  # bytes
 
 
+class Mark(NamedTuple):
+    """Names the `pybroker cluster` command that is filling the streams, or was interrupted."""
+
+    command: str
+    process_id: str
+
+
 class Stream:
     """One stream. Reads are answered by its leader, so they are never stale."""
 
@@ -60,7 +68,7 @@ class Stream:
         self.nats = nats
         self.name = name
         self.subjects = subjects
-        self._config = {"name": name, "subjects": [subjects], **config}
+        self.config = {"name": name, "subjects": [subjects], **config}
         self._numbers = itertools.count()
         self._has_existed = False
 
@@ -94,7 +102,7 @@ class Stream:
         if "error" in answer:
             if self._has_existed:
                 log.error("NATS has lost stream %s and its contents; creating an empty one", self.name)
-            answer = await self._call("STREAM.CREATE", self._config, [STREAM_EXISTS, *CREATION_ADVICE])
+            answer = await self._call("STREAM.CREATE", self.config, [STREAM_EXISTS, *CREATION_ADVICE])
         if error := answer.get("error"):
             await sleep(RETRY_SECONDS)  # another node may be creating it
             answer = await self._call("STREAM.INFO", {}, [NO_STREAM])
@@ -102,14 +110,24 @@ class Stream:
                 advice = CREATION_ADVICE.get(error["err_code"], "try again")
                 raise ClusterError(f"cannot create NATS stream {self.name}: {error['description']}; {advice}")
         self._has_existed = True
-        for key, wanted in self._config.items():
+        for key, wanted in self.config.items():
             found = answer["config"].get(key)
             if found != wanted:
-                setting = f" ({SETTING_NAMES[key]})" if key in SETTING_NAMES and wanted != -1 else ""
+                advice = "; use the same settings on all nodes, or another cluster.prefix"
+                if key in SETTING_NAMES and wanted != -1:
+                    advice = (
+                        f" ({SETTING_NAMES[key]}); use the same settings on all nodes, and to change "
+                        "them, stop the nodes and run `pybroker cluster resize`"
+                    )
                 raise ClusterError(
                     f"NATS stream {self.name} is configured differently: its {key} is {found}, but this node "
-                    f"needs {wanted}{setting}; use the same settings on all nodes, or another cluster.prefix"
+                    f"needs {wanted}{advice}"
                 )
+
+    async def describe(self) -> dict[str, Any] | None:
+        """Return JetStream's description of the stream, or None if it does not exist."""
+        answer = await self._call("STREAM.INFO", {}, [NO_STREAM])
+        return None if "error" in answer else answer
 
     # ---- writing
 
@@ -264,6 +282,7 @@ class Streams:
         self.shared = self._define("SHARED", "k.>", max_msgs_per_subject=1)  # copied to every node
         self.state = self._define("STATE", "s.>", max_msgs_per_subject=1, republish=None)  # read on demand
         self.logs = self._define("STREAMS", "l.>")  # queues and streams
+        self.all = (self.log, self.shared, self.state, self.logs)
 
     def _define(self, name: str, subjects: str, **overrides: Any) -> Stream:
         prefix = self._settings.prefix
@@ -284,6 +303,37 @@ class Streams:
 
     async def ensure(self) -> None:
         """Check the server, and create or check the streams. Raise ClusterError."""
+        await self.check_server()
+        await self.check_finished()
+        if self._settings.replicas == 1 and len(self._settings.servers) > 1:
+            log.warning(
+                "each stream is stored on only one of the %d NATS servers, and the cluster stops if that one "
+                "fails (cluster.replicas = 1)",
+                len(self._settings.servers),
+            )
+        for stream in self.all:
+            await stream.ensure()
+
+    async def find_mark(self) -> Mark | None:
+        """Return the mark of an unfinished command. See `tools/filling.py`."""
+        for stream in (self.log, self.shared):
+            description = await stream.describe()
+            for subject in description["config"].get("subjects", ()) if description else ():
+                tokens = subject.split(".")
+                if tokens[1:2] == [UNFINISHED]:
+                    return Mark(*tokens[2:4])
+        return None
+
+    async def check_finished(self) -> None:
+        """Raise ClusterError if the streams hold only part of an import or a restore."""
+        if mark := await self.find_mark():
+            raise ClusterError(
+                f"the cluster's data is incomplete, because `pybroker cluster {mark.command}` has not "
+                "finished; wait for that command, or run it again"
+            )
+
+    async def check_server(self) -> None:
+        """Raise ClusterError if the server is too old or has no JetStream."""
         replicas = self._settings.replicas
         oldest = OLDEST_REPLICATED_SERVER if replicas > 1 else OLDEST_SERVER
         if self._nats.server_version < oldest:
@@ -297,14 +347,6 @@ class Streams:
                 f"JetStream is not enabled at {self._nats.url}: start nats-server with -js, "
                 "and enable it for the account if you use accounts"
             )
-        if replicas == 1 and len(self._settings.servers) > 1:
-            log.warning(
-                "each stream is stored on only one of the %d NATS servers, and the cluster stops if that one "
-                "fails (cluster.replicas = 1)",
-                len(self._settings.servers),
-            )
-        for stream in (self.log, self.shared, self.state, self.logs):
-            await stream.ensure()
 
     async def _has_jetstream(self) -> bool:
         for _ in range(5):
