@@ -19,6 +19,7 @@ import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable, Container
 from math import inf
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
@@ -28,6 +29,7 @@ from broker.diagnostics import LogLimiter
 from broker.errors import ConfigError, QuotaExceeded
 from broker.futures import fail, resolve
 from broker.timing import monotonic, sleep
+from broker.transport.tls import load_chain
 
 try:
     from nats.aio.client import Client, RawCredentials
@@ -84,7 +86,7 @@ class Connection:
         self._prefix = settings.prefix
         self._urls = deque(random.sample(settings.servers, len(settings.servers)))  # the current one is first
         self._options = _client_options(settings, name)
-        self._credentials_path = settings.credentials
+        self._settings = settings
         self._on_traffic = on_traffic
         self._on_command = on_command
         self._sockets: Sockets | None = None
@@ -144,8 +146,10 @@ class Connection:
                 self.report(f"NATS at {self.url}: {error}")
 
         try:
-            if self._credentials_path:  # the file may have been renewed
-                self._options["user_credentials"] = _read_credentials(self._credentials_path)
+            if self._settings.credentials:  # the files may have been renewed
+                self._options["user_credentials"] = _read_credentials(self._settings.credentials)
+            if self._settings.tls_certificate:
+                self._options["tls"] = _tls_context(self._settings)
             for client in sockets:
                 await client.connect([self.url], error_cb=on_error, **self._options)
             await _subscribe(sockets.traffic, f"{self._prefix}.all.>", self._on_traffic)
@@ -174,13 +178,18 @@ class Connection:
         if "authorization" in str(cause).lower():
             raise ClusterError(
                 f"NATS at {self.url} refused the credentials; check cluster.user and cluster.password, "
-                "cluster.token or cluster.credentials"
+                "cluster.token, cluster.credentials or cluster.tls_certificate"
             ) from None
         if isinstance(cause, ssl.SSLCertVerificationError):
             raise ClusterError(
                 f"the certificate of NATS at {self.url} is invalid: {cause.verify_message} (cluster.tls_ca)"
             ) from None
-        self.report(f"cannot reach NATS at {self.url}: {str(cause) or 'no answer'} (cluster.servers)")
+        advice = " (cluster.servers)"
+        # In TLS 1.3 the refusal of a certificate comes after the handshake, and may be lost in a reset.
+        may_be_refusal = isinstance(cause, ssl.SSLError | ConnectionResetError | BrokenPipeError | NatsError)
+        if may_be_refusal and (self._options["tls"] or isinstance(cause, ssl.SSLError)):
+            advice = "; it may need a valid client certificate (cluster.tls_certificate)"
+        self.report(f"cannot reach NATS at {self.url}: {str(cause) or 'no answer'}{advice}")
 
     def report(self, problem: str) -> None:
         """Log a problem, unless it was logged recently."""
@@ -410,10 +419,6 @@ async def _close(client: Client) -> None:
 
 def _client_options(settings: Cluster, name: str) -> dict[str, Any]:
     """Return the arguments of `Client.connect`. Raise ConfigError for an unusable file."""
-    try:
-        tls = ssl.create_default_context(cafile=settings.tls_ca) if settings.tls_ca else None
-    except OSError as error:
-        raise ConfigError(f"cluster.tls_ca: cannot load {settings.tls_ca}: {error.strerror}") from None
     if settings.credentials:
         _read_credentials(settings.credentials)
     return {
@@ -426,9 +431,26 @@ def _client_options(settings: Cluster, name: str) -> dict[str, Any]:
         "user": settings.user or None,
         "password": settings.password or None,
         "token": settings.token or None,
-        "tls": tls,
+        "tls": _tls_context(settings),
         "ping_interval": 5,
     }
+
+
+def _tls_context(settings: Cluster) -> ssl.SSLContext | None:
+    if not (settings.tls_ca or settings.tls_certificate):
+        return None
+    try:
+        context = ssl.create_default_context(cafile=settings.tls_ca or None)
+    except OSError as error:
+        raise ConfigError(f"cluster.tls_ca: cannot load {settings.tls_ca}: {error.strerror}") from None
+    if settings.tls_certificate:
+        certfile = Path(settings.tls_certificate)
+        try:
+            load_chain(context, certfile, Path(settings.tls_key or certfile), None)
+        except ConfigError as error:
+            problem = str(error).removeprefix("TLS: ").removesuffix("; set its password")
+            raise ConfigError(f"cluster.tls_certificate: {problem}") from None
+    return context
 
 
 def _read_credentials(path: str) -> RawCredentials:

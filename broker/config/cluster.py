@@ -54,6 +54,10 @@ class Cluster(Section):
     """A NATS `.creds` file, instead of a user name."""
     tls_ca: FilePath = ""
     """Certificates of the authorities that sign the servers' certificates. Setting this requires TLS."""
+    tls_certificate: FilePath = ""
+    """PEM file with a client certificate for NATS, read again for each connection. This requires TLS."""
+    tls_key: FilePath = ""
+    """PEM file with the unencrypted key of `tls_certificate`, unless that file contains it."""
     name: Annotated[str, Like("[A-Za-z0-9_-]{0,64}", "up to 64 letters, digits, underscores or hyphens")] = ""
     """Name of this node, and the default of `message_log.node`. If empty, the host name and first port."""
     prefix: Annotated[str, Like("[a-z0-9_-]{1,32}", "1 to 32 of a-z, 0-9, underscores and hyphens")] = "mq"
@@ -77,6 +81,8 @@ class Cluster(Section):
     def validate(self) -> None:
         if self.enabled and not self.servers:
             raise BadSetting("cluster.engine", self.engine, '"local", or cluster.servers must be set')
+        if self.tls_key and not self.tls_certificate:
+            raise BadSetting("cluster.tls_certificate", "", "the certificate that belongs to cluster.tls_key")
         if self.replicas > 1 and self.lease < MIN_REPLICATED_LEASE_SECONDS:
             allowed = f"at least {MIN_REPLICATED_LEASE_SECONDS} when cluster.replicas is more than 1"
             raise BadSetting("cluster.lease", self.lease, allowed)

@@ -48,7 +48,7 @@ def server_context(
         context.set_alpn_protocols(list(alpn))
     if ciphers is not None:
         _set_ciphers(context, ciphers)
-    _load_chain(context, Path(certfile), Path(keyfile), password)
+    load_chain(context, Path(certfile), Path(keyfile), password)
     _request_client_certificates(context, client_ca, client_certificates)
     return context
 
@@ -60,7 +60,7 @@ def _set_ciphers(context: ssl.SSLContext, ciphers: str) -> None:
         raise ConfigError(f"TLS: no known cipher in {ciphers!r}; see `openssl ciphers`") from None
 
 
-def _load_chain(context: ssl.SSLContext, certfile: Path, keyfile: Path, password: str | None) -> None:
+def load_chain(context: ssl.SSLContext, certfile: Path, keyfile: Path, password: str | None) -> None:
     _check_pem(certfile, "certificate", b"CERTIFICATE-----")
     key = _check_pem(keyfile, "key", b"PRIVATE KEY-----")
     if password is None and b"ENCRYPTED" in key:

@@ -13,7 +13,8 @@ from broker.cluster.errors import WriteConflict
 from broker.config.loading import load
 from broker.errors import BrokerError, ConfigError
 from tests.cluster.harness import ROOT
-from tests.support.nats import wait_for
+from tests.conformance import wire
+from tests.support.nats import WAIT_SECONDS, wait_for
 
 NATS = ["cluster.engine=nats", "cluster.servers=127.0.0.1"]
 
@@ -29,6 +30,8 @@ NATS = ["cluster.engine=nats", "cluster.servers=127.0.0.1"]
         (["cluster.replicas=3", "cluster.lease=5"], "at least 15"),
         (["cluster.prefix=a.b"], "cluster.prefix"),
         (["cluster.tls_ca=missing.pem"], "cluster.tls_ca: cannot load"),
+        (["cluster.tls_certificate=missing.pem"], "cluster.tls_certificate: certificate .* cannot be read"),
+        (["cluster.tls_key=key.pem"], "cluster.tls_certificate"),
         (["cluster.credentials=missing.creds"], "cluster.credentials: cannot read"),
         ([f"cluster.credentials={__file__}"], "must contain a NATS user JWT"),
     ],
@@ -73,6 +76,40 @@ def test_node_logs_in_over_tls(make_cluster, tmp_path):
     with pytest.raises(BrokerError, match="refused the credentials"):
         cluster.node(user="ann", password="wrong", tls_ca=ca)
     cluster.node(user="ann", password="right", tls_ca=ca).connect().publish("t", "x", 1, reason=0)
+
+
+def test_node_logs_in_with_a_client_certificate_that_can_be_renewed(make_cluster, tmp_path):
+    authority = trustme.CA()
+    ca, pem, certfile, keyfile = (tmp_path / name for name in ("ca", "server", "certificate", "key"))
+    authority.cert_pem.write_to_path(ca)
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
+    tls = f'tls {{cert_file: "{pem}", key_file: "{pem}", ca_file: "{ca}", verify_and_map: true}}'
+    cluster = make_cluster(nats_config=tls + '\nauthorization {users: [{user: "old.test"}]}')
+    settings = {"tls_ca": ca, "tls_certificate": certfile, "tls_key": keyfile}
+
+    def issue(issuer, name):
+        certificate = issuer.issue_cert(name)
+        certificate.cert_chain_pems[0].write_to_path(certfile)
+        certificate.private_key_pem.write_to_path(keyfile)
+
+    issue(trustme.CA(), "old.test")
+    for refused in (cluster.daemon(wait=False, **each) for each in ({"tls_ca": ca}, settings)):
+        refused.wait_for_log(r"needs? a valid client certificate \(cluster.tls_certificate\)")
+        refused.kill()
+    issue(authority, "new.test")
+    with pytest.raises(BrokerError, match="refused the credentials"):
+        cluster.node(**settings)
+    issue(authority, "old.test")
+    client = cluster.node(**settings, lease=120).connect()
+    client.publish("t", "x", 1, reason=0)
+
+    cluster.server.stop()
+    issue(authority, "new.test")
+    path = cluster.server.command[-1]
+    path.write_text(path.read_text().replace("old.test", "new.test"))
+    cluster.server.start()
+    client.send(wire.publish("t", b"x", qos=1, packet_id=2))
+    client.expect("PUBACK", reason_code=0, timeout=WAIT_SECONDS)
 
 
 def test_broker_can_start_again_after_a_failed_join_and_after_a_stop(cluster):
