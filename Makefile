@@ -85,7 +85,7 @@ compiled: test-env
 	$(PINNED) tests/compile.sh
 
 docs: $(VENV)/.docs
-	$(BIN)/mkdocs build --strict --site-dir build/site
+	$(BIN)/python docs/build.py build
 
 constraints: $(BIN)/uv
 	$(RESOLVE) --upgrade --universal --python-version 3.11 --custom-compile-command 'make constraints' \

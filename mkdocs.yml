@@ -1,22 +1,10 @@
+# Zensical's settings, in the format of MkDocs. docs/build.py copies them beside the converted pages.
 site_name: pybroker
 site_description: An MQTT broker in Python
-site_dir: build/site
-strict: true
+docs_dir: pages
 use_directory_urls: false  # lets a browser open the site without a server
-hooks: [docs/repository_pages.py]
-exclude_docs: |
-  /repository_pages.py
-  __pycache__/
-not_in_nav: /repository/
-
-validation:
-  omitted_files: warn
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
 
 theme:
-  name: material
   font: false
   features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, toc.integrate]
 extra_css: [site.css]
@@ -31,7 +19,6 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [.]
           options:
             allow_inspection: false
             filters: ["!^_"]
@@ -44,7 +31,7 @@ plugins:
             show_source: false
             signature_crossrefs: true
 
-# docs/repository_pages.py generates the pages under repository/.
+# docs/build.py generates the pages under repository/.
 nav:
   - Home: index.md
   - Getting started:

@@ -1,4 +1,4 @@
-"""Build the manual with MkDocs, and check the result."""
+"""Build the manual, and check the result."""
 
 import os
 import re
@@ -33,11 +33,10 @@ class Page(HTMLParser):
 
 @pytest.fixture(scope="module")
 def pages(tmp_path_factory):
-    site = tmp_path_factory.mktemp("site")
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", site]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return {path: Page(path) for path in site.rglob("*.html") if path.name != "404.html"}
+    folder = tmp_path_factory.mktemp("manual")
+    done = subprocess.run([sys.executable, ROOT / "docs/build.py", folder], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return {path: Page(path) for path in (folder / "site").rglob("*.html") if path.name != "404.html"}
 
 
 def test_links_resolve_and_nothing_loads_from_other_hosts(pages):

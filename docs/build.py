@@ -1,16 +1,15 @@
-"""MkDocs hooks that make links to files outside docs/ work in the built site.
+"""Build the manual with Zensical: `python docs/build.py FOLDER` writes the site to FOLDER/site.
 
 Pages use relative links, which work in the repository. Each file or folder that they reach outside docs/
-becomes a page under repository/, and the links are redirected to it.
+becomes a page under repository/, and the links are redirected to it. Zensical reads these converted copies.
 """
 
 import os
 import re
+import shutil
+import subprocess
+import sys
 from pathlib import Path
-
-from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.exceptions import PluginError
-from mkdocs.structure.files import File, Files
 
 DOCS = Path(__file__).absolute().parent
 ROOT = DOCS.parent
@@ -44,7 +43,7 @@ def convert(source: Path) -> tuple[str, list[Path]]:
             return match[0]
         target = Path(os.path.normpath(source.parent / match["path"]))
         if not (target.is_relative_to(ROOT) and target.exists()):
-            raise PluginError(f"{source} links to {match['path']}, which is not in the repository")
+            sys.exit(f"{source} links to {match['path']}, which is not in the repository")
         if not target.is_relative_to(DOCS):
             outside.append(target)
         return "](" + Path(os.path.relpath(site_path(target), site_path(source).parent)).as_posix()
@@ -52,14 +51,25 @@ def convert(source: Path) -> tuple[str, list[Path]]:
     return CODE_OR_LINK.sub(redirect, read_as_markdown(source)), outside
 
 
-def on_files(files: Files, config: MkDocsConfig) -> None:
+def write_sources(folder: Path) -> None:
     """Convert the pages in docs/, and add those that they link to, directly or indirectly."""
-    sources = [DOCS / page.src_uri for page in files.documentation_pages()]
+    shutil.rmtree(folder, ignore_errors=True)
+    shutil.copytree(DOCS, folder, ignore=shutil.ignore_patterns("*.py", "__pycache__"))
+    sources = sorted(DOCS.glob("*.md"))
     for source in sources:  # grows during the loop
         text, targets = convert(source)
         sources += sorted(set(targets) - set(sources))
-        uri = site_path(source).as_posix()
-        if page := files.get_file_from_path(uri):
-            page.content_string = text
-        else:
-            files.append(File.generated(config, uri, content=text))
+        page = folder / site_path(source)
+        page.parent.mkdir(parents=True, exist_ok=True)
+        page.write_text(text, encoding="utf-8")
+
+
+def build(folder: Path) -> int:
+    write_sources(folder / "pages")
+    shutil.copy(ROOT / "mkdocs.yml", folder)
+    command = [sys.executable, "-m", "zensical", "build", "--strict", "--clean"]
+    return subprocess.call(command, cwd=folder, env={**os.environ, "PYTHONPATH": str(ROOT)})
+
+
+if __name__ == "__main__":
+    sys.exit(build(Path(sys.argv[1])) if len(sys.argv) == 2 else __doc__)
