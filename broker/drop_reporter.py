@@ -34,11 +34,12 @@ def drop_explanations(config: Config) -> dict[str, str]:
         queue = f"a persistent session holds {stored_bytes} bytes by default; otherwise {queue}"
     outbound = settings("limits", "maximum_outbound_packets", "maximum_outbound_bytes")
     retained = settings("capacity", "maximum_retained_messages", "maximum_retained_bytes")
+    disk = "max_file_store or max_file of NATS" if config.cluster.engine == "nats" else "store.path"
     return {
         "queue_full": f"its queue is full ({queue})",
         "outbound_full": f"it reads QoS 0 messages too slowly ({outbound})",
         "memory": f"memory limit reached ({settings('capacity', 'maximum_bytes')})",
-        "disk_full": "the disk is nearly full, so the largest backlogs have stopped growing (store.path)",
+        "disk_full": f"the disk is nearly full, so the largest backlogs have stopped growing ({disk})",
         "offline": "QoS 0 messages are not queued for offline sessions (limits.queue_qos_0)",
         "expired": "the message expired (its Message Expiry Interval, or limits.message_expiry_interval)",
         "packet_too_large": "the message exceeds the Maximum Packet Size that the client set in CONNECT",

@@ -183,7 +183,7 @@ class Explainer:
             slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
             evicts = policy == "drop_oldest" and cost <= session.limit_bytes
             is_at_maximum = too_many or session.backlog_bytes + cost > session.maximum_bytes
-            code = "queue_full" if is_at_maximum else "disk_full" if session.uses_disk else "memory"
+            code = "queue_full" if is_at_maximum else "disk_full" if session.is_limited_by_disk else "memory"
             state = "is full" if is_at_maximum else "cannot grow"
             text = f"Its queue {state} ({session.describe_full_limit(cost)}, limits.queue_full = {policy})."
             yield Finding("delay" if slows or evicts else "problem", code, text, ADVICE[code])

@@ -82,9 +82,8 @@ class ClusterDistributor:
         if self._congestion.reported and message.qos:
             for backlog in self._congestion.matching(message.topic_name):
                 self._core.flow.check_ceiling(source, backlog, message)
-        is_stored = bool(message.payload) if message.retain else message.qos > 0  # a deletion makes room
-        if is_stored and self._quota.is_limited and not message.topic_name.startswith("$SYS/"):
-            self._quota.check(size)
+        if message.retain or message.qos == 2:
+            self._quota.check_message(source, message)
 
     def distribute(
         self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = ""
@@ -104,8 +103,8 @@ class ClusterDistributor:
             return _failed(Fenced())
         members = self._groups.choose(message) if self._groups.members else ()
         entry = self._codec.encode(message, DIRECT, members)
-        if self._quota.is_limited and (message.qos or retain):
-            self._quota.count(len(entry))
+        if retain:
+            self._quota.count_retained(message)
         further: Sequence[bytes] = ()
         if len(entry) + FRAMING_BYTES // 2 > self._nats.max_bytes:
             size = len(self._codec.encode(message))

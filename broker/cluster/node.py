@@ -63,7 +63,7 @@ class Node(ClusterNode):
         self._lease = lease = Lease(self.settings.lease, self._fence)
         self.nats = nats = Connection(self.settings, self.name, lease, self._on_traffic, self._on_command)
         self.streams = Streams(nats, self.settings)
-        self.quota = Quota(self.streams.log, self.settings)
+        self.quota = Quota(core, self.streams, lambda: len(self.members.live()))
         self.records = Records(self.streams.state)
         self.shared = SharedRecords(self.streams.shared)
         self.members = Members(self.shared, lease, self._describe)

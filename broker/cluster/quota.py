@@ -1,92 +1,172 @@
-"""Refuses new data before the NATS account reaches its storage limit.
+"""Keeps stored data from filling NATS.
 
-At the limit NATS refuses every write, including those that renew a lease or delete a session. The log is
-given its whole size, and the other streams may fill seven eighths of the rest.
+At its limit NATS refuses every write, including those that renew a lease or delete a session. The log has
+room of its own, so live traffic needs none. The rest is treated like the disk of a single broker:
+`Shortage` decides what gives way, and keeps a reserve.
+
+A node sees the writes of other nodes late. It therefore assumes that each has accepted as much as it has
+itself.
 """
 
 from __future__ import annotations
 
-import json
 import logging
-from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from math import inf
 
+from broker.cluster.capacity import Capacity
 from broker.cluster.errors import NoAnswer
-from broker.cluster.streams import Stream
-from broker.config.cluster import Cluster
+from broker.cluster.streams import Streams
+from broker.core.source import Source
+from broker.core.state import Core
 from broker.errors import QuotaExceeded
-from broker.timing import sleep
+from broker.packet.message import Message
+from broker.store.budget import SMALL_MESSAGE_BYTES, DiskSpace, Shortage
+from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 
-USABLE_SHARE = 7 / 8
-ROOM_AGAIN_SHARE = 1 / 16  # with this much room, the store no longer counts as full
+UNLIMITED_BYTES = 1 << 60
+AMPLE_BYTES = 4 << 30  # with more room than this, the usage is read less often
 POLL_SECONDS = 0.5
-UNLIMITED_POLL_SECONDS = 30.0
-UNSEEN_POLLS = 6  # accepted data shows in the usage after a checkpoint and the servers' next report
-FULL = "the NATS account's storage is nearly full"
+AMPLE_POLL_SECONDS = 5.0
+MEASURE_SECONDS = 30.0
+SHORT_MEASURE_SECONDS = 3.0  # in a shortage, when the operator may be raising the limit
+RETAINED_COPIES = 2  # a snapshot is deleted only when the next is complete
+FULL = "the store of NATS is nearly full"
 
 
 class Quota:
-    def __init__(self, log_stream: Stream, settings: Cluster) -> None:
-        self._log_stream = log_stream
-        self._settings = settings
-        self.is_limited = False
+    def __init__(self, core: Core, streams: Streams, count_nodes: Callable[[], int]) -> None:
+        self._core = core
+        self._lease = streams.log.nats.lease
+        self._capacity = Capacity(streams, core.config.cluster.replicas)
+        self._count_nodes = count_nodes
+        self._space = DiskSpace()
+        self._shortage = Shortage(core.budget, self._space)
         self.is_full = False  # for the log and the metrics
+        self.unsaved_bytes = 0  # that this node's sessions have yet to write
+        self.writing_bytes = 0  # in the saves that are under way
         self._refused = False  # since the latest poll
-        self._room = inf  # in one copy of the streams, less the data that was accepted recently
-        self._accepted = deque([0], maxlen=UNSEEN_POLLS)  # bytes, for each of the latest polls
+        self._node_count = 1
+        self._new_bytes = 0  # accepted since the latest poll
+        self._measured_at = -inf
+
+    @property
+    def is_limited(self) -> bool:
+        return self._capacity.total_bytes < inf
+
+    def _current(self) -> Shortage:
+        unseen = self.unsaved_bytes + self.writing_bytes + self._new_bytes
+        self._space.unwritten_bytes = self._node_count * unseen
+        return self._shortage
 
     def check(self, size: int) -> None:
-        """Raise QuotaExceeded unless there is room for *size* bytes of new data."""
-        if size > self._room:
+        """Raise QuotaExceeded unless there is room for *size* bytes of stored data."""
+        self._check(size, self._current().room(on_disk=True))
+
+    def check_live(self, size: int) -> None:
+        """Like `check`, for the state of a connected client. That may use part of the reserve."""
+        self._check(size, self._current().live_room(on_disk=True))
+
+    def _check(self, size: int, room: int) -> None:
+        if size > room:
             self._refused = True
-            raise QuotaExceeded(f"{FULL} (max_file)", reason_string=FULL)
+            raise QuotaExceeded(f"{FULL} (max_file_store, max_file)", reason_string=FULL)
+
+    def check_message(self, source: Source, message: Message) -> None:
+        """Raise QuotaExceeded if a message needs room outside the log, and there is none."""
+        if message.retain and (growth := self._retained_growth(message)):
+            self.check(growth)
+        is_held_in_record = message.qos == 2 and source.session is not None and source.session.expiry_interval
+        if is_held_in_record and message.size > SMALL_MESSAGE_BYTES:
+            self.check_live(message.size)
 
     def count(self, size: int) -> None:
         """Note that new data was accepted."""
-        self._room -= size
-        self._accepted[-1] += size
+        self._new_bytes += size
+
+    def count_retained(self, message: Message) -> None:
+        self._new_bytes += self._retained_growth(message)
+
+    def _retained_growth(self, message: Message) -> int:
+        if not message.payload or message.topic_name.startswith("$SYS/"):
+            return 0
+        if self._space.free_bytes > AMPLE_BYTES:  # the look-up is not worth its time
+            return RETAINED_COPIES * message.size
+        replaced = self._core.retained.get(message.topic_name, self._core.clock())
+        return RETAINED_COPIES * max(0, message.size - (0 if replaced is None else replaced.size))
+
+    def backlog_limit(self, is_connected: bool, size: int) -> int:
+        """Return the largest backlog to which *size* bytes may be added now."""
+        return self._current().backlog_limit(True, is_connected, size)
+
+    @property
+    def writable_bytes(self) -> int:
+        """How much this node may write of what its sessions have already accepted.
+
+        This leaves a quarter of the reserve for leases, claims and deletions.
+        """
+        space = self._space
+        total = space.used_bytes + space.free_bytes
+        reserve = total - self._shortage.usage(on_disk=True)[1]
+        share = (space.free_bytes - reserve // 4) // self._node_count
+        return max(0, share - self.writing_bytes - self._new_bytes)
 
     async def start(self) -> None:
-        if await self._poll() and not self.is_limited and self._settings.replicas > 1:
+        self._measured_at = -inf
+        await self._poll()
+        if self._measured_at > -inf and not self.is_limited:
             log.warning(
-                "the NATS account has no storage limit (max_file), so nodes cannot refuse data in time, "
-                "and close their clients if a server's store fills up"
+                "cannot find the storage limit of NATS, so nodes will close their clients if its store "
+                "fills up; give the account a limit (max_file)"
             )
-        self._log_stream.nats.lease.spawn(self._poll_forever(), is_vital=True)
+        self._lease.spawn(self._poll_forever(), is_vital=True)
 
     async def _poll_forever(self) -> None:
         while True:
-            is_answered = await self._poll()
-            await sleep(POLL_SECONDS if self.is_limited or not is_answered else UNLIMITED_POLL_SECONDS)
+            is_ample = self._measured_at > -inf and self._current().room(on_disk=True) > AMPLE_BYTES
+            await sleep(AMPLE_POLL_SECONDS if is_ample else POLL_SECONDS)
+            await self._poll()
 
-    async def _poll(self) -> bool:
-        """Return False if NATS did not tell the usage."""
-        replicas = self._settings.replicas
-        try:
-            account = json.loads(await self._log_stream.nats.request("$JS.API.INFO", b"", 1))
-        except NoAnswer:
-            account = {}
-        account = account.get("tiers", {}).get(f"R{replicas}", account)
-        self._accepted.append(0)
-        if "error" in account or "limits" not in account:
-            return False
-        limit = account["limits"]["max_storage"]
-        self.is_limited = limit > 0
-        if not self.is_limited:
-            self.is_full = False
-            self._room = inf
-            return True
-        capacity = limit / replicas - self._settings.log_bytes
-        used = account["storage"] / replicas - (await self._log_stream.bounds()).size
-        self._room = USABLE_SHARE * capacity - used - sum(self._accepted)
+    async def _poll(self) -> None:
+        capacity = self._capacity
+        if monotonic() - self._measured_at > (SHORT_MEASURE_SECONDS if self._is_short() else MEASURE_SECONDS):
+            with suppress(NoAnswer):  # the servers may be electing a leader
+                await capacity.measure()
+                self._measured_at = monotonic()
+        earlier_bytes = self._new_bytes
+        used = capacity.foreign_bytes + self._core.retained.size  # the streams have the other copy
+        for stream in capacity.streams:
+            used += (await stream.bounds()).size
+        total = int(min(capacity.total_bytes, UNLIMITED_BYTES))
+        self._space.used_bytes = used
+        self._space.free_bytes = total - used
+        self._new_bytes -= earlier_bytes
+        self._node_count = max(1, self._count_nodes())
+        for stream in capacity.streams:
+            stream.must_free_room = used > total // 4
+        self._report()
+
+    def _is_short(self) -> bool:
+        """Return True if less than a quarter of the room for stored data is left."""
+        used, ceiling = self._current().usage(on_disk=True)
+        return used > ceiling * 3 // 4
+
+    def _report(self) -> None:
         was_full = self.is_full
-        is_short = self._room < ROOM_AGAIN_SHARE * capacity
-        self.is_full = self._refused or self._room < 0 or (was_full and is_short)
+        used = self._space.used_bytes
+        _, ceiling = self._shortage.usage(on_disk=True)
+        self.is_full = self._refused or used >= (ceiling * 15 // 16 if was_full else ceiling)
         self._refused = False
         if self.is_full and not was_full:
-            log.error("%s, so new data is refused; delete sessions or queues, or raise max_file", FULL)
+            log.error(
+                "%s (%d of %d bytes, apart from the log), so new stored data is refused; delete sessions, "
+                "queues or retained messages, or raise the server's max_file_store or the account's max_file",
+                FULL,
+                used,
+                used + self._space.free_bytes,
+            )
         elif was_full and not self.is_full:
-            log.info("the NATS account has room again")
-        return True
+            log.info("the store of NATS has room again")

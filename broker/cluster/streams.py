@@ -25,6 +25,7 @@ NO_STREAM = 10059
 WRONG_LAST_SEQUENCE = (10071, 10164)
 DUPLICATE_IN_PROGRESS = 10158
 APPEND_ERRORS = (*WRONG_LAST_SEQUENCE, DUPLICATE_IN_PROGRESS)
+ALREADY_DELETED = (10043, 10057)
 JETSTREAM_DISABLED = (10039, 10076)
 CREATION_ADVICE = {
     10047: "lower cluster.log_bytes or raise the server's max_file_store",
@@ -34,6 +35,7 @@ CREATION_ADVICE = {
 
 OLDEST_SERVER = (2, 9, 0)
 OLDEST_REPLICATED_SERVER = (2, 10, 27)  # conditional writes are not atomic in 2.9; this is the oldest tested
+PURGE_FREES_ROOM_FROM = (2, 10, 0)  # older servers count purged records against their limits until a restart
 NANOSECONDS = 1_000_000_000
 DUPLICATE_WINDOW_SECONDS = 120
 MAX_SINGLE_READS = 32  # longer ranges are read with a consumer
@@ -71,6 +73,7 @@ class Stream:
         self.config = {"name": name, "subjects": [subjects], **config}
         self._numbers = itertools.count()
         self._has_existed = False
+        self.must_free_room = False  # deletions must count at once, even if that makes them slower
 
     def subject(self, suffix: str) -> str:
         return self.subjects.removesuffix(">") + suffix
@@ -170,7 +173,12 @@ class Stream:
 
     async def purge(self, subject: str, before: int | None = None) -> None:
         """Delete the subject's records, or only those with a sequence below *before*."""
-        if before is None or before > 1:  # to the server, 0 and 1 mean everything
+        if self.must_free_room and self.nats.server_version < PURGE_FREES_ROOM_FROM:
+            end = (await self.bounds()).last if before is None else before - 1
+            async for stored in self.read(subject, 1, end):
+                request = {"seq": stored.sequence, "no_erase": True}
+                await self._call("STREAM.MSG.DELETE", request, ALREADY_DELETED)
+        elif before is None or before > 1:  # to the server, 0 and 1 mean everything
             await self._call("STREAM.PURGE", {"filter": subject, "seq": before or 0})
 
     # ---- reading

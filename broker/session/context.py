@@ -155,6 +155,9 @@ class SessionContext:
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages
     maximum_stored_bytes: int = 1 << 26  # the same, for a session whose queue continues on disk
     pager: SessionPager | None = None  # None without a store
+    # In a cluster: called with a session's recorder, whether it is connected, and a new message or None.
+    # Returns the largest backlog that the cluster's store allows.
+    cluster_limit: Callable[[object, bool, Message | None], int] | None = None
     maximum_qos2_3x: int = 65535  # unfinished QoS 2 messages to an MQTT 3 client, which cannot set a limit
     maximum_outbound_bytes: int = 1 << 22  # the backlog behind which a connected client loses QoS 0
     queue_full: str = "drop_newest"

@@ -215,9 +215,9 @@ class SessionQueue:
     @property
     def limit_bytes(self) -> int:
         if self.client is not None and not self.uses_disk:
-            return self.context.flow.limit_bytes
+            return self._within_cluster_limit(self.context.flow.limit_bytes)
         allowed_bytes = self.context.shortage.backlog_limit(self.uses_disk, self.client is not None)
-        return min(self.maximum_bytes, allowed_bytes)
+        return self._within_cluster_limit(min(self.maximum_bytes, allowed_bytes))
 
     @property
     def completed_count(self) -> int:
@@ -356,7 +356,22 @@ class SessionQueue:
         """How much of the backlog may be in memory."""
         if self.uses_disk:
             return self.context.shortage.window_bytes(self.client is not None)
-        return self.context.maximum_queued_bytes
+        return self._within_cluster_limit(self.context.maximum_queued_bytes)
+
+    def _within_cluster_limit(self, limit_bytes: int, message: Message | None = None) -> int:
+        """Lower a limit to what a cluster's store allows, if the backlog is saved in one."""
+        cluster_limit = self.context.cluster_limit
+        if cluster_limit is None or self.state_recorder is None:
+            return limit_bytes
+        return min(limit_bytes, cluster_limit(self.state_recorder, self.client is not None, message))
+
+    @property
+    def is_limited_by_disk(self) -> bool:
+        """True if a disk, rather than memory, is what would keep the backlog from growing."""
+        if self.uses_disk:
+            return True
+        memory_limit = self.context.shortage.backlog_limit(False, self.client is not None)
+        return self._within_cluster_limit(memory_limit) < memory_limit
 
     def _current_limit(self, message: Message) -> int:
         """Return the size that the backlog may have with *message*. In a shortage it must not grow."""
@@ -369,7 +384,8 @@ class SessionQueue:
         elif context.budget.is_shared(message.payload):
             added -= len(message.payload)
         backlog_bytes = self.backlog_bytes
-        if backlog_bytes <= context.shortage.backlog_limit(on_disk, self.client is not None, added):
+        allowed_bytes = context.shortage.backlog_limit(on_disk, self.client is not None, added)
+        if backlog_bytes <= self._within_cluster_limit(allowed_bytes, message):
             return self.maximum_bytes
         return min(backlog_bytes, self.maximum_bytes)
 
@@ -389,7 +405,7 @@ class SessionQueue:
         """Return the reason of a drop at a result of `_current_limit`."""
         if limit_bytes >= self.maximum_bytes or self.queued_count >= self.context.maximum_queued_messages:
             return "queue_full"
-        return "disk_full" if self.uses_disk else "memory"
+        return "disk_full" if self.is_limited_by_disk else "memory"
 
     def _may_overflow(self, message: Message) -> bool:
         """Return True if a QoS 1 or 2 delivery of *message* is kept although the queue is full."""
@@ -409,6 +425,8 @@ class SessionQueue:
             return f"limits.maximum_queued_bytes = {self.maximum_bytes}"
         if self.uses_disk:
             return "the disk of store.path is nearly full"
+        if self.is_limited_by_disk:
+            return "the store of NATS is nearly full"
         return f"capacity.maximum_bytes = {context.budget.maximum}"
 
     def free_queue_slots(self, size: int) -> int:

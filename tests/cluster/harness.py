@@ -115,7 +115,9 @@ class DaemonNode(Node, Process):
 class Cluster:
     """A context manager that stops everything it started. `settings` apply to every later node."""
 
-    def __init__(self, folder: Path, servers=1, *, program=None, nats_config="", jetstream=True):
+    def __init__(
+        self, folder: Path, servers=1, *, program=None, nats_config="", jetstream=True, max_store="64GB"
+    ):
         self.folder = folder
         self.servers: list[NatsServer] = []
         self.daemons: list[DaemonNode] = []
@@ -127,7 +129,7 @@ class Cluster:
                 name = f"nats{index}"
                 config = f"server_name: {name}\nlisten: 127.0.0.1:{free_port()}\n{nats_config}"
                 if jetstream:
-                    config += f"\njetstream {{store_dir: '{folder / name}', max_file_store: 64GB}}"
+                    config += f"\njetstream {{store_dir: '{folder / name}', max_file_store: {max_store}}}"
                 if servers > 1:  # without no_advertise, a node would find its way around a proxy
                     config += f"\ncluster {{name: mq, listen: {route}, routes: {urls}, no_advertise: true}}"
                 self.servers.append(NatsServer(program, folder, name, config))

@@ -1,4 +1,4 @@
-"""A full NATS account refuses new data, and still serves connected clients, readers and deletions."""
+"""Stored data stops short of each kind of limit in NATS. tests/faults/test_shortages.py has more cases."""
 
 import os
 
@@ -6,77 +6,156 @@ import pytest
 
 from tests.cluster.harness import KEPT
 from tests.cluster.test_operations import gauge
-from tests.cluster.test_sessions import WAIT_SECONDS, resume, subscriber
+from tests.cluster.test_sessions import WAIT_SECONDS, resume, stream_state, subscriber
+from tests.conformance import wire
+from tests.support.bystander import Bystander
+from tests.support.effort import case
 from tests.support.nats import find_server, wait_for
 
 QUOTA_EXCEEDED = 0x97
-ANY = (0, QUOTA_EXCEEDED)
+ANY = range(0x100)
 ACCOUNT = "accounts {{MQ {{jetstream {{max_file: {}MB}}, users: [{{user: node}}]}}}}\nno_auth_user: node"
+VERSIONS = {"2.9": ((2, 9), (2, 10)), "2.10": ((2, 10), (2, 11)), "newest": ((2, 11), (99,))}
+MIB = 1 << 20
 
 
-def read_backlog(node, sent):
-    device = resume(node)
-    for payload in sent.values():
-        device.ack(device.expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS))
-    device.disconnect()
-
-
-def delete_retained(node, sent):
-    client = node.connect("cleaner")
-    for topic_name in sent:
-        client.publish(topic_name[0], b"", 1, retain=True, reason=0)
-
-
-# The topic of each message, whether it is retained, and how to free the room again.
-FILLINGS = {
-    "backlog that is read": ("t", False, read_backlog),
-    "backlog that is deleted": ("t", False, lambda node, sent: node.connect("device").disconnect()),
-    "retained messages": ("r/{}", True, delete_retained),
-    "queue": ("$queue/jobs", False, lambda node, sent: node.run(node.broker.queues.delete("jobs"))),
-}
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("name", "servers"), [*((each, 1) for each in FILLINGS), (next(iter(FILLINGS)), 3)])
-def test_full_store_refuses_new_data_and_recovers(make_cluster, name, servers, caplog):
-    topic_name, retain, free = FILLINGS[name]
-    program = find_server((2, 10))  # 2.9 keeps counting purged records against the account
-    cluster = make_cluster(servers, program=program, nats_config=ACCOUNT.format(16 * servers))
+def small_cluster(make_cluster, version=None, servers=1, limit="server"):
+    """Each server has 12 MiB beside the log."""
+    options = {"nats_config": ACCOUNT.format(16 * servers)} if limit == "account" else {"max_store": "16MB"}
+    cluster = make_cluster(servers, program=version and find_server(*VERSIONS[version]), **options)
     cluster.settings["cluster.log_bytes"] = "4MiB"
-    first, second = cluster.node(), cluster.node()
+    return cluster
+
+
+def drops(node):
+    return node.broker._core.stats.dropped["disk_full"]
+
+
+def check_undisturbed(cluster, nodes, caplog):
+    assert not any(gauge(node, "fences") for node in nodes)
+    assert "its store is full" not in caplog.text
+    assert not any("exceed" in server.log for server in cluster.servers)
+
+
+@pytest.mark.parametrize(
+    ("version", "servers", "limit"),
+    [
+        case(None, 1, "server", quick=True),
+        case(None, 1, "account", quick=False),
+        *(
+            case(version, servers, limit, quick=False)
+            for version in ("2.10", "newest")
+            for servers in (1, 3)
+            for limit in ("server", "account")
+        ),
+    ],
+)
+def test_backlog_stops_growing_while_live_traffic_continues(make_cluster, version, servers, limit, caplog):
+    cluster = small_cluster(make_cluster, version, servers, limit)
+    first, second = nodes = cluster.node(), cluster.node()
     subscriber(first).disconnect()
-    bystander = second.connect("bystander")
-    bystander.subscribe("live")
+    viewer = subscriber(second, client_id="viewer")
     publisher = first.connect("publisher")
-    sent = {}
 
-    def is_refused():
-        key = (topic_name.format(len(sent)), len(sent))
-        payload = os.urandom(100_000)
-        if publisher.publish(key[0], payload, 1, retain=retain, reason=ANY).reason_code:
-            return True
-        sent[key] = payload
-        return False
+    def publish_and_view(payload, qos=1):
+        publisher.publish("t", payload, qos)
+        viewer.ack(viewer.expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS))
 
-    wait_for(lambda: is_refused() and len(sent) > 95 and gauge(first, "store_full"), "a full store")
-    assert "nearly full, so new data is refused" in caplog.text
-    first.connect("newcomer").publish("live", b"QoS 0")
-    bystander.expect("PUBLISH", payload=b"QoS 0")
+    def is_stored_up_to(size):
+        publish_and_view(os.urandom(100_000))
+        return drops(first) and stream_state(cluster, "MQ_STATE")["bytes"] > size
 
-    free(second, sent)
-    wait_for(lambda: not (gauge(first, "store_full") or gauge(second, "store_full")), "room")
-    second.connect("another", **KEPT).publish("after", bytes(100_000), 1, reason=0)
-    assert not gauge(first, "fences") and not gauge(second, "fences")
-    assert "JetStream" not in caplog.text
+    with Bystander(second.port()) as bystander:
+        wait_for(lambda: is_stored_up_to(7 * MIB), "the backlog to stop")
+        for _ in range(60):  # more than the log and the reserve hold
+            publish_and_view(os.urandom(100_000))
+        publish_and_view(b"exactly once", qos=2)
+        bystander.check()
+        assert "[disk_full]" in caplog.text and "max_file_store" in caplog.text
+
+        queued = first.broker._core.sessions.get("device").queued_count
+        device = resume(second)
+        for _ in range(queued):
+            device.ack(device.expect("PUBLISH", timeout=WAIT_SECONDS))
+        device.disconnect()
+        wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] < MIB, "the backlog to be deleted")
+        quota = first.broker._core.cluster.quota
+        wait_for(lambda: quota.backlog_limit(False, 0) > 4 * 8 * MIB, "the room to return")
+    check_undisturbed(cluster, nodes, caplog)
 
 
-def test_account_without_room_refuses_only_new_persistent_sessions(make_cluster):
-    cluster = make_cluster(nats_config=ACCOUNT.format(2))
+@pytest.mark.parametrize("size", [case(15_000, quick=True), case(100_000, quick=False)])
+def test_connected_clients_that_acknowledge_nothing_cannot_fill_the_store(make_cluster, size, caplog):
+    cluster = make_cluster(max_store="1700KB")
     node = cluster.node(log_bytes="1MiB")
+    devices = [subscriber(node, client_id=f"device{number}") for number in range(120)]
+    payload = os.urandom(size)
+    publisher = node.connect("publisher")
+    publisher.publish("t", payload, 1)
+    if size < 16384:  # each session needs a copy
+        wait_for(lambda: "stored only in the log" in caplog.text)
+    else:
+        wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > size)
+    with Bystander(node.port()) as bystander:
+        bystander.check()
+    node.stop()
+    check_undisturbed(cluster, [node], caplog)
+    for device in devices:
+        device.expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS)
+    cluster.limit_store("64MB")
+    node = cluster.node(log_bytes="1MiB")
+    for number in range(120):
+        resume(node, f"device{number}").expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS)
+
+
+def test_store_without_room_refuses_only_new_stored_data_until_its_limit_is_raised(make_cluster, caplog):
+    cluster = make_cluster(max_store="2MB")
+    node = cluster.node(log_bytes="1MiB", lease=120)
     subscriber(node).disconnect()
-    state = node.broker._core.cluster.streams.state
-    node.run(state.append("mq.s.other.data.0", bytes(950_000)))
-    wait_for(lambda: gauge(node, "store_full"))
+    publisher = node.connect("publisher", **KEPT)
+    publisher.publish("state", b"on", 1, retain=True, reason=ANY)
+    cluster.server.api("STREAM.CREATE.OTHER", name="OTHER", subjects=["other"])
+    node.run(node.broker._core.cluster.nats.send("other", bytes(990_000)))
+    wait_for(lambda: cluster.server.api("STREAM.INFO.OTHER").get("state", {}).get("messages"))
+    node.stop()
+    node = cluster.node(log_bytes="1MiB", lease=120)
+
+    assert gauge(node, "store_full") and "nearly full" in caplog.text
     node.client().connect("new", reason=QUOTA_EXCEEDED, **KEPT)
+    node.client().connect("new", reason=QUOTA_EXCEEDED, will=wire.Will("will", bytes(50_000)))
     node.connect("new", session_present=False, clean_start=False)
-    resume(node)
+    publisher = resume(node, "publisher")
+    for topic_name, retain in [("new", True), ("$queue/jobs", False)]:
+        publisher.publish(topic_name, b"data", 1, retain=retain, reason=QUOTA_EXCEEDED)
+    publisher.send(wire.publish("t", bytes(50_000), qos=2, packet_id=99))
+    publisher.expect("PUBREC", reason_code=QUOTA_EXCEEDED, timeout=WAIT_SECONDS)
+    for payload in (b"no", b""):
+        publisher.publish("state", payload, 1, retain=True, reason=0)
+    device = resume(node)
+    publisher.publish("t", b"live", 2)
+    device.expect("PUBLISH", payload=b"live", timeout=WAIT_SECONDS)
+
+    cluster.limit_store("64MB")
+    wait_for(lambda: not gauge(node, "store_full"), "the new limit to be noticed")
+    publisher.publish("$queue/jobs", b"data", 1, reason=0)
+
+
+@pytest.mark.parametrize(
+    ("version", "servers"),
+    [case(None, 1, quick=True), *(case(each, 3, quick=False) for each in ("2.10", "newest"))],
+)
+def test_finding_the_limit_leaves_the_room_to_other_users(make_cluster, version, servers):
+    cluster = small_cluster(make_cluster, version, servers)
+    node = cluster.node()
+    capacity = node.broker._core.cluster.quota._capacity
+    wait_for(lambda: 11 * MIB < capacity.total_bytes <= 12 * MIB)
+
+    def call(subject, **body):
+        return wait_for(lambda: cluster.server.api(subject, **body), subject)
+
+    assert call("STREAM.INFO.MQ_LOG")["config"]["max_bytes"] == 4 * MIB
+    assert len(call("STREAM.NAMES")["streams"]) == 4 + (servers > 1)  # with that of `wait_for_replication`
+    assert "error" not in call("STREAM.CREATE.OTHER", name="OTHER", max_bytes=11 * MIB, num_replicas=servers)
+    node.stop()
+    capacity = cluster.node().broker._core.cluster.quota._capacity
+    wait_for(lambda: capacity.total_bytes <= MIB)

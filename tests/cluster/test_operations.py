@@ -37,7 +37,9 @@ def test_node_recovers_when_a_full_store_is_replaced_by_an_empty_one(cluster, ha
     client = node.connect()
     for _ in range(200):
         client.publish("t", b"advances the log", 1, retain=True)
-    client.send(*(wire.publish(f"r/{number}", bytes(100), retain=True) for number in range(12_000)))
+    nats = node.broker._core.cluster.nats
+    for number in range(30):  # as a program that ignores the limit would
+        node.run(nats.send(f"mq.s.other.data.{number}", bytes(100_000)))
     wait_for(lambda: gauge(node, "fences") and gauge(node, "state") == "joining")
     retries = gauge(node, "retries")
     wait_for(lambda: gauge(node, "retries") > retries, "a refused write")

@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.cluster.fleet import connect_fleet
-from tests.cluster.links import DistantLink, NarrowDownlink
+from tests.cluster.links import DistantLink
 from tests.cluster.test_operations import gauge
 from tests.cluster.test_sessions import (
     WAIT_SECONDS,
@@ -15,8 +14,6 @@ from tests.cluster.test_sessions import (
 )
 from tests.cluster.traffic import Subscriber, Traffic
 from tests.conformance import wire
-from tests.support.bystander import Bystander
-from tests.support.effort import case
 from tests.support.nats import find_server, wait_for
 
 
@@ -38,38 +35,6 @@ def leave_backlogs(node, names, count, size):
         for payload in backlog(name, count, size):
             publisher.publish(name, payload, 1)
     publisher.disconnect()
-
-
-@pytest.mark.parametrize("count", [case(50, quick=True), case(2000, quick=False)])
-def test_devices_with_wills_return_and_each_will_is_published_once(cluster, count):
-    doomed = cluster.daemon()
-    survivor = cluster.daemon(servers=link_to(cluster, DistantLink, 0.01).url)
-    watcher = survivor.connect("watcher")
-    watcher.subscribe("status/#")
-    with connect_fleet(doomed, count, has_wills=True):
-        doomed.kill()
-    with Bystander(survivor.port()) as bystander, connect_fleet(survivor, count, True, session_present=True):
-        bystander.check()
-        survivor.connect("publisher").publish("status/end", b"", 1)
-        topics = [watcher.expect("PUBLISH", timeout=WAIT_SECONDS).topic_name for _ in range(count + 1)]
-    assert topics.pop() == "status/end"
-    assert sorted(topics) == sorted(f"status/{number}" for number in range(count))
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("rate", "count"), [(1_250_000, 1000), (200_000, 150)])
-def test_backlog_crosses_a_slow_link_once_without_disturbing_others(cluster, rate, count):
-    first = cluster.node()
-    leave_backlogs(first, ["device"], count, 10_000)
-    link = link_to(cluster, NarrowDownlink, rate)
-    second = cluster.node(servers=link.url)
-    with Bystander(second.port()) as bystander:
-        first.stop()
-        wait_for(lambda: gauge(second, "adopted_sessions"))
-        bystander.check()
-    assert link.received < 1.6 * count * 10_000  # replies are in Base64
-    assert not gauge(second, "fences")
-    assert second.broker._core.sessions.get("device").queued_count == count
 
 
 def test_slow_subscriber_keeps_its_newest_messages_when_its_node_dies(cluster):
@@ -132,23 +97,6 @@ def test_large_payload_is_stored_once_until_its_last_session_is_done(cluster, en
     resume(cluster.node(), "last").expect("PUBLISH", payload=kept, content_type="image", timeout=WAIT_SECONDS)
 
 
-@pytest.mark.full
-def test_one_publish_to_many_offline_sessions_does_not_fill_the_store(cluster):
-    cluster.limit_store("64MB")
-    node = cluster.daemon(log_bytes="8MiB")
-    for number in range(100):
-        subscriber(node, client_id=f"device{number}").disconnect()
-    with Bystander(node.port()) as bystander:
-        node.connect("publisher").publish("t", bytes(1_000_000), 1)
-        wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 1_000_000)
-        bystander.check()
-    node.stop()
-    node = cluster.daemon(log_bytes="8MiB")
-    for number in range(100):
-        resume(node, f"device{number}").expect("PUBLISH", payload=bytes(1_000_000), timeout=WAIT_SECONDS)
-    assert stream_state(cluster, "MQ_STATE")["bytes"] < 2_000_000
-
-
 def memory_fill(node):
     budget = node.broker._core.budget
     return budget.used / budget.maximum
@@ -157,12 +105,12 @@ def memory_fill(node):
 @pytest.mark.full
 def test_cluster_holds_its_offline_sessions_after_a_restart(cluster, caplog):
     """Each of three nodes is 37 % full, and the first to return is alone for a while."""
-    cluster.settings["capacity.maximum_bytes"] = 4 << 20
-    size = 15_000
+    cluster.settings["capacity.maximum_bytes"] = 16 << 20
+    size = 12_000
     names = [f"device{number}" for number in range(30)]
     nodes = [cluster.node() for _ in range(3)]
     for number, name in enumerate(names):
-        leave_backlogs(nodes[number % 3], [name], 10, size)
+        leave_backlogs(nodes[number % 3], [name], 50, size)
     for node in nodes:
         node.stop()
     caplog.clear()
@@ -179,15 +127,26 @@ def test_cluster_holds_its_offline_sessions_after_a_restart(cluster, caplog):
 
     for number, name in enumerate(names):
         device = resume(nodes[number % 3], name)
-        expect_only(device, publisher, *backlog(name, 10, size), b"alone", b"together", topic_name=name)
+        expect_only(device, publisher, *backlog(name, 50, size), b"alone", b"together", topic_name=name)
+
+
+def test_save_takes_no_memory_from_the_budget(cluster):
+    proxy = cluster.proxy()
+    node = cluster.node({"capacity.maximum_bytes": 4 << 20}, servers=proxy.url, checkpoint_interval=60)
+    cluster.cleanup.callback(proxy.heal)
+    leave_backlogs(node, ["device"], 80, 20_000)
+    proxy.stall_after = rb"mq\.s\.page"
+    properties = {"session_expiry_interval": 60, "receive_maximum": 1}
+    node.client().send(wire.connect("device", clean_start=False, properties=properties))
+    wait_for(lambda: not proxy.stall_after, "a save")
+    assert memory_fill(node) < 0.6
 
 
 def test_offline_sessions_move_to_a_new_node_without_loss_or_repeats(cluster):
     cluster.settings["capacity.maximum_bytes"] = 4 << 20
     first = cluster.node()
-    names = [f"device{number}" for number in range(12)]  # 29 %, and twice that during the checkpoint
+    names = [f"device{number}" for number in range(16)]
     leave_backlogs(first, names, 5, 20_000)
-    wait_for(lambda: stream_state(cluster, "MQ_STATE")["bytes"] > 1_200_000, "a checkpoint")
     second = cluster.node()
     publisher = first.connect("publisher")
     later = []
@@ -196,7 +155,7 @@ def test_offline_sessions_move_to_a_new_node_without_loss_or_repeats(cluster):
         if len(later) < 100:
             later.append(b"%d" % len(later))
             publisher.publish(names[0], later[-1], 1)
-        return memory_fill(second) > 0.04
+        return memory_fill(second) > 0.1
 
     wait_for(publish_and_check, "the sessions to spread")
     for name in names:

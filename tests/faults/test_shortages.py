@@ -14,9 +14,14 @@ import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+from tests.cluster.fleet import connect_fleet
+from tests.cluster.harness import Cluster
+from tests.cluster.links import DistantLink, NarrowDownlink
 from tests.conformance import wire
 from tests.faults.daemon import MEMORY, Restartable
 from tests.hostility.line import WAIT, Line
@@ -33,9 +38,14 @@ PAYLOAD = bytes(50_000)
 
 
 class Site:
-    """A daemon and the clients that a row leaves connected to it."""
+    """A daemon and the clients that a row leaves connected to it. It is a node if *cluster* is given."""
 
-    def __init__(self, store, settings, volume):
+    def __init__(self, store, settings, volume, cluster=None, link=None):
+        self.cluster = cluster
+        self.link = link  # between the daemon and NATS
+        if cluster is not None:
+            own = {} if link is None else {"cluster.servers": link.url}
+            settings = [*(f"{key}={value}" for key, value in (cluster.settings | own).items()), *settings]
         self.http = f"127.0.0.1:{free_port()}"
         self.volume = volume
         prefix = () if volume is None else volume.prefix
@@ -106,14 +116,13 @@ def is_refused(reason_code):
 # ---- filling
 
 
-def send_firmware(site):
-    site.leave_sessions(1100, "fleet/firmware")
+def send_firmware(site, count=1100):
+    site.leave_sessions(count, "fleet/firmware")
     assert publish(site.client("publisher"), "fleet/firmware", bytes(1_000_000)) == 0
     assert site.gauge("publish/messages/dropped") == 0
 
 
-def fill_abandoned_sessions(site):
-    reason = "memory" if site.volume is None else "disk_full"
+def fill_abandoned_sessions(site, reason="disk_full"):
     site.leave_sessions(16, "#")
     leave(site.client("modest", "rare", **PERSISTENT))
     site.publish_until_counted(f"dropped/{reason}", "traffic")
@@ -206,10 +215,63 @@ def ignore_errors(function, *arguments):
         function(*arguments)
 
 
+def send_notice(site):
+    """Each session needs a copy in NATS, and they would take twice its store."""
+    site.leave_sessions(400, "fleet/notice")
+    assert publish(site.client("publisher"), "fleet/notice", bytes(15_000)) == 0
+    until(lambda: 0 < site.gauge("dropped/disk_full") < 400)
+    until(lambda: stored_bytes(site) > 1_000_000)
+
+
+def send_firmware_to_nats(site):
+    send_firmware(site, 100)
+    until(lambda: stored_bytes(site) > 1_000_000)
+    assert stored_bytes(site) < 2_000_000
+
+
+def stored_bytes(site):
+    return site.cluster.server.api("STREAM.INFO.MQ_STATE").get("state", {}).get("bytes", 0)
+
+
+def kill_node_with_wills(site, count):
+    """All of its devices return, and each will is published once."""
+    doomed = site.cluster.daemon()
+    watcher = site.client("will-watcher")
+    watcher.subscribe(("status/#", 0))
+    with connect_fleet(doomed, count, has_wills=True):
+        doomed.kill()
+    with connect_fleet(SimpleNamespace(port=lambda: site.daemon.port), count, True, session_present=True):
+        publish(site.client("publisher"), "status/end", b"")
+        topics = [watcher.expect("PUBLISH").topic_name for _ in range(count + 1)]
+    assert topics.pop() == "status/end"
+    assert sorted(topics) == sorted(f"status/{number}" for number in range(count))
+
+
+def adopt_backlog(site, count):
+    """The backlog crosses the daemon's link once."""
+    former = site.cluster.daemon()
+    with contextlib.closing(Line(former.port())) as line:
+        line.connect("device-0", **PERSISTENT).subscribe(("backlog", 1))
+        leave(line)
+    with contextlib.closing(Line(former.port())) as line:
+        line.connect("publisher")
+        for _ in range(count):
+            publish(line, "backlog", bytes(10_000))
+    until(lambda: site.link.received > count * 10_000)  # the log
+    publish(site.client("publisher"), "other", b"")
+    before = site.link.received
+    former.stop()
+    until(lambda: site.gauge("cluster/adopted_sessions"))
+    assert site.link.received - before < 1.6 * count * 10_000 + 500_000  # Base64, and the bystander's traffic
+    assert site.api("GET", "sessions/device-0")["queued"] == count
+
+
 # ---- freeing
 
 
 def delete_sessions(site):
+    if site.cluster is not None:
+        until(lambda: len(site.api("GET", "nodes")["items"]) == 1, 120)  # it has adopted all of them
     while sessions := [
         each["client_id"] for each in site.api("GET", "sessions?search=device-&limit=5")["items"]
     ]:
@@ -217,8 +279,8 @@ def delete_sessions(site):
             site.api("DELETE", f"sessions/{client_id}")
 
 
-def receive_firmware(site):
-    for number in range(0, 1100, 100):
+def receive_firmware(site, count=1100):
+    for number in range(0, count, count // 10):
         line = site.client(f"device-{number}", **PERSISTENT)
         assert len(line.expect("PUBLISH").payload) == 1_000_000
 
@@ -227,6 +289,10 @@ def delete_retained(site):
     line = site.client("publisher")
     for number in range(site.gauge("retained messages/count")):
         assert publish(line, f"retained/{number}", b"", retain=True) < 0x80
+
+
+def delete_queue(site):
+    site.api("DELETE", "queues/jobs")
 
 
 def do_nothing(site):
@@ -238,22 +304,31 @@ class Shortage:
     fill: Callable
     free: Callable = do_nothing
     settings: tuple = ()
-    place: str = "disk"  # of the store: "disk", "volume" (a small one) or "none"
+    place: str = "disk"  # of the store: "disk", "volume" (a small one), "none" or "nats"
     quick: bool = True
+    nats_bytes: str = "64GB"  # the server's max_file_store
+    link: Callable | None = None  # makes a proxy to NATS
+
+
+def in_cluster(fill, free=do_nothing, *settings, quick=False, **options):
+    return Shortage(fill, free, settings, "nats", quick, **options)
 
 
 RECORD = 'streams.topics=["camera/#"]'
+SMALL_LOG = "cluster.log_bytes=1MiB"
+LARGER_LOG = "cluster.log_bytes=8MiB"
+DISTANT = partial(DistantLink, seconds=0.01)
 SHORTAGES = {
     "one message for a fleet": Shortage(send_firmware, receive_firmware, ("store.fsync=never",)),
     "one message for a fleet, in memory": Shortage(send_firmware, receive_firmware, place="none"),
     "abandoned backlogs, in memory": Shortage(
-        fill_abandoned_sessions, delete_sessions, (SMALL_MEMORY,), "none"
+        partial(fill_abandoned_sessions, reason="memory"), delete_sessions, (SMALL_MEMORY,), "none"
     ),
     "abandoned backlogs": Shortage(fill_abandoned_sessions, delete_sessions, place="volume"),
     "abandoned sessions": Shortage(create_sessions, delete_sessions, (SMALL_MEMORY, "store.fsync=never")),
     "retained, in memory": Shortage(fill_retained, delete_retained, (SMALL_MEMORY, "store.fsync=never")),
     "retained": Shortage(fill_retained, delete_retained, place="volume"),
-    "queue": Shortage(fill_queue, lambda site: site.api("DELETE", "queues/jobs"), place="volume"),
+    "queue": Shortage(fill_queue, delete_queue, place="volume"),
     "history": Shortage(fill_history, settings=(RECORD,), place="volume"),
     "history, in memory": Shortage(fill_history, settings=(RECORD, SMALL_MEMORY), place="none"),
     "history limit": Shortage(
@@ -266,11 +341,34 @@ SHORTAGES = {
     ),
     "slow readers": Shortage(send_to_slow_readers, settings=(SMALL_MEMORY,), place="none"),
     "stalled viewer": Shortage(stall_viewer, settings=("limits.stall_timeout=300",)),
+    "cluster, wills": in_cluster(partial(kill_node_with_wills, count=50), link=DISTANT, quick=True),
+    "cluster, storm of wills": in_cluster(partial(kill_node_with_wills, count=2000), link=DISTANT),
+    "cluster, backlog at 10 Mbit/s": in_cluster(
+        partial(adopt_backlog, count=1000), link=partial(NarrowDownlink, bytes_per_second=1_250_000)
+    ),
+    "cluster, backlog at 1.6 Mbit/s": in_cluster(
+        partial(adopt_backlog, count=150), link=partial(NarrowDownlink, bytes_per_second=200_000)
+    ),
+    "cluster, one message for a fleet": in_cluster(
+        send_firmware_to_nats, partial(receive_firmware, count=100), LARGER_LOG, nats_bytes="64MB"
+    ),
+    "cluster, small message for a fleet": in_cluster(
+        send_notice, delete_sessions, SMALL_LOG, nats_bytes="4MB"
+    ),
+    "cluster, abandoned backlogs": in_cluster(
+        fill_abandoned_sessions, delete_sessions, SMALL_LOG, nats_bytes="8MB"
+    ),
+    "cluster, abandoned sessions": in_cluster(create_sessions, delete_sessions, SMALL_LOG, nats_bytes="8MB"),
+    "cluster, retained": in_cluster(fill_retained, delete_retained, SMALL_LOG, nats_bytes="8MB"),
+    "cluster, queue": in_cluster(fill_queue, delete_queue, SMALL_LOG, nats_bytes="8MB", quick=True),
+    "cluster, full node": in_cluster(
+        partial(fill_abandoned_sessions, reason="memory"), delete_sessions, SMALL_MEMORY
+    ),
 }
 
 
-def until(condition):
-    deadline = time.monotonic() + 3 * WAIT
+def until(condition, seconds=3 * WAIT):
+    deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.05)
@@ -293,7 +391,8 @@ def stores_data(site):
 @pytest.mark.parametrize(
     ("name", "end"),
     [
-        case(name, end, quick=shortage.quick and end == "kill")
+        # A killed node's sessions wait for its lease to end.
+        case(name, end, quick=shortage.quick and end == ("stop" if shortage.place == "nats" else "kill"))
         for name, shortage in SHORTAGES.items()
         for end in ("kill", "stop")
     ],
@@ -305,8 +404,13 @@ def test_bystander_is_served_and_the_broker_recovers(tmp_path, name, end):
             stack.enter_context(small_volume(tmp_path / "volume")) if shortage.place == "volume" else None
         )
         folder = tmp_path if volume is None else volume.folder
-        store = MEMORY if shortage.place == "none" else folder / "broker.db"
-        site = Site(store, [each.format(folder=folder) for each in shortage.settings], volume)
+        store = MEMORY if shortage.place in ("none", "nats") else folder / "broker.db"
+        cluster = link = None
+        if shortage.place == "nats":
+            cluster = stack.enter_context(Cluster(tmp_path, max_store=shortage.nats_bytes))
+        if shortage.link is not None:
+            link = stack.enter_context(contextlib.closing(shortage.link(cluster.server)))
+        site = Site(store, [each.format(folder=folder) for each in shortage.settings], volume, cluster, link)
         stack.enter_context(contextlib.closing(site.daemon))
         stack.enter_context(site.stack)
         site.daemon.start()
@@ -321,4 +425,5 @@ def test_bystander_is_served_and_the_broker_recovers(tmp_path, name, end):
             shortage.free(site)
             until(lambda: stores_data(site))
             bystander.check()
+        assert cluster is None or "exceed" not in cluster.server.log
     assert [line for line in site.daemon.complaints if "Traceback" in line or "unexpected" in line] == []

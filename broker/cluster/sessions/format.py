@@ -51,7 +51,7 @@ class Head:
     user_name: str | None = None
     owner: str = ""  # the node's ID
     seen: int = 0  # the pending messages are complete up to this position in the message log
-    loading: bool = True  # the owner's checkpoints do not cover this session yet
+    loading: bool = True  # the owner's checkpoints do not cover this session yet, or NATS had no room
     version: int = 0  # of MQTT, or 0 if the ClientID is claimed but has no session
     connected: bool = False
     expiry_interval: int = 0
@@ -86,9 +86,10 @@ class Head:
             raise ValueError(f"the record is damaged: {error}") from None
 
 
-def encode_change(kind: Kind, key: str, value: bytes) -> bytes:
+def encode_change(kind: Kind, key: str, value: bytes, further_bytes: int = 0) -> bytes:
+    """The caller appends the last *further_bytes* of the value."""
     raw_key = key.encode()
-    return b"".join((CHANGE.pack(kind, len(raw_key), len(value)), raw_key, value))
+    return b"".join((CHANGE.pack(kind, len(raw_key), len(value) + further_bytes), raw_key, value))
 
 
 def apply_changes(data: bytes) -> Items:
@@ -106,14 +107,14 @@ def apply_changes(data: bytes) -> Items:
     return items
 
 
-def encode_message(message: Message, clock_offset: float) -> bytes:
-    """*clock_offset* is Unix time minus broker time."""
+def encode_message(message: Message, clock_offset: float, has_payload: bool = True) -> bytes:
+    """*clock_offset* is Unix time minus broker time. The payload comes last."""
     (topic_name, qos, retain, client_id, expires_at), (payload, block) = message_row(message, clock_offset)
     topic = topic_name.encode()
     publisher = client_id.encode()
     expiry = NEVER if expires_at is None else expires_at
     header = MESSAGE.pack(qos, retain, expiry, len(topic), len(publisher), len(block))
-    return b"".join((header, topic, publisher, block, payload))
+    return b"".join((header, topic, publisher, block, payload if has_payload else b""))
 
 
 def decode_message(data: bytes, clock_offset: float) -> Message:
@@ -127,13 +128,13 @@ def decode_message(data: bytes, clock_offset: float) -> Message:
     return message_of(Row(values, (data[payload_at:], data[block_at:payload_at])), clock_offset)
 
 
-def encode_delivery(delivery: Delivery, clock_offset: float, has_payload: bool = True) -> bytes:
-    message = delivery.message if has_payload else delivery.message.with_(payload=b"")
+def encode_delivery(delivery: Delivery, message: Message, clock_offset: float) -> bytes:
+    """Return everything that precedes the payload."""
     shared = delivery.shared_filter.encode()
     count = len(delivery.subscription_ids)
     header = DELIVERY.pack(delivery.qos, delivery.retain, delivery.from_subscribe, len(shared), count)
     identifiers = struct.pack(f">{count}I", *delivery.subscription_ids)
-    return b"".join((header, shared, identifiers, encode_message(message, clock_offset)))
+    return b"".join((header, shared, identifiers, encode_message(message, clock_offset, has_payload=False)))
 
 
 def decode_delivery(data: bytes, progress: bytes | None, clock_offset: float) -> Delivery:

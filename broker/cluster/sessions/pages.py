@@ -6,6 +6,8 @@ Pages are never overwritten. Each owner writes a series of its own, so a former 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from itertools import chain
 
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import Head
@@ -18,23 +20,53 @@ CONCURRENT_LARGE_READS = 4  # NATS drops a client that takes 10 s to receive wha
 LARGE_PAGE_BYTES = 64 * 1024
 
 
-async def write_pages(node: Node, head: Head, token: int, sequence: int, slots: asyncio.Semaphore) -> None:
-    """Move a long tail into pages. *token* and *sequence* are those of the claim and of the stored head."""
-    tail = head.tail
-    if len(tail) <= MAX_TAIL_BYTES:
+class ChangeReader:
+    """Reads encoded changes a page at a time, so that a save never holds a second copy of a backlog."""
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces = pieces
+        self._rest = memoryview(b"")
+
+    def read(self, size: int) -> bytes:
+        """Return *size* bytes, or fewer at the end."""
+        parts = []
+        while size > len(self._rest):
+            parts.append(self._rest)
+            size -= len(self._rest)
+            piece = next(self._pieces, None)
+            if piece is None:
+                self._rest = memoryview(b"")
+                return b"".join(parts)
+            self._rest = memoryview(piece)
+        parts.append(self._rest[:size])
+        self._rest = self._rest[size:]
+        return b"".join(parts)
+
+
+async def write_changes(
+    node: Node, head: Head, changes: Iterator[bytes], token: int, sequence: int, slots: asyncio.Semaphore
+) -> None:
+    """Add *changes* to the tail, or to pages if it would be long.
+
+    *token* and *sequence* are those of the claim and of the stored head.
+    """
+    reader = ChangeReader(chain([head.tail], changes))
+    head.tail = reader.read(MAX_TAIL_BYTES + 1)
+    if len(head.tail) <= MAX_TAIL_BYTES:
         return
     series = next(reversed(head.pages), "0")
     if int(series) < token:
         series = str(sequence)
         head.pages[series] = 0
     size = min(MAX_PAGE_BYTES, node.nats.max_bytes)
-    for start in range(0, len(tail), size):
-        subject = _subject(node, head, f"{series}.{head.pages[series]}")
+    while head.tail:
         async with slots:
-            await node.streams.state.append(subject, tail[start : start + size])
+            page = head.tail[:size] + reader.read(max(0, size - len(head.tail)))
+            await node.streams.state.append(_subject(node, head, f"{series}.{head.pages[series]}"), page)
+            head.paged_bytes += len(page)
+            del page
         head.pages[series] += 1
-    head.paged_bytes += len(tail)
-    head.tail = b""
+        head.tail = head.tail[size:] or reader.read(1)
 
 
 def has_large_pages(head: Head) -> bool:

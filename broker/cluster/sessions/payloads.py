@@ -49,6 +49,7 @@ class Payloads:
         self._write_slots = asyncio.Semaphore(CONCURRENT_WRITES)
         self._read_slots = asyncio.Semaphore(CONCURRENT_LARGE_READS)
         self.needs_sweep = False
+        self.latest_counted = b""  # further sessions can queue this payload without needing room for it
         node.on_command(SWEEP_COMMAND, self._answer_sweep)
         node.on_fence.append(self._writes.clear)
 
@@ -61,12 +62,16 @@ class Payloads:
 
     # ---- saving and loading
 
-    def digest_for(self, payload: bytes, head: Head) -> str:
-        """Return the digest by which *head* should refer to the payload, or "" if it should keep a copy."""
+    def may_refer(self, payload: bytes, references: int) -> bool:
+        """Return True if a head that has this number of *references* may add one to the payload."""
         max_bytes = self._stream.nats.max_bytes
         if not MIN_PAYLOAD_BYTES <= len(payload) <= max_bytes:
-            return ""
-        if len(head.payloads) >= min(MAX_REFERENCES, max_bytes // REFERENCE_ALLOWANCE_BYTES):
+            return False
+        return references < min(MAX_REFERENCES, max_bytes // REFERENCE_ALLOWANCE_BYTES)
+
+    def digest_for(self, payload: bytes, head: Head) -> str:
+        """Return the digest by which *head* should refer to the payload, or "" if it should keep a copy."""
+        if not self.may_refer(payload, len(head.payloads)):
             return ""
         if payload not in self._digests:
             if self._budget.holder_count(payload) < 2:
@@ -110,6 +115,8 @@ class Payloads:
     async def release_memory_forever(self) -> None:
         while True:
             await sleep(TICK_SECONDS)
+            if not self._budget.is_shared(self.latest_counted):
+                self.latest_counted = b""
             for digest, payload in tuple(self._payloads.items()):
                 if not self._budget.is_shared(payload):
                     del self._payloads[digest]

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Any, Protocol
 
+from broker.cluster.quota import Quota
 from broker.cluster.sessions.format import (
     PROGRESS,
     Head,
@@ -17,7 +18,8 @@ from broker.cluster.sessions.format import (
     encode_message,
     encode_subscription,
 )
-from broker.cluster.sessions.payloads import Payloads
+from broker.cluster.sessions.pages import MAX_TAIL_BYTES
+from broker.cluster.sessions.payloads import MIN_PAYLOAD_BYTES, Payloads
 from broker.core.source import Sender
 from broker.hook.base import ClientInfo
 from broker.mqtt.state import MqttState
@@ -30,6 +32,9 @@ from broker.session.will import PendingWill
 from broker.topic.subscription import Subscription
 
 MAX_PAGE_SERIES = 32  # each owner adds at most one
+DELIVERY_OVERHEAD_BYTES = 128  # in a record, including a reference to a payload
+
+NewDelivery = tuple[int, Delivery, Message, bytes]  # with its number, and the payload to store
 
 
 class Saver(Protocol):
@@ -37,6 +42,7 @@ class Saver(Protocol):
 
     dirty: set[Recorder]  # to be compared with their records at the next checkpoint
     payloads: Payloads
+    quota: Quota
 
     @property
     def core(self) -> MqttState: ...
@@ -49,12 +55,15 @@ class Recorder:
 
     Changes that a replay of the message log can make up for wait for the next checkpoint. All others are
     saved at once. Of a session that is not kept, only the will and the shared messages are stored.
+
+    While NATS has no room for the new deliveries, saves leave them out. The head is then marked as `loading`,
+    so that the next owner takes them from the log.
     """
 
     __slots__ = (
         "_changes", "_deliveries", "_last_delivery", "_saver", "_source_bytes", "encode_source", "head",
         "held_ids", "id", "is_persistent", "needs_flush", "needs_rewrite", "prerequisites", "sequence",
-        "session", "token", "unstored_payloads", "will",
+        "session", "token", "unsaved_bytes", "unstored_payloads", "will",
     )  # fmt: skip
 
     is_committed = True
@@ -75,6 +84,7 @@ class Recorder:
         self.needs_flush = False  # a message has left for the log, and must be there before the next save
         self.prerequisites: list[asyncio.Future[None]] = []  # of the next save
         self.unstored_payloads: dict[str, bytes] | None = None  # by digest, for the save under way
+        self.unsaved_bytes = 0  # about the room that the new deliveries need
         self._last_delivery = head.last_delivery
         self._source_bytes = 0
         # The unsaved changes. None deletes an item.
@@ -104,12 +114,51 @@ class Recorder:
 
     @property
     def has_changes(self) -> bool:
-        return bool(self._deliveries or self._changes)
+        return bool(self._deliveries or self._changes or self.head.loading)
 
     def _change(self, kind: Kind, key: str, value: Subscription | Message | None) -> None:
         self._changes.pop((kind, key), None)
         self._changes[kind, key] = value
+        if isinstance(value, Message):
+            self._saver.quota.count(value.size)
         self._saver.save_now(self)
+
+    # ---- room in NATS
+
+    def _count_unsaved(self, size: int) -> None:
+        """Add to `unsaved_bytes`. *size* may be negative."""
+        size = max(size, -self.unsaved_bytes)
+        self.unsaved_bytes += size
+        self._saver.quota.unsaved_bytes = max(0, self._saver.quota.unsaved_bytes + size)
+
+    def _stored_size(self, message: Message) -> int:
+        """Return about the room that a new delivery of *message* needs."""
+        size = message.size + DELIVERY_OVERHEAD_BYTES
+        payloads = self._saver.payloads
+        payload = message.payload
+        references = len(self.head.payloads) + len(self._deliveries)
+        if payload is payloads.latest_counted and payloads.may_refer(payload, references):
+            return size - len(payload)
+        return size
+
+    def _must_postpone(self) -> bool:
+        """Return True if NATS has no room for the new deliveries, and a replay could make up for them."""
+        if self.unsaved_bytes <= self._saver.quota.writable_bytes or self.is_group_member:
+            return False
+        new = (each for each in self._deliveries.values() if each and each.row_id > self.head.last_delivery)
+        return not any(each.from_subscribe or (each.qos == 2 and each.packet_id) for each in new)
+
+    @property
+    def waits_for_room(self) -> bool:
+        """True if a save would only leave the new deliveries out again."""
+        if not self.head.loading or self._changes or self.unsaved_bytes <= self._saver.quota.writable_bytes:
+            return False
+        return min(self._deliveries, default=0) > self.head.last_delivery
+
+    def backlog_limit(self, is_connected: bool, message: Message | None) -> int:
+        """Return the largest backlog for which NATS has room, or to which *message* may be added."""
+        size = 0 if message is None else self._stored_size(message)
+        return self._saver.quota.backlog_limit(is_connected, size)
 
     # ---- the session and its subscriptions
 
@@ -153,6 +202,9 @@ class Recorder:
             self._last_delivery += 1
             delivery.record = self
             delivery.row_id = self._last_delivery
+            self._count_unsaved(self._stored_size(delivery.message))
+            if len(delivery.message.payload) >= MIN_PAYLOAD_BYTES:
+                self._saver.payloads.latest_counted = delivery.message.payload
             self._deliveries[delivery.row_id] = delivery
             self._saver.dirty.add(self)
             if delivery.from_subscribe:  # a replay would not find it
@@ -174,6 +226,8 @@ class Recorder:
             self.needs_flush = True
         if delivery.row_id > self.head.last_delivery:
             self._deliveries.pop(delivery.row_id, None)
+            size = delivery.message.size + DELIVERY_OVERHEAD_BYTES
+            self._count_unsaved(-size if self._deliveries else -self.unsaved_bytes)
             return 0
         self._deliveries[delivery.row_id] = None
         self._saver.dirty.add(self)
@@ -204,13 +258,26 @@ class Recorder:
 
     # ---- saving
 
-    def update_head(self, applied: int) -> None:
-        """Make `head` describe the session as it is now, at position *applied* in the message log."""
+    def update_head(self, applied: int, checkpoint: int) -> tuple[Iterator[bytes], int]:
+        """Make `head` describe the session as it is now, at position *applied* in the message log.
+
+        Return the encoded changes, which the caller must add to the record, and about the room they need.
+        *checkpoint* is the position that the node has published.
+        """
         head = self.head
         session = self.session
-        head.seen = applied
-        head.loading = False
-        if session is None or self.needs_rewrite or self._is_mostly_outdated(session):
+        size = self.unsaved_bytes
+        postpones = not (session is None or self.needs_rewrite or self.has_ended) and self._must_postpone()
+        if postpones:
+            head.seen = head.seen if head.loading else max(head.seen, checkpoint)
+            size = 0
+        else:
+            head.seen = applied
+            self._count_unsaved(-size)
+        head.loading = postpones
+        if session is None or self.needs_rewrite or (not postpones and self._should_compact(session)):
+            if session is not None and head.pages:  # the old pages are deleted afterwards
+                size = session.message_bytes
             self.needs_rewrite = False
             head.pages = {}
             head.paged_bytes = 0
@@ -224,13 +291,12 @@ class Recorder:
             head.connected = False
             head.payloads = {}
             self.needs_rewrite = True
-            return
+            return iter(()), 0
         core = self._saver.core
         clock_offset = core.wall() - core.clock()
-        head.tail += b"".join(self._encode_changes(clock_offset))
-        self._deliveries = {}
-        self._changes = {}
-        head.last_delivery = self._last_delivery
+        changes = self._take_changes(clock_offset, postpones)
+        if not postpones:
+            head.last_delivery = self._last_delivery
         head.user_name = session.user_name
         head.version = int(session.version)
         head.connected = session.connected
@@ -240,9 +306,15 @@ class Recorder:
         # A will that has left the session is being published, so it is due at once on another node.
         will_due = session.will_due + clock_offset if session.will is self.will else 0.0
         head.will_due = None if will_due == NEVER else will_due
+        return changes, size
 
-    def _is_mostly_outdated(self, session: Session) -> bool:
+    def _should_compact(self, session: Session) -> bool:
+        """Return True if most of the record is outdated, and NATS has room for a copy of the rest."""
         head = self.head
+        quota = self._saver.quota
+        room = quota.writable_bytes - quota.unsaved_bytes
+        if head.pages and session.message_bytes > max(MAX_TAIL_BYTES, room):
+            return False
         live_bytes = session.message_bytes + session.fixed_bytes + self._source_bytes
         return head.paged_bytes + len(head.tail) > 2 * live_bytes or len(head.pages) > MAX_PAGE_SERIES
 
@@ -274,25 +346,48 @@ class Recorder:
         self.unstored_payloads[digest] = payload
         return True
 
-    def _encode_changes(self, clock_offset: float) -> Iterator[bytes]:
+    def _take_changes(self, clock_offset: float, postpones: bool) -> Iterator[bytes]:
+        """Return the changes so far. New deliveries are encoded only as the result is read."""
+        changes: list[bytes | NewDelivery] = []
         for (kind, key), item in self._changes.items():
             value = b""
             if isinstance(item, Subscription):
                 value = encode_subscription(item)
             elif item is not None:
-                value = encode_message(item, clock_offset)
+                value = encode_message(item, clock_offset, has_payload=False)
+                changes += (encode_change(kind, key, value, len(item.payload)), item.payload)
+                continue
             elif kind is Kind.SOURCE and self.encode_source is not None:
                 value = self.encode_source()
                 self._source_bytes = len(value)
-            yield encode_change(kind, key, value)
-        for number, delivery in self._deliveries.items():
+            changes.append(encode_change(kind, key, value))
+        deliveries, self._deliveries = self._deliveries, {}
+        for number, delivery in deliveries.items():
             key = str(number)
+            if postpones and number > self.head.last_delivery:
+                self._deliveries[number] = delivery
+                continue
             if delivery is None:
                 self.head.payloads.pop(key, None)
-                yield encode_change(Kind.DELIVERY, key, b"")
+                changes.append(encode_change(Kind.DELIVERY, key, b""))
                 continue
             if number > self.head.last_delivery:
-                has_payload = not self._refer_to_payload(key, delivery.message.payload)
-                yield encode_change(Kind.DELIVERY, key, encode_delivery(delivery, clock_offset, has_payload))
+                message = delivery.message
+                payload = b"" if self._refer_to_payload(key, message.payload) else message.payload
+                changes.append((number, delivery, message, payload))
             if delivery.packet_id:
-                yield encode_change(Kind.PROGRESS, key, PROGRESS.pack(delivery.packet_id, delivery.state))
+                progress = PROGRESS.pack(delivery.packet_id, delivery.state)
+                changes.append(encode_change(Kind.PROGRESS, key, progress))
+        self._changes = {}
+        return _encode_lazily(changes, clock_offset)
+
+
+def _encode_lazily(changes: list[bytes | NewDelivery], clock_offset: float) -> Iterator[bytes]:
+    for change in changes:
+        if isinstance(change, tuple):
+            number, delivery, message, payload = change
+            value = encode_delivery(delivery, message, clock_offset)
+            yield encode_change(Kind.DELIVERY, str(number), value, len(payload))
+            yield payload
+        else:
+            yield change

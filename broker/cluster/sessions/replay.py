@@ -70,6 +70,7 @@ class Replay:
             return
         cost = message.size + session.context.overhead
         is_over_limit = not recorder.head.connected and session.exceeds(session.maximum_bytes, 1, cost)
+        is_over_limit |= session.backlog_bytes > recorder.backlog_limit(recorder.head.connected, message)
         if not qos or is_over_limit or not self._core.budget.has_reserve(cost):
             router.deliver(session, message, subscription)
             return

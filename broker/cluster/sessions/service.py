@@ -21,11 +21,13 @@ from broker.hook.validation import future_error
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.session.session import Session
+from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
 
 STOP_TIMEOUT_SECONDS = 5.0
+EMPTY_RECORD_BYTES = 512
 ANNOUNCEMENT_SECONDS = 0.5  # for which a SUBSCRIBE may hold up its client's later packets
 
 
@@ -43,6 +45,7 @@ class ClusterSessions(Service):
         self._node_died = asyncio.Event()
         self._late_announcement: asyncio.Future[Any] | None = None
         core.sessions.directory = self
+        core.sessions.context.cluster_limit = _backlog_limit
         node.members.on_dead.append(lambda _: self._node_died.set())
         node.on_fence.append(lambda: self._forget_all(Fenced()))
         node.on_rejoin.append(self.start)
@@ -122,8 +125,12 @@ class ClusterSessions(Service):
         try:
             if recorder is None:
                 raise MqttError("another node has claimed the session", ReasonCode.SERVER_UNAVAILABLE)
-            if session.expiry_interval and not recorder.head.version:  # a new persistent session
-                self._node.quota.check(0)
+            if not recorder.head.version:  # a new session
+                size = EMPTY_RECORD_BYTES + 2 * len(session.client_id) + len(session.user_name or "")
+                will_bytes = 0 if session.will is None else session.will.message.size
+                if session.expiry_interval or will_bytes > SMALL_MESSAGE_BYTES:
+                    self._node.quota.check_live(size + will_bytes)
+                    self._node.quota.count(size)
         except MqttError as error:
             self._writer.discard_session(session, error)
             raise
@@ -204,6 +211,11 @@ class ClusterSessions(Service):
             recorder.save_source(encode if recorder.is_persistent else None)
             if urgent and recorder.is_persistent:
                 self._writer.save_now(recorder)
+
+
+def _backlog_limit(recorder: object, is_connected: bool, message: Message | None) -> int:
+    assert isinstance(recorder, Recorder)
+    return recorder.backlog_limit(is_connected, message)
 
 
 async def _do_nothing(*arguments: object) -> None:

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 
 from broker.cluster.errors import Fenced, WriteConflict
 from broker.cluster.node import Node
+from broker.cluster.quota import FULL
 from broker.cluster.sessions.batches import Batches
 from broker.cluster.sessions.format import RECORD_KIND
-from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_pages
+from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_changes
 from broker.cluster.sessions.payloads import Payloads
 from broker.cluster.sessions.recorder import Recorder
 from broker.diagnostics import LogLimiter, quote
@@ -42,6 +43,7 @@ class RecordWriter:
         self.core = core
         self._node = node
         self._flush_source = flush_source
+        self.quota = node.quota
         self.batches = Batches(core.journal)
         self.payloads = Payloads(node, self._payloads_being_saved)
         self.owned: dict[str, Recorder] = {}  # by ClientID
@@ -50,6 +52,7 @@ class RecordWriter:
         self.dirty: set[Recorder] = set()
         self._requested: dict[Recorder, Save] = {}
         self._running: dict[Recorder, Save] = {}
+        self._checkpoint = 0  # the latest position that this node has published
         self._slots = asyncio.Semaphore(CONCURRENT_SAVES)
         self._page_slots = asyncio.Semaphore(CONCURRENT_PAGES)
         self._error_log = LogLimiter(log, core.clock)
@@ -83,11 +86,17 @@ class RecordWriter:
         position = node.log.applied
         recorders = list(self.dirty.union(self._requested, self._running))
         self.dirty.clear()
+        # This corrects the total for the sessions that have been forgotten.
+        self.quota.unsaved_bytes = sum(each.unsaved_bytes for each in {*recorders, *self.loading.values()})
         try:
             while recorders:
                 step = recorders[-CHECKPOINT_STEP_SESSIONS:]
                 for recorder in step:
-                    if recorder.has_changes and self.owns(recorder):
+                    if not (recorder.has_changes and self.owns(recorder)):
+                        continue
+                    if recorder.waits_for_room:
+                        self.dirty.add(recorder)
+                    else:
                         self._request(recorder)
                 for recorder in step:
                     await self.wait_saved(recorder)
@@ -96,6 +105,7 @@ class RecordWriter:
             self.dirty.update(filter(self.owns, recorders))
         await node.log.flush()  # shared messages that went to other members
         node.members.set_checkpoint(position)
+        self._checkpoint = position
 
     def _request(self, recorder: Recorder) -> Save:
         save = self._requested.get(recorder)
@@ -136,18 +146,22 @@ class RecordWriter:
         head = recorder.head
         had_pages = bool(head.pages)
         former_payloads = set(head.payloads.values())
-        recorder.update_head(self._node.log.applied)
-        encoded_bytes = len(head.tail)  # a second copy of the messages, held for as long as NATS is away
-        self.core.budget.reserve(encoded_bytes)
+        changes, size = recorder.update_head(self._node.log.applied, self._checkpoint)
+        if head.loading:
+            self.dirty.add(recorder)
+            text = "%s, so the newest messages of session %s are stored only in the log"
+            self._error_log.log(logging.WARNING, "room", "", text, FULL, quote(head.client_id))
+        self.quota.writing_bytes += size
         try:
-            return await self._write_head(recorder, replaces_pages=had_pages and not head.pages)
+            return await self._write_head(recorder, changes, replaces_pages=had_pages and not head.pages)
         finally:
-            self.core.budget.release(encoded_bytes)
+            self.quota.writing_bytes -= size
+            self.quota.count(size)
             recorder.unstored_payloads = None
             if not former_payloads.issubset(head.payloads.values()):
                 self.payloads.needs_sweep = True
 
-    async def _write_head(self, recorder: Recorder, replaces_pages: bool) -> bool:
+    async def _write_head(self, recorder: Recorder, changes: Iterator[bytes], replaces_pages: bool) -> bool:
         node = self._node
         head = recorder.head
         previous = recorder.sequence
@@ -170,7 +184,7 @@ class RecordWriter:
         else:
             for digest, payload in (recorder.unstored_payloads or {}).items():
                 await self.payloads.store(digest, payload)
-            await write_pages(node, head, recorder.token, previous, self._page_slots)
+            await write_changes(node, head, changes, recorder.token, previous, self._page_slots)
             recorder.sequence = await node.records.put(RECORD_KIND, head.client_id, head.encode(), previous)
         if replaces_pages:
             node.spawn(delete_pages(node, head, previous))
