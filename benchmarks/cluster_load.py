@@ -1,0 +1,217 @@
+"""Measure how the CPU time of a cluster's busiest node falls as nodes are added.
+
+    python benchmarks/cluster_load.py [LOAD...] [--before FOLDER] [--set KEY=VALUE]
+    python benchmarks/cluster_load.py telemetry --nodes 4 --rounds 1    # a quick look
+
+2,000 devices with persistent sessions, each with a will and a subscription, are spread over the nodes. 4,000
+single QoS 1 messages a second come at random times (steady), or 1,000 at once (bursts). A plain broker with a
+store file and the clusters all keep running, while the load moves from one to the next. A turn measures one
+second, which includes one checkpoint, and each figure is the median of the rounds. Steady turns that fall
+behind do not count.
+
+It takes about four minutes, or seven with a comparison. It needs Linux, a C compiler and nats-server 2.10.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import resource
+import subprocess
+import sys
+from math import isnan, nan
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from cluster import ROOT, Cluster, DaemonNode, build, heading, new_cluster, row, run_load
+
+BURST_MESSAGES = 1000
+MODES = {"steady": 0, "bursts": BURST_MESSAGES}
+MAX_STEADY_DELAY_US = 250_000  # a turn with a higher median has fallen behind
+LOADS = {
+    "telemetry": "--share --subs {nodes}",  # to a shared subscription with a member on each node
+    "commands": "--commands --subs 4 --window 250",  # from four back ends to single devices
+    "retained": "--retain --no-consumer --topics {devices}",  # each device replaces its state
+    "wildcard": "",  # one consumer takes everything
+}
+
+
+class Setup(NamedTuple):
+    nodes: int  # 0 for the plain broker
+    is_other: bool = False  # it has the source tree of --before and the settings of --set
+
+    def __str__(self) -> str:
+        return f"{self.nodes or 'Plain'}{', other' * self.is_other}"
+
+
+class Turn(NamedTuple):
+    busiest_us: float  # CPU time, divided by all messages
+    all_us: float
+    nats_us: float
+    delay_ms: float  # the median, until the delivery or else the acknowledgement
+
+
+UNKNOWN = Turn(nan, nan, nan, nan)
+Results = dict[tuple[str, str, Setup], Turn]  # by load and mode
+
+# The numbers of nodes to compare, the highest ratio, and the loads and modes for which it holds.
+TARGETS = [
+    (4, 0, 0.5, "retained", "steady bursts"),
+    (4, 0, 0.5, "commands", "steady"),
+    (4, 0, 0.7, "telemetry", "steady bursts"),
+    (4, 0, 1.0, "wildcard", "steady"),
+    (2, 1, 0.7, "telemetry commands retained", "steady"),
+    (4, 1, 0.5, "telemetry commands retained", "steady"),
+    (4, 1, 0.35, "telemetry retained", "bursts"),
+]
+MAX_NATS_RATIO = 0.35
+MAX_DELAY_MS = 25
+MIN_LONE_RATIO = 0.95  # "no slower", within the noise
+
+
+def start_nodes(cluster: Cluster, count: int, settings: list[str], root: Path = ROOT) -> list[DaemonNode]:
+    if count:
+        settings = [*(f"{key}={value}" for key, value in cluster.settings.items()), *settings]
+    else:
+        settings = [f"store.path={cluster.folder / 'plain.db'}"]
+    flags = ["--listen=127.0.0.1:0", *(f"--set={each}" for each in settings)]
+    nodes = [cluster.serve(*flags, root=root) for _ in range(count or 1)]
+    return [node.wait_ready() for node in nodes]
+
+
+class Contender:
+    """A running set-up with its connected fleet."""
+
+    def __init__(
+        self, stack: contextlib.ExitStack, load: str, setup: Setup, options: argparse.Namespace
+    ) -> None:
+        cluster = stack.enter_context(new_cluster())
+        root = options.before.resolve() if setup.is_other and options.before else ROOT
+        nodes = start_nodes(cluster, setup.nodes, options.set if setup.is_other else [], root)
+        self._pids = [each.process.pid for each in (*nodes, cluster.server)]
+        ports = ",".join(str(node.port()) for node in nodes)
+        flags = (
+            f"fleet --devices --session --qos 1 --turns --stall 60 --warmup 0.5 --secs {options.secs} "
+            f"--pubs {options.devices} --rate {options.rate} --port {ports} "
+            f"--pid {','.join(map(str, self._pids))} "
+        ) + LOADS[load].format(nodes=len(nodes), devices=options.devices)
+        command = [str(build()[0]), *flags.split()]
+        self._fleet = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        stack.enter_context(self._fleet)
+        stack.callback(self._fleet.kill)
+        self.take_turn("steady")  # connects the fleet
+
+    def take_turn(self, mode: str) -> Turn | None:
+        assert self._fleet.stdin is not None and self._fleet.stdout is not None
+        print(MODES[mode], file=self._fleet.stdin, flush=True)
+        result = json.loads(self._fleet.stdout.readline() or sys.exit("the load generator failed"))
+        if result["lost"] or result["duplicated"]:
+            sys.exit(f"messages were lost or reordered: {result}")
+        *nodes, nats = (result[f"cpu_us_{pid}"] for pid in self._pids)
+        delay_us = result.get("p50_us") or result["ack_p50_us"]
+        if mode == "steady" and delay_us > MAX_STEADY_DELAY_US:
+            return None
+        return Turn(max(nodes), sum(nodes), nats, delay_us / 1000)
+
+
+def measure(load: str, setups: list[Setup], options: argparse.Namespace) -> Results:
+    turns: dict[tuple[str, str, Setup], list[Turn]] = {}
+    with contextlib.ExitStack() as stack:
+        contenders = {setup: Contender(stack, load, setup, options) for setup in setups}
+        for mode in options.mode or MODES:
+            for _ in range(options.rounds):
+                for setup, contender in contenders.items():
+                    turns.setdefault((load, mode, setup), []).extend(
+                        filter(None, [contender.take_turn(mode)])
+                    )
+    return {
+        key: Turn(*map(median, zip(*each, strict=True))) if each else UNKNOWN for key, each in turns.items()
+    }
+
+
+def lone_publisher_ratio() -> float:
+    """Return the rate of a publisher with one message in flight, divided by that without the tick."""
+    load = "throughput --qos 1 --window 1 --warmup 0 --secs 0.25"
+    with new_cluster() as cluster:
+        paced = cluster.daemon()
+        unpaced = cluster.daemon(prefix="unpaced", batch_interval=0)
+        rates = [
+            [run_load(load, [each], [each])["delivered_per_s"] for each in (paced, unpaced)]
+            for _ in range(15)
+        ]
+    return median(first / second for first, second in rates)
+
+
+def print_targets(results: Results, lone_ratio: float) -> None:
+    def turn(load: str, mode: str, nodes: int) -> Turn:
+        return results.get((load, mode, Setup(nodes)), UNKNOWN)
+
+    def check(title: str, value: float, limit: float) -> None:
+        if not isnan(value):
+            row(title, f"{value:.2f}", f"at most {limit}", "yes" if value <= limit else "NO")
+
+    heading("Target", "Result", "Goal", "Met")
+    for above, below, limit, loads, modes in TARGETS:
+        for load in loads.split():
+            for mode in modes.split():
+                ratio = turn(load, mode, above).busiest_us / turn(load, mode, below).busiest_us
+                check(f"{above} nodes / {below or 'plain'}, {load}, {mode}", ratio, limit)
+    for load in LOADS:
+        four = turn(load, "steady", 4)
+        if load != "wildcard":
+            ratio = four.nats_us / turn(load, "steady", 0).busiest_us
+            check(f"NATS of 4 nodes / plain, {load}, steady", ratio, MAX_NATS_RATIO)
+        check(f"Median delay of 4 nodes in ms, {load}, steady", four.delay_ms, MAX_DELAY_MS)
+    if not isnan(lone_ratio):
+        is_met = "yes" if lone_ratio >= MIN_LONE_RATIO else "NO"
+        row("A lone publisher's rate, with / without the tick", f"{lone_ratio:.2f}", "about 1", is_met)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    add = parser.add_argument
+    add("loads", nargs="*", metavar="LOAD", help=f"any of {', '.join(LOADS)}, lone (default: all)")
+    add("--before", type=Path, metavar="FOLDER", help="compare with clusters from this source tree")
+    add(
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="compare with this setting; repeatable",
+    )
+    add(
+        "--nodes",
+        type=int,
+        nargs="+",
+        default=[0, 1, 2, 4],
+        help="the clusters' sizes; 0 is the plain broker",
+    )
+    add("--mode", action="append", choices=MODES, help="run only this mode")
+    add("--rounds", type=int, default=3)
+    add("--secs", type=float, default=1.0, help="measured length of a turn")
+    add("--devices", type=int, default=2000)
+    add("--rate", type=int, default=4000, help="messages a second")
+    options = parser.parse_args()
+    loads = options.loads or [*LOADS, "lone"]
+    if unknown := set(loads) - {*LOADS, "lone"}:
+        parser.error(f"unknown load: {', '.join(sorted(unknown))}")
+    if options.before and not (options.before / "broker").is_dir():
+        parser.error(f"{options.before} is not a pybroker source tree")
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    setups = [Setup(count) for count in options.nodes]
+    if options.before or options.set:
+        setups += [Setup(count, is_other=True) for count in options.nodes if count]
+    results: Results = {}
+    heading("Load", "Nodes", "Busiest, CPU µs per message", "All nodes", "NATS", "Median delay, ms")
+    for name in (each for each in loads if each in LOADS):
+        for (load, mode, setup), turn in measure(name, setups, options).items():
+            results[load, mode, setup] = turn
+            row(f"{load}, {mode}", setup, *("behind" if isnan(each) else f"{each:.1f}" for each in turn))
+    print_targets(results, lone_publisher_ratio() if "lone" in loads else nan)
+
+
+if __name__ == "__main__":
+    main()
