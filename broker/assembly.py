@@ -132,7 +132,7 @@ def build_core(
         if journal.store is not None and hasattr(hook, "give_way_to"):  # a MessageLog
             hook.give_way_to(journal.store.path)
     shortage = Shortage(budget, journal.disk if journal.has_store else None)
-    retained = MemoryRetainedStore(
+    retained = retained_store_type(config, clock, wall)(
         capacity.maximum_retained_messages,
         capacity.maximum_retained_bytes,
         budget,
@@ -261,6 +261,17 @@ def configured_hooks(config: Config) -> list[HookBase]:
             settings = replace(settings, node=config.node_name)
         hooks.append(MessageLog(settings))
     return hooks
+
+
+def retained_store_type(
+    config: Config, clock: Callable[[], float], wall: Callable[[], float]
+) -> Callable[..., MemoryRetainedStore]:
+    if not config.cluster.enabled:
+        return MemoryRetainedStore
+    from broker.cluster.entries import Codec
+    from broker.cluster.retained_store import EntryStore
+
+    return partial(EntryStore, codec=Codec(clock, wall))
 
 
 def make_journal(config: Config, clock: Callable[[], float]) -> Journal:

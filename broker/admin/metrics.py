@@ -66,6 +66,7 @@ CLUSTER_METRICS = {
     "cluster/checkpoint_age_ms": ("cluster_checkpoint_age_seconds", "Time since the last checkpoint."),
     "cluster/append_time_us": ("cluster_append_seconds", "Moving average of the time to store a batch."),
     "cluster/appends": ("cluster_appends_total", "Batches appended to the cluster's log."),
+    "cluster/snapshots": ("cluster_snapshots_total", "Snapshots of retained messages that this node stored."),
     "cluster/retries": ("cluster_retries_total", "Requests to NATS that were repeated."),
     "cluster/gaps": ("cluster_gaps_total", "Times that this node missed records and read them from NATS."),
     "cluster/claims": ("cluster_claims_total", "Sessions claimed by this node."),

@@ -54,6 +54,8 @@ LARGE_WRITE_BYTES = 16 << 10  # smaller requests, such as lease renewals, are ch
 SLOW_LINK_BYTES_PER_SECOND = 128 << 10
 STUCK_AFTER_SECONDS = 5.0  # between the first and the latest failure of one call
 STORE_FULL = (10002, 10023)  # JetStream's error codes for the account's limit and the server's
+STORE_FAILED = 10077
+STREAM_FULL = -1  # replaces that code for a stream at its `max_bytes`
 
 Receiver = Callable[[Msg], Awaitable[None]]
 
@@ -171,7 +173,7 @@ class Connection:
         self._failing_since = inf
         version = sockets.control.connected_server_version
         self.server_version = (version.major, version.minor, version.patch)
-        self.max_bytes = sockets.control.max_payload - HEADER_ALLOWANCE_BYTES
+        self.max_bytes = min(sockets.control.max_payload, self._settings.log_bytes) - HEADER_ALLOWANCE_BYTES
         return True
 
     def _explain_failure(self, cause: Exception) -> None:
@@ -226,7 +228,8 @@ class Connection:
 
     def size_error(self, size: int) -> QuotaExceeded:
         maximum = self.max_bytes + HEADER_ALLOWANCE_BYTES
-        return QuotaExceeded(f"{size} bytes and their headers exceed the NATS max_payload of {maximum}")
+        limit = "cluster.log_bytes" if maximum == self._settings.log_bytes else "the NATS max_payload"
+        return QuotaExceeded(f"{size} bytes and their headers exceed {limit} of {maximum}")
 
     async def send(
         self,
@@ -356,6 +359,8 @@ class Connection:
                     self.last_problem = problem
             else:
                 answer: dict[str, Any] = json.loads(reply)
+                if _is_stream_full(answer.get("error", {})):
+                    answer["error"]["err_code"] = STREAM_FULL
                 if "error" not in answer or answer["error"].get("err_code") in expected:
                     answer["was_repeated"] = attempt > 0
                     self._failing_since = inf
@@ -396,6 +401,10 @@ class Connection:
                         await subscription.unsubscribe()
         self.lease.check(node_id)
         return replies
+
+
+def _is_stream_full(error: dict[str, Any]) -> bool:
+    return error.get("err_code") == STORE_FAILED and "maximum bytes" in error.get("description", "")
 
 
 def _describe(error: dict[str, Any]) -> str:

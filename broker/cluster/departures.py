@@ -14,6 +14,7 @@ from broker.cluster.entries import Entry
 from broker.cluster.members import Members
 from broker.cluster.records import SharedRecords
 from broker.cluster.sequencer import Sequencer
+from broker.cluster.sieve import Sieve
 from broker.packet.message import Message
 
 KIND = "departure"
@@ -65,7 +66,7 @@ class Departures:
 
         await self._sync()
         await self._log.catch_up()
-        await self._log.replay(min(left_at.values()), visit)
+        await self._log.replay(min(left_at.values()), Sieve(left_at.__contains__), visit)
         await self._log.flush()
         for departure in unfinished:
             await self.end(departure)

@@ -1,28 +1,28 @@
-"""The format of messages in NATS.
+"""The format of one message in NATS. `batch_format.py` combines these *entries* into records.
 
-A batch is a version byte followed by entries. An entry is a header, the topic, the publisher's ClientID, the
-MQTT properties, the chosen members of shared subscriptions and the payload.
+An entry is a header, the topic, the publisher's ClientID, the MQTT properties, the chosen members of shared
+subscriptions and the payload.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from struct import Struct
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from broker.cluster.errors import ClusterError
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES
 from broker.packet.properties import Place, PropertyBlocks, copied, property_block
-from broker.topic.tree import SubscriptionTree
 
-BATCH_VERSION = b"\x01"
 # Total length; flags; lengths of the topic, ClientID, properties and members; expiry in Unix time, or 0.
 HEADER = Struct(">IBHHIId")
 HEADER_BYTES = HEADER.size
+FLAGS_OFFSET = 4
 QOS_MASK = 3
 RETAIN = 4
 DIRECT = 8  # the entry is for ordinary subscriptions too
+KEEP = 16  # the entry replaces or deletes the retained message of its topic
 
 # A position is a batch's sequence and an entry's index in one number.
 INDEX_BITS = 16
@@ -41,6 +41,33 @@ class Entry(NamedTuple):
 def end_of(sequence: int) -> int:
     """Return the position that covers all entries of a batch."""
     return sequence << INDEX_BITS | LAST_INDEX
+
+
+def entry_end(data: bytes, start: int) -> int:
+    """Return the offset after the entry that begins at *start*."""
+    size = int.from_bytes(data[start : start + FLAGS_OFFSET])
+    if size < HEADER_BYTES:
+        raise ClusterError("a batch of messages in NATS is damaged")
+    return start + size
+
+
+def topic_of(data: bytes, start: int = 0) -> str:
+    topic_start = start + HEADER_BYTES
+    return data[topic_start : topic_start + HEADER.unpack_from(data, start)[2]].decode()
+
+
+def members_of(data: bytes, start: int = 0) -> tuple[Addressee, ...]:
+    _, _, topic_size, id_size, properties_size, names_size, _ = HEADER.unpack_from(data, start)
+    if not names_size:
+        return ()
+    names_start = start + HEADER_BYTES + topic_size + id_size + properties_size
+    names = iter(data[names_start : names_start + names_size].decode().split("\0"))
+    return tuple(zip(names, names, names, strict=True))
+
+
+def has_payload(entry: bytes) -> bool:
+    size, _, *sizes, _ = HEADER.unpack_from(entry)
+    return bool(size > HEADER_BYTES + sum(sizes))
 
 
 def encode_properties(message: Message) -> bytes:
@@ -72,47 +99,31 @@ class Codec:
 
     def decode_all(self, data: bytes) -> list[Message]:
         """Return the messages of concatenated entries."""
-        return [message for _, message, _, _ in self.decode_batch(BATCH_VERSION + data)]
+        messages = []
+        start = 0
+        while start < len(data):
+            messages.append(self.decode(data, start)[0])
+            start = entry_end(data, start)
+        return messages
 
-    def decode_batch(
-        self, data: bytes, sequence: int = 0, tree: SubscriptionTree[Any] | None = None
-    ) -> Iterator[tuple[int, Message, bool, tuple[Addressee, ...]]]:
-        """Yield the fields of each Entry, except those with no members and no match in *tree*."""
-        if not data.startswith(BATCH_VERSION):
-            raise ClusterError("a batch of messages in NATS has an unknown format; upgrade this node")
-        position = (sequence << INDEX_BITS) - 1
-        end = len(BATCH_VERSION)
-        total = len(data)
-        unpack = HEADER.unpack_from
-        while end < total:
-            size, flags, topic_size, id_size, properties_size, names_size, expiry = unpack(data, end)
-            if size < HEADER_BYTES:
-                raise ClusterError("a batch of messages in NATS is damaged")
-            position += 1
-            id_start = end + HEADER_BYTES + topic_size
-            topic_name = data[end + HEADER_BYTES : id_start].decode()
-            end += size
-            if tree is not None and not names_size:
-                route = tree.routes.get(topic_name) or tree.match(topic_name)
-                if not route.direct:
-                    continue
-            id_end = id_start + id_size
-            payload_start = id_end + properties_size + names_size
-            message = Message(
-                topic_name,
-                data[payload_start:end],
-                flags & QOS_MASK,
-                flags & RETAIN != 0,
-                NO_PROPERTIES,
-                data[id_start:id_end].decode(),
-            )
-            if properties_size:
-                message.block = self._blocks[data[id_end : id_end + properties_size]]
-                message.properties = copied(message.block)
-            if expiry:
-                message.expires_at = expiry - self._wall() + self._clock()
-            members: tuple[Addressee, ...] = ()
-            if names_size:
-                names = data[payload_start - names_size : payload_start].decode().split("\0")
-                members = tuple(zip(names[::3], names[1::3], names[2::3], strict=True))
-            yield position, message, flags & DIRECT != 0, members
+    def decode(self, data: bytes, start: int = 0) -> tuple[Message, bool, tuple[Addressee, ...]]:
+        """Return the fields of the Entry that begins at *start*, except for its position."""
+        size, flags, topic_size, id_size, properties_size, names_size, expiry = HEADER.unpack_from(
+            data, start
+        )
+        id_start = start + HEADER_BYTES + topic_size
+        id_end = id_start + id_size
+        message = Message(
+            data[start + HEADER_BYTES : id_start].decode(),
+            data[id_end + properties_size + names_size : start + size],
+            flags & QOS_MASK,
+            flags & RETAIN != 0,
+            NO_PROPERTIES,
+            data[id_start:id_end].decode(),
+        )
+        if properties_size:
+            message.block = self._blocks[data[id_end : id_end + properties_size]]
+            message.properties = copied(message.block)
+        if expiry:
+            message.expires_at = expiry - self._wall() + self._clock()
+        return message, flags & DIRECT != 0, members_of(data, start) if names_size else ()

@@ -107,6 +107,7 @@ class Groups:
         nodes.on_dead.append(self._on_node_dead)
         shared.watch(KIND, self._on_record, keep_copy=False)
         log.deliver_to_member = self.deliver
+        log.sieve.has_member = lambda key: key in self._local or key in self._leaving
         core.on_session_attached.append(lambda session, connect: self._update_session(session))
         core.on_session_detached.append(self._update_session)
 
@@ -401,10 +402,11 @@ class Groups:
         if chosen is None or self._readiness(chosen[0], message) > worst:
             return False
         member: Member = chosen[0]
-        entry = self._codec.encode(message, 0, ((*member.key, member.state.node_id),))
+        members = ((*member.key, member.state.node_id),)
+        entry = self._codec.encode(message, 0, members)
         if len(entry) >= self._nats.max_bytes:
             return False
-        self._passed_on = self._log.add(entry, message.client_id, append_id).sent
+        self._passed_on = self._log.add(entry, message, members, append_id).sent
         return True
 
 

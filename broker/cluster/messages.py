@@ -1,24 +1,24 @@
 """Takes messages from the publish pipeline and sends them to all nodes.
 
 QoS 1 and 2 go through the log, even to subscribers on this node. QoS 0 is delivered here at once, and sent to
-the other nodes without being stored.
+the other nodes without being stored. To retain it, the log gets a second entry, which is not routed.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from itertools import chain
 
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Connection
-from broker.cluster.entries import DIRECT, Addressee, Codec, encode_properties
+from broker.cluster.entries import DIRECT, KEEP, Addressee, Codec, encode_properties
 from broker.cluster.errors import Fenced
 from broker.cluster.groups import Groups
 from broker.cluster.outbox import Batch, Outbox
 from broker.cluster.quota import Quota
-from broker.cluster.retained import RetainedMessages
+from broker.cluster.retained import LOCAL_PREFIX
 from broker.cluster.sequencer import Sequencer
+from broker.cluster.tick import Tick
 from broker.core.distribution import LocalDistributor
 from broker.core.receipt import MATCHED, Receipt
 from broker.core.source import Source
@@ -32,6 +32,8 @@ FRAMING_BYTES = 64  # the headers of an entry, and of the batch or record around
 MAX_NAMES_BYTES = 2 * 65535 + FRAMING_BYTES  # the longest topic and ClientID
 MAX_ENTRIES_PER_MESSAGE = 16  # each holds a copy of the payload
 
+Part = tuple[bytes, tuple[Addressee, ...]]  # one entry of a message, and the members that it names
+
 
 class ClusterDistributor:
     """Retains and routes messages on all nodes. Implements Distributor."""
@@ -42,7 +44,6 @@ class ClusterDistributor:
         nats: Connection,
         codec: Codec,
         log: Sequencer,
-        retained: RetainedMessages,
         groups: Groups,
         congestion: Congestion,
         quota: Quota,
@@ -52,14 +53,13 @@ class ClusterDistributor:
         self._lease = nats.lease
         self._codec = codec
         self._log = log
-        self._retained = retained
         self._groups = groups
         self._congestion = congestion
         self._quota = quota
         self._router = core.router
         self._local = LocalDistributor(core.router, core.journal, core.sessions)
         self._overflowed = core.flow.overflowed
-        self.live = Outbox(nats, core.budget, self._send_live)
+        self.live = Outbox(nats, core.budget, self._send_live, Tick(0, core.wall))
         self.has_joined = False
         self.is_available = False
         self.dropped = 0  # QoS 0 messages that were not sent to the other nodes
@@ -74,7 +74,7 @@ class ClusterDistributor:
             names = message.topic_name + message.client_id
             size += len(names.encode())
             self._nats.check_size(size + FRAMING_BYTES)
-        outbox = self._log.outbox if message.qos else self.live
+        outbox = self._log.outbox if message.qos or message.retain else self.live
         if outbox.room is not None and not self._core.budget.has_room(size):
             raise self._core.budget.limit_error()
         if message.qos == 2 and source.session is not None and self._core.budget.is_low:
@@ -88,7 +88,7 @@ class ClusterDistributor:
     def distribute(
         self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = ""
     ) -> Receipt:
-        if source.origin == "sys" or message.topic_name.startswith("$SYS/"):
+        if source.origin == "sys" or message.topic_name.startswith(LOCAL_PREFIX):
             return self._local.distribute(source, message, retain)
         hold = self._submit(message, retain, append_id)
         return MATCHED if hold is None else Receipt(hold=hold, message=message)
@@ -102,10 +102,12 @@ class ClusterDistributor:
         if not (self.has_joined and self._lease.is_held()):
             return _failed(Fenced())
         members = self._groups.choose(message) if self._groups.members else ()
-        entry = self._codec.encode(message, DIRECT, members)
+        is_live = not (message.qos or append_id)
+        flags = DIRECT | KEEP if retain and not is_live else DIRECT
+        entry = self._codec.encode(message, flags, members)
         if retain:
             self._quota.count_retained(message)
-        further: Sequence[bytes] = ()
+        further: Sequence[Part] = ()
         if len(entry) + FRAMING_BYTES // 2 > self._nats.max_bytes:
             size = len(self._codec.encode(message))
             spare_bytes = self._nats.max_bytes - FRAMING_BYTES // 2 - size
@@ -113,18 +115,17 @@ class ClusterDistributor:
                 if append_id or not message.qos:  # no negative acknowledgement reports it
                     self._core.dropped(message.client_id, message, "store_failed")
                 return _failed(self._nats.size_error(size))
-            parts = self._divide(message, members, spare_bytes)
-            members = tuple(chain.from_iterable(parts))
-            entry = self._codec.encode(message, DIRECT, tuple(parts[0]))
-            further = [self._codec.encode(message, 0, tuple(part)) for part in parts[1:]]
-        if not message.qos and not append_id:
-            return self._submit_live(message, retain, entry, further, members)
-        batch = self._log.add(entry, message.client_id, append_id)
+            members, *others = map(tuple, self._divide(message, members, spare_bytes))
+            entry = self._codec.encode(message, flags, members)
+            further = [(self._codec.encode(message, 0, each), each) for each in others]
+        if is_live:
+            return self._submit_live(message, retain, [(entry, members), *further])
+        batch = self._log.add(entry, message, members, append_id)
         if retain:
-            batch.retained = self._retained.write(message, append_id)
+            self._log.retain(batch, message.topic_name, entry)
         if further:
-            for number, entry in enumerate(further):
-                batch = self._log.add(entry, message.client_id, append_id and f"{append_id}+{number}")
+            for number, (entry, members) in enumerate(further):
+                batch = self._log.add(entry, message, members, append_id and f"{append_id}+{number}")
         if self._congestion.reported:
             for backlog in self._congestion.matching(message.topic_name):
                 self._congestion.charge(backlog, message)
@@ -151,32 +152,32 @@ class ClusterDistributor:
     def pending(self) -> asyncio.Future[None] | None:
         return self._log.outbox.pending()
 
-    def _submit_live(
-        self,
-        message: Message,
-        retain: bool,
-        entry: bytes,
-        further: Sequence[bytes],
-        members: tuple[Addressee, ...],
-    ) -> Hold | None:
-        hold = None
+    def _submit_live(self, message: Message, retain: bool, parts: list[Part]) -> Hold | None:
+        room = None
         if self.is_available or retain:
-            batch = self.live.add(entry)
-            if retain:
-                batch.retained = self._retained.write(message)
-            for each in further:
-                self.live.add(each)
-            if self.live.room is not None:
-                hold = Hold(reading=self.live.room)
+            logged = self._log_retained(message) if retain else None
+            for entry, members in parts:
+                batch = self.live.add(entry, message, members)
+                if logged is not None:  # a client that subscribes too late for the entry finds it retained
+                    batch.prerequisite = logged
+            room = self.live.room or (self._log.outbox.room if retain else None)
         else:
             self.dropped += 1
         self._router.route(message, to_groups=False)
-        for addressee in members:
-            self._groups.deliver(addressee, message)
-        return hold
+        for _, members in parts:
+            for addressee in members:
+                self._groups.deliver(addressee, message)
+        return None if room is None else Hold(reading=room)
+
+    def _log_retained(self, message: Message) -> asyncio.Future[None]:
+        """Retain a message without routing it. The future is done when the log has it."""
+        entry = self._codec.encode(message, KEEP)
+        batch = self._log.add(entry, message)
+        self._log.retain(batch, message.topic_name, entry)
+        return batch.sent
 
     async def _send_live(self, batch: Batch) -> None:
-        if not await self._nats.send_live(batch.encode()):
+        if not await self._nats.send_live(batch.encode(self._nats.max_bytes)):
             self.dropped += len(batch.entries)
 
 

@@ -25,10 +25,11 @@ from broker.cluster.groups import Groups
 from broker.cluster.lease import Lease
 from broker.cluster.members import Members
 from broker.cluster.messages import ClusterDistributor
+from broker.cluster.migration import FORMAT, Migration
 from broker.cluster.quota import Quota
 from broker.cluster.records import Records, SharedRecords
-from broker.cluster.retained import RetainedMessages
 from broker.cluster.sequencer import POLL_SECONDS, Sequencer
+from broker.cluster.snapshot import Snapshots
 from broker.cluster.streams import Streams
 from broker.core.cluster import ClusterNode, CommandHandler
 from broker.errors import MqttError, ReasonCode
@@ -70,11 +71,11 @@ class Node(ClusterNode):
         self.codec = codec = Codec(core.clock, core.wall)
         self._commands = Commands(nats, self.settings.prefix)
         self._congestion = congestion = Congestion(core, lease, self._commands)
-        self.log = Sequencer(core, self.streams.log, codec, congestion)
-        self._retained = RetainedMessages(core, lease, self.shared, codec)
+        self._snapshots = Snapshots(self.streams)
+        self.log = Sequencer(core, self.streams.log, codec, congestion, self.members, self._snapshots)
         self.groups = Groups(core, nats, self.shared, self.members, codec, self.log, congestion, self.sync)
         self.distributor = ClusterDistributor(
-            core, nats, codec, self.log, self._retained, self.groups, congestion, self.quota
+            core, nats, codec, self.log, self.groups, congestion, self.quota
         )
 
         self._started_at = 0.0
@@ -118,6 +119,7 @@ class Node(ClusterNode):
         budget = self.core.budget
         return {
             "name": self.name,
+            "format": FORMAT,
             "clients": len(self.core.clients),
             "started_at": self._started_at,
             "memory_fill": budget.used / budget.maximum,
@@ -133,6 +135,7 @@ class Node(ClusterNode):
             "checkpoint_age_ms": round(1e3 * (monotonic() - self.members.checkpointed_at)),
             "append_time_us": round(1e6 * self.log.append_seconds),
             "appends": self.log.appends,
+            "snapshots": self.log.trimmer.snapshots_written,
             "retries": self.nats.retries,
             "gaps": follower.gaps + self.shared.follower.gaps,
             "qos0_dropped": self.distributor.dropped,
@@ -150,8 +153,10 @@ class Node(ClusterNode):
     async def load(self) -> None:
         self._started_at = self.core.wall()
         seconds = self.settings.join_timeout
+        loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(seconds) as timeout:
+                self._snapshots.on_progress = lambda: timeout.reschedule(loop.time() + seconds)
                 await self._join()
         except TimeoutError:
             raise ClusterError(
@@ -159,6 +164,8 @@ class Node(ClusterNode):
             ) from None
         except Fenced:
             raise ClusterError(f"cannot join the cluster: {self._fence_reason}") from None
+        finally:
+            self._snapshots.on_progress = lambda: None
         self._set_state("ready")
 
     async def start(self) -> None:
@@ -171,15 +178,16 @@ class Node(ClusterNode):
         await self.nats.open()
         self._set_state("joining")
         await self.streams.ensure()
+        await Migration(self.streams, self._snapshots).run()
         await self.quota.start()
         await self.shared.load()
         await self.log.start()
         await self.members.join(self.log.applied)
+        await self.log.trimmer.start()
         self._lease.check(self.id)
         self.groups.start()
         self.distributor.has_joined = True
         self.spawn(self._poll_log_records())
-        self.spawn(self._retained.delete_expired_forever(self.members.is_first))
         for records in (self.records, self.shared):
             self.spawn(records.purge_tombstones_forever(self.members.is_first))
         log.info("node %s has joined the cluster through %s as %s", self.name, self.nats.url, self.id)
@@ -240,7 +248,7 @@ class Node(ClusterNode):
         self._last_log_record = 0
         self.shared.follower.reset()
         self.distributor.live.reset()
-        for part in (self.members, self.log, self.groups, self._retained, self._congestion):
+        for part in (self.members, self.log, self.groups, self._congestion):
             part.reset()
 
     async def stop(self) -> None:
@@ -353,7 +361,7 @@ class Node(ClusterNode):
             return
         stored = Stored(f"{prefix}.{suffix}", int((message.headers or {})["Nats-Sequence"]), message.data)
         if suffix == "log":
-            self.log.follower.offer(stored)
+            self.log.offer(stored)
         elif suffix.startswith("k."):
             self.shared.follower.offer(stored)
         elif suffix.startswith("l."):

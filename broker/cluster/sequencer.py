@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from itertools import takewhile
 
+from broker.cluster.batch_format import PLAIN, kept_entries, read_index
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import Stored
-from broker.cluster.entries import BATCH_VERSION, INDEX_BITS, Addressee, Codec, Entry, end_of
-from broker.cluster.errors import ClusterError
+from broker.cluster.entries import INDEX_BITS, Addressee, Codec, Entry, end_of
+from broker.cluster.errors import ClusterError, Fenced
 from broker.cluster.follower import RECORD_OVERHEAD_BYTES, Follower
+from broker.cluster.members import Members
 from broker.cluster.outbox import Batch, Outbox
+from broker.cluster.retained import RetainedMessages
+from broker.cluster.sieve import Sieve
+from broker.cluster.snapshot import Changes, Snapshots
 from broker.cluster.streams import Stream
+from broker.cluster.tick import Tick
+from broker.cluster.trimming import Trimmer
 from broker.core.state import Core
 from broker.hook.base import Hold
 from broker.packet.message import Message
 from broker.timing import monotonic, sleep
-
-log = logging.getLogger("broker.cluster")
 
 TIME_SLICE_SECONDS = 0.01
 POLL_SECONDS = 1.0
@@ -30,19 +34,34 @@ MAX_RECENT_BYTES = 16 << 20
 
 
 class Sequencer:
-    def __init__(self, core: Core, stream: Stream, codec: Codec, congestion: Congestion) -> None:
+    def __init__(
+        self,
+        core: Core,
+        stream: Stream,
+        codec: Codec,
+        congestion: Congestion,
+        members: Members,
+        snapshots: Snapshots,
+    ) -> None:
         self._core = core
         self._stream = stream
         self._lease = stream.nats.lease
         self._codec = codec
         self._congestion = congestion
+        self._snapshots = snapshots
         self._slice_seconds = TIME_SLICE_SECONDS  # what earlier batches have left of the time slice
         self._routing = asyncio.Lock()
         self._recent: deque[Stored] = deque()  # lets a session that moves here be replayed without NATS
         self._recent_bytes = 0
         self._max_recent_bytes = min(MAX_RECENT_BYTES, core.budget.maximum // 16)
-        self.outbox = Outbox(stream.nats, core.budget, self._append)
+        tick = Tick(core.config.cluster.batch_interval, core.wall)
+        self.outbox = Outbox(stream.nats, core.budget, self._append, tick)
         self.follower = Follower(stream, self._apply)
+        self.retained = RetainedMessages(core)
+        log_bytes = core.config.cluster.log_bytes
+        self.trimmer = Trimmer(stream, log_bytes, self.follower, members, self.retained, snapshots)
+        self.sieve = Sieve(lambda key: False)
+        core.tree.on_filter_change = self.sieve.count
         self.deliver_to_member: Callable[[Addressee, Message, int], None] = lambda *_: None
         self.applied = 0  # the entries up to this position have been routed, and no others
         self.appends = 0
@@ -53,14 +72,21 @@ class Sequencer:
         self._recent_bytes = 0
         self.outbox.reset()
         self.follower.reset()
+        self.retained.reset()
+        self.trimmer.reset()
         self._routing = asyncio.Lock()
 
     async def start(self) -> None:
-        """Follow the log from its present end."""
-        last = (await self._stream.bounds()).last
+        """Load the retained messages, and follow the log from its present end."""
+        last = await self._snapshots.load(self.retained.reset, self._apply_retained)
         self.applied = end_of(last)
         self.follower.start(last)
         self._lease.spawn(self._poll_forever(), is_vital=True)
+
+    def offer(self, stored: Stored) -> None:
+        """Take a republished record."""
+        self.trimmer.count(stored.sequence, len(stored.data))
+        self.follower.offer(stored)
 
     async def _poll_forever(self) -> None:
         """Find records whose republished copy was lost, and slow the cluster while this node lags."""
@@ -84,12 +110,22 @@ class Sequencer:
 
     # ---- writing
 
-    def add(self, entry: bytes, publisher: str, append_id: str = "") -> Batch:
+    def add(
+        self, entry: bytes, message: Message, members: tuple[Addressee, ...] = (), append_id: str = ""
+    ) -> Batch:
         """Queue an entry. The hold of its batch ends when that is stored and has been routed on this node."""
-        batch = self.outbox.add(entry, publisher, append_id)
+        batch = self.outbox.add(entry, message, members, append_id)
         if batch.hold is None:
             batch.hold = Hold(self._lease.future())
         return batch
+
+    def retain(self, batch: Batch, topic_name: str, entry: bytes) -> None:
+        """Store the message of an entry with the flag KEEP on this node, ahead of its *batch*."""
+        if not batch.retained:
+            assert batch.hold is not None and batch.hold.acknowledgement is not None
+            batch.hold.acknowledgement.add_done_callback(lambda _: self.retained.settle(batch.retained))
+        batch.retained.append((topic_name, entry))
+        self.retained.put_own(topic_name, entry)
 
     async def flush(self) -> None:
         """Wait until the entries that were added before this call are stored."""
@@ -97,18 +133,19 @@ class Sequencer:
 
     async def _append(self, batch: Batch) -> None:
         await self._congestion.wait_for_lagging_nodes(batch.count, batch.size)
+        stream = self._stream
+        data = batch.encode(stream.nats.max_bytes) if batch.entries else b""
+        await self.trimmer.wait_for_room(max(len(data), batch.size))
         started_at = monotonic()
         routed = self.follower.sequence
-        stream = self._stream
         sequence = 0
-        if batch.entries:
-            sequence = await stream.append(stream.subjects, batch.encode())
+        if data:
+            sequence = await self.trimmer.append(data)
             if sequence <= routed:
                 raise ClusterError(f"NATS has lost the end of stream {stream.name}")
         if batch.singles:
             writes = [
-                stream.append(stream.subjects, BATCH_VERSION + entry, append_id=append_id)
-                for entry, append_id in batch.singles.values()
+                self.trimmer.append(PLAIN + entry, append_id) for entry, append_id in batch.singles.values()
             ]
             sequence = max(sequence, *await asyncio.gather(*writes))
         self.appends += 1
@@ -119,14 +156,23 @@ class Sequencer:
     # ---- routing
 
     async def _apply(self, stored: Stored) -> None:
-        missed = stored.sequence - (self.applied >> INDEX_BITS) - 1
-        if missed > 0:
-            log.error("%d batches left the log before this node had routed them (cluster.log_bytes)", missed)
-            self._core.dropped("", None, "log_trimmed")
+        if stored.sequence > (self.applied >> INDEX_BITS) + 1:
+            self._lease.fence("batches left the log before this node had routed them (cluster.log_bytes)")
+            raise Fenced()
+        self.trimmer.count(stored.sequence, len(stored.data))
         self._remember(stored)
         async with self._routing:
             await self.route_batch(stored.data, stored.sequence)
             self.applied = end_of(stored.sequence)
+        if self._slice_seconds < 0:  # no entry was for this node
+            self._slice_seconds = TIME_SLICE_SECONDS
+            await self._yield(self._lease.node_id)
+
+    def _apply_retained(self, changes: Changes, sequence: int, size: int) -> None:
+        if changes:
+            self.retained.apply(changes, sequence)
+        if sequence:
+            self.trimmer.count_applied(size)
 
     async def route_batch(self, data: bytes, sequence: int = 0) -> None:
         """Deliver a batch to this node's subscribers. A batch of QoS 0 messages has no *sequence*."""
@@ -134,10 +180,19 @@ class Sequencer:
         self._lease.check(node_id)
         budget = self._core.budget
         router = self._core.router
+        tree = self._core.tree
         overflowed = self._core.flow.overflowed
-        entries = self._codec.decode_batch(data, sequence, router.tree)
+        decode = self._codec.decode
         yield_at = monotonic() + self._slice_seconds
-        for position, message, is_direct, members in entries:
+        index = read_index(data)
+        if sequence:
+            self._apply_retained(kept_entries(data, index), sequence, len(data))
+        start, offsets = index[:2]
+        generation: int | None = tree.generation
+        numbers = iter(self.sieve.select(index))
+        while (number := next(numbers, None)) is not None:
+            position = sequence << INDEX_BITS | number
+            message, is_direct, members = decode(data, start + offsets[number])
             if is_direct:
                 router.route(message, to_groups=False)
                 if overflowed:
@@ -149,10 +204,18 @@ class Sequencer:
                 if budget.used >= budget.maximum:
                     await self._congestion.wait_for_memory()
             if monotonic() > yield_at:
-                await sleep(0)
-                self._lease.check(node_id)
-                yield_at = monotonic() + TIME_SLICE_SECONDS
+                yield_at = await self._yield(node_id)
+            if generation is not None and generation != tree.generation:
+                # A session that has just arrived was replayed up to here, and the sieve did not know it.
+                generation = None
+                numbers = iter(range(number + 1, len(index.topics)))
         self._slice_seconds = yield_at - monotonic()
+
+    async def _yield(self, node_id: str) -> float:
+        """Let other tasks run, and return the end of the next time slice."""
+        await sleep(0)
+        self._lease.check(node_id)
+        return monotonic() + TIME_SLICE_SECONDS
 
     # ---- reading again
 
@@ -171,8 +234,8 @@ class Sequencer:
         while recent:
             yield recent.pop()
 
-    async def replay(self, after: int, visit: Callable[[Entry], None]) -> bool:
-        """Visit the routed entries after a position. Return False if some have left the log.
+    async def replay(self, after: int, sieve: Sieve, visit: Callable[[Entry], None]) -> bool:
+        """Visit the routed entries after a position that pass *sieve*. Return False if some are gone.
 
         Routing continues with the next entry, but not before the caller awaits something.
         """
@@ -182,12 +245,12 @@ class Sequencer:
             end = self.applied
             if after >= end:
                 return is_complete
-            is_complete &= await self._visit_range(after, end, visit)
+            is_complete &= await self._visit_range(after, end, sieve, visit)
             after = end
         async with self._routing:
-            return await self._visit_range(after, self.applied, visit) and is_complete
+            return await self._visit_range(after, self.applied, sieve, visit) and is_complete
 
-    async def _visit_range(self, after: int, end: int, visit: Callable[[Entry], None]) -> bool:
+    async def _visit_range(self, after: int, end: int, sieve: Sieve, visit: Callable[[Entry], None]) -> bool:
         first = max(1, after + 1 >> INDEX_BITS)
         last = end >> INDEX_BITS
         missing = last - first + 1
@@ -195,11 +258,15 @@ class Sequencer:
         node_id = self._lease.node_id
         async for stored in self._read(first, last):
             missing -= 1
-            for entry in map(Entry._make, self._codec.decode_batch(stored.data, stored.sequence)):
-                if after < entry.position <= end:
-                    visit(entry)
+            index = read_index(stored.data)
+            for number in sieve.select(index):
+                position = stored.sequence << INDEX_BITS | number
+                if after < position <= end:
+                    visit(
+                        Entry(position, *self._codec.decode(stored.data, index.start + index.offsets[number]))
+                    )
                 if monotonic() > yield_at:
-                    await sleep(0)
-                    self._lease.check(node_id)
-                    yield_at = monotonic() + TIME_SLICE_SECONDS
+                    yield_at = await self._yield(node_id)
+            if monotonic() > yield_at:
+                yield_at = await self._yield(node_id)
         return missing <= 0

@@ -73,6 +73,7 @@ class Stream:
         self.config = {"name": name, "subjects": [subjects], **config}
         self._numbers = itertools.count()
         self._has_existed = False
+        self.is_outdated = False  # `ensure` has found it as release 0.2.0 configures it
         self.must_free_room = False  # deletions must count at once, even if that makes them slower
 
     def subject(self, suffix: str) -> str:
@@ -113,9 +114,10 @@ class Stream:
                 advice = CREATION_ADVICE.get(error["err_code"], "try again")
                 raise ClusterError(f"cannot create NATS stream {self.name}: {error['description']}; {advice}")
         self._has_existed = True
+        self.is_outdated = (answer["config"].get("discard"), self.config["discard"]) == ("old", "new")
         for key, wanted in self.config.items():
             found = answer["config"].get(key)
-            if found != wanted:
+            if found != wanted and not (key == "discard" and self.is_outdated):
                 advice = "; use the same settings on all nodes, or another cluster.prefix"
                 if key in SETTING_NAMES and wanted != -1:
                     advice = (
@@ -126,6 +128,12 @@ class Stream:
                     f"NATS stream {self.name} is configured differently: its {key} is {found}, but this node "
                     f"needs {wanted}{advice}"
                 )
+
+    async def upgrade(self) -> None:
+        """Bring an outdated stream up to date, and keep the settings that the operator may have added."""
+        config = (await self._call("STREAM.INFO", {}))["config"]
+        await self._call("STREAM.UPDATE", config | self.config)
+        self.is_outdated = False
 
     async def describe(self) -> dict[str, Any] | None:
         """Return JetStream's description of the stream, or None if it does not exist."""
@@ -171,15 +179,20 @@ class Stream:
         stored = await self.last(subject, is_bulk)
         return 0 if stored is None else stored.sequence
 
-    async def purge(self, subject: str, before: int | None = None) -> None:
+    async def purge(self, subject: str, before: int | None = None, must_free_room: bool = False) -> None:
         """Delete the subject's records, or only those with a sequence below *before*."""
-        if self.must_free_room and self.nats.server_version < PURGE_FREES_ROOM_FROM:
+        if (must_free_room or self.must_free_room) and self.nats.server_version < PURGE_FREES_ROOM_FROM:
             end = (await self.bounds()).last if before is None else before - 1
             async for stored in self.read(subject, 1, end):
                 request = {"seq": stored.sequence, "no_erase": True}
                 await self._call("STREAM.MSG.DELETE", request, ALREADY_DELETED)
         elif before is None or before > 1:  # to the server, 0 and 1 mean everything
             await self._call("STREAM.PURGE", {"filter": subject, "seq": before or 0})
+
+    async def trim(self, before: int) -> None:
+        """Delete all records with a sequence below *before*. This is much cheaper than `purge`."""
+        if before > 1:
+            await self._call("STREAM.PURGE", {"seq": before})
 
     # ---- reading
 
@@ -286,7 +299,7 @@ class Streams:
     def __init__(self, nats: Connection, settings: Cluster) -> None:
         self._nats = nats
         self._settings = settings
-        self.log = self._define("LOG", "log", max_bytes=settings.log_bytes)  # batches of messages
+        self.log = self._define("LOG", "log", max_bytes=settings.log_bytes, discard="new")  # batches
         self.shared = self._define("SHARED", "k.>", max_msgs_per_subject=1)  # copied to every node
         self.state = self._define("STATE", "s.>", max_msgs_per_subject=1, republish=None)  # read on demand
         self.logs = self._define("STREAMS", "l.>")  # queues and streams

@@ -65,14 +65,17 @@ class Cluster(Section):
     replicas: Annotated[int, Between(1, 5)] = 1
     """Number of NATS servers that keep a copy of each stream. Must be the same on all nodes."""
     log_bytes: Annotated[int, Between(MIB), BYTES] = 1024 * MIB
-    """Size of the log of QoS 1 and 2 messages. It must hold several minutes of traffic, from which the
-    sessions of a dead node are rebuilt. Must be the same on all nodes."""
+    """Size of the log of QoS 1 and 2 messages. Half of it must hold several minutes of traffic, from which
+    the sessions of a dead node are rebuilt. Must be the same on all nodes."""
     lease: Annotated[float, Between(1, 120), SECONDS] = 15.0
     """Time after which a silent node counts as dead. With replicas, at least 15 s to outlast an election."""
     checkpoint_interval: Timeout = 1.0
     """Time between saves of changed sessions. If a node dies, QoS 1 messages since then may be repeated."""
+    batch_interval: Annotated[float, Between(0, 1), SECONDS] = 0.01
+    """Under sustained load, QoS 1 and 2 messages wait up to this long to be stored together, which saves CPU
+    time on all nodes. With 0, a batch leaves as soon as the previous one is stored."""
     join_timeout: Timeout = 30.0
-    """Time that a starting node has to reach NATS and load the shared state."""
+    """Time that a starting node has to reach NATS and load the shared state, except retained messages."""
 
     @property
     def enabled(self) -> bool:

@@ -62,6 +62,8 @@ class SubscriptionTree(Generic[S]):
         self.generation = 0
         self.count = 0  # subscriptions
         self.shared_count = 0  # those of them that are shared
+        # Called with the filter and 1 or -1 when a subscription that is not shared begins or ends.
+        self.on_filter_change: Callable[[str, int], None] | None = None
         self._lock = Lock()
         self._merges = overlap == "merge"
         self._max_cached_routes = max_cached_routes
@@ -92,6 +94,8 @@ class SubscriptionTree(Generic[S]):
                 self.shared_count += not existed
             else:
                 existed = self._add(topic_filter, subscription)
+                if self.on_filter_change is not None and not existed:
+                    self.on_filter_change(topic_filter, 1)
             self.count += not existed
             self._invalidate(topic_filter)
         return existed
@@ -104,6 +108,8 @@ class SubscriptionTree(Generic[S]):
                 return False
             self.count -= 1
             self.shared_count -= bool(share_name)
+            if self.on_filter_change is not None and not share_name:
+                self.on_filter_change(topic_filter, -1)
             self._invalidate(topic_filter)
         return True
 

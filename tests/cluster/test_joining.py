@@ -8,7 +8,7 @@ import pytest
 import trustme
 
 from broker import Broker
-from broker.cluster import records, retained
+from broker.cluster import records
 from broker.cluster.errors import WriteConflict
 from broker.config.loading import load
 from broker.errors import BrokerError, ConfigError
@@ -151,19 +151,16 @@ def test_repeated_conditional_write_is_not_a_conflict(cluster):
     node.run(write())
 
 
-def test_deleted_and_expired_retained_messages_leave_nats(cluster, monkeypatch):
+def test_deleted_records_leave_nats(cluster, monkeypatch):
     monkeypatch.setattr(records, "TOMBSTONE_SECONDS", 0.1)
-    monkeypatch.setattr(retained, "EXPIRY_SWEEP_SECONDS", 0.1)
-    client = cluster.node().connect()
-    client.publish("kept", "x", 1, retain=True)
-    client.publish("deleted", "", 1, retain=True)
-    client.publish("expired", "x", 1, retain=True, message_expiry_interval=1)
+    node = cluster.node()
+    shared = node.broker._core.cluster.shared
+    node.run(shared.put("note", "kept", b"x"))
+    node.run(shared.delete("note", "deleted"))
 
     def subjects():
-        info = cluster.server.api("STREAM.INFO.MQ_SHARED", subjects_filter="mq.k.retained.*")
-        return info["state"]["subjects"]
+        info = cluster.server.api("STREAM.INFO.MQ_SHARED", subjects_filter="mq.k.note.*")
+        return info.get("state", {}).get("subjects", ())
 
     wait_for(lambda: len(subjects()) == 1)
-    reader = cluster.node().connect("reader")
-    reader.subscribe("#")
-    reader.expect_messages(("kept", "x"))
+    assert list(cluster.node().broker._core.cluster.shared.copy("note")) == ["kept"]

@@ -7,6 +7,7 @@ from typing import Any
 from broker.cluster.entries import Entry
 from broker.cluster.node import Node
 from broker.cluster.sessions.recorder import Recorder
+from broker.cluster.sieve import Sieve
 from broker.packet.message import Message
 from broker.session.delivery import Delivery
 from broker.topic.subscription import Subscription
@@ -21,6 +22,8 @@ class Replay:
         self._node = node
         self.recorders: dict[str, Recorder] = {}  # by ClientID
         self._tree: SubscriptionTree[Any] = SubscriptionTree(node.core.config.protocol.overlap)
+        self._sieve = Sieve(lambda key: key[1] in self.recorders)
+        self._tree.on_filter_change = self._sieve.count
 
     def add(self, recorder: Recorder) -> None:
         session = recorder.session
@@ -35,7 +38,7 @@ class Replay:
         heads = [recorder.head for recorder in self.recorders.values()]
         await self._node.log.reach(max(head.seen for head in heads))
         oldest = min(head.seen for head in heads)
-        if not await self._node.log.replay(oldest, self._visit):
+        if not await self._node.log.replay(oldest, self._sieve, self._visit):
             for head in heads:
                 if head.seen == oldest:
                     self._core.dropped(head.client_id, None, "log_trimmed")

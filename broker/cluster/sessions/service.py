@@ -149,7 +149,7 @@ class ClusterSessions(Service):
             session.state_recorder = session.recorder
 
     def refresh_retained(self) -> asyncio.Future[None]:
-        task = self._node.spawn(self._node.shared.catch_up())
+        task = self._node.spawn(self._node.log.catch_up())
         self._writer.batches.add(task)
         return task
 

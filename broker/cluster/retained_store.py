@@ -1,0 +1,82 @@
+"""The retained store of a node. Most messages are replaced unread, so it decodes them on demand."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from broker.cluster.entries import HEADER, HEADER_BYTES, KEEP, Codec
+from broker.packet.message import Message, Retained, as_message, retained_size
+from broker.store.retained import MemoryRetainedStore
+
+
+class Undecoded:
+    """An entry with a payload, and without properties, members or an expiry."""
+
+    __slots__ = ("entry", "size")
+
+    def __init__(self, entry: bytes, size: int) -> None:
+        self.entry = entry
+        self.size = size  # as `Message.size`
+
+
+class EntryStore(MemoryRetainedStore):
+    """Also takes and returns entries of the log. An empty entry stands for the absence of a message."""
+
+    def __init__(self, *arguments: Any, codec: Codec) -> None:
+        super().__init__(*arguments)
+        self._codec = codec
+
+    def put_entries(self, entries: Iterable[tuple[str, bytes]], now: float) -> None:
+        """Store or delete the message of each topic, even beyond the quota."""
+        index = self._index
+        added = 0
+        growth = 0
+        for topic_name, entry in entries:
+            if not entry:
+                self.delete(topic_name)
+                continue
+            size, _, _, id_size, properties_size, names_size, expiry = header = HEADER.unpack_from(entry)
+            size -= HEADER_BYTES + id_size
+            if properties_size or names_size or expiry or size == header[2] or not topic_name.isascii():
+                self._put_decoded(self._codec.decode(entry)[0], now)
+                continue
+            self._sequence += 1
+            undecoded: Any = Undecoded(entry, size)
+            replaced = index.set(topic_name, (self._sequence, undecoded))
+            if replaced is None:
+                added += 1
+                growth += size
+            else:
+                growth += size - retained_size(replaced[1])
+        self.size += growth
+        self._budget.used += growth + added * self._overhead
+
+    def _put_decoded(self, message: Message, now: float) -> None:
+        if message.payload and (message.expires_at is None or message.expires_at > now):
+            self.put(message, owned=True)
+        else:
+            self.delete(message.topic_name)
+
+    def get_entry(self, topic_name: str) -> bytes:
+        retained: Retained | Undecoded | None = super()._get(topic_name)
+        if isinstance(retained, Undecoded):
+            return retained.entry
+        return b"" if retained is None else self._codec.encode(as_message(retained), KEEP)
+
+    def _get(self, topic_name: str) -> Retained | None:
+        found = self._index.get(topic_name)
+        return None if found is None else self._decoded(*found)
+
+    def _decoded(self, sequence: int, retained: Retained | Undecoded) -> Message:
+        """Return the message, and keep it in this form, because `is_current` compares identities."""
+        if not isinstance(retained, Undecoded):
+            return as_message(retained)
+        message = self._codec.decode(retained.entry)[0]
+        self._index.set(message.topic_name, (sequence, message))
+        return message
+
+    def _find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
+        for chunk in self._index.slices(topic_filter):
+            messages = [self._decoded(*found) for found in chunk if found[0] <= last_sequence]
+            yield [each for each in messages if each.expires_at is None or each.expires_at > now]
