@@ -23,6 +23,7 @@ COMMANDS = (
     "ctl",
     "settings",
     "store",
+    "cluster",
     "bq",
     "import-mosquitto",
 )

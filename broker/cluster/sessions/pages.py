@@ -11,7 +11,7 @@ from itertools import chain
 
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import Head
-from broker.cluster.streams import name_hash
+from broker.cluster.streams import Stream, name_hash
 
 MAX_TAIL_BYTES = 8 * 1024
 MAX_PAGE_BYTES = 256 * 1024
@@ -62,7 +62,8 @@ async def write_changes(
     while head.tail:
         async with slots:
             page = head.tail[:size] + reader.read(max(0, size - len(head.tail)))
-            await node.streams.state.append(_subject(node, head, f"{series}.{head.pages[series]}"), page)
+            subject = page_subject(node.streams.state, head, f"{series}.{head.pages[series]}")
+            await node.streams.state.append(subject, page)
             head.paged_bytes += len(page)
             del page
         head.pages[series] += 1
@@ -78,7 +79,7 @@ async def read_changes(node: Node, head: Head, slots: asyncio.Semaphore) -> byte
 
     async def read_page(name: str) -> bytes:
         async with slots:
-            page = await node.streams.state.last(_subject(node, head, name))
+            page = await node.streams.state.last(page_subject(node.streams.state, head, name))
         if page is None:
             raise LookupError("a page of the record is missing")
         return page.data
@@ -92,8 +93,8 @@ async def read_changes(node: Node, head: Head, slots: asyncio.Semaphore) -> byte
 
 async def delete_pages(node: Node, head: Head, before: int) -> None:
     """Delete the pages below a stream sequence, including any that a failed save has left."""
-    await node.streams.state.purge(_subject(node, head, ">"), before)
+    await node.streams.state.purge(page_subject(node.streams.state, head, ">"), before)
 
 
-def _subject(node: Node, head: Head, name: str) -> str:
-    return node.streams.state.subject(f"page.{name_hash(head.client_id)}.{name}")
+def page_subject(stream: Stream, head: Head, name: str) -> str:
+    return stream.subject(f"page.{name_hash(head.client_id)}.{name}")

@@ -19,6 +19,7 @@ from hashlib import blake2b
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.pages import CONCURRENT_LARGE_READS
+from broker.cluster.streams import Stream
 from broker.diagnostics import quote
 from broker.timing import monotonic, sleep
 
@@ -32,6 +33,20 @@ CONCURRENT_WRITES = 4
 TICK_SECONDS = 1.0
 SWEEP_PAUSE_FACTOR = 20  # a node spends at most about a twentieth of its time on sweeps
 FULL_SWEEP_SECONDS = 3600  # finds the payloads that a dead node has left
+
+
+def payload_subject(stream: Stream, digest: str) -> str:
+    return stream.subject(f"payload.{digest}.0")  # with two tokens it would pass for a record
+
+
+def payload_digest(payload: bytes) -> str:
+    return blake2b(payload, digest_size=16).hexdigest()
+
+
+def may_store_apart(payload: bytes, references: int, max_write_bytes: int) -> bool:
+    if not MIN_PAYLOAD_BYTES <= len(payload) <= max_write_bytes:
+        return False
+    return references < min(MAX_REFERENCES, max_write_bytes // REFERENCE_ALLOWANCE_BYTES)
 
 
 class Payloads:
@@ -54,7 +69,7 @@ class Payloads:
         node.on_fence.append(self._writes.clear)
 
     def _subject(self, digest: str) -> str:
-        return self._stream.subject(f"payload.{digest}.0")  # with two tokens it would pass for a record
+        return payload_subject(self._stream, digest)
 
     def _remember(self, payload: bytes, digest: str) -> None:
         self._digests[payload] = digest
@@ -64,10 +79,7 @@ class Payloads:
 
     def may_refer(self, payload: bytes, references: int) -> bool:
         """Return True if a head that has this number of *references* may add one to the payload."""
-        max_bytes = self._stream.nats.max_bytes
-        if not MIN_PAYLOAD_BYTES <= len(payload) <= max_bytes:
-            return False
-        return references < min(MAX_REFERENCES, max_bytes // REFERENCE_ALLOWANCE_BYTES)
+        return may_store_apart(payload, references, self._stream.nats.max_bytes)
 
     def digest_for(self, payload: bytes, head: Head) -> str:
         """Return the digest by which *head* should refer to the payload, or "" if it should keep a copy."""
@@ -76,7 +88,7 @@ class Payloads:
         if payload not in self._digests:
             if self._budget.holder_count(payload) < 2:
                 return ""
-            self._remember(payload, blake2b(payload, digest_size=16).hexdigest())
+            self._remember(payload, payload_digest(payload))
         return self._digests[payload]
 
     async def store(self, digest: str, payload: bytes) -> None:
