@@ -189,7 +189,7 @@ class TlsConnection(LayeredConnection):
         return b""
 
     def has_unread(self) -> bool:
-        buffered = self._incoming.pending or self._tls.pending()  # perhaps not yet a whole record
+        buffered = self._incoming.pending  # perhaps not yet a whole record
         return bool(self._unread or buffered) or self._ended or self._closing or self._raw.has_unread()
 
     def take(self, chunk: bytes) -> bytes:
@@ -199,7 +199,7 @@ class TlsConnection(LayeredConnection):
         self._incoming.write(chunk)
         while not self._closing and (plain := self._decrypt()):
             self._unread = plain if self._reader is None else self._reader.take(plain)
-            if self._unread:
+            if self._unread or not (self._incoming.pending or self._failure):
                 break
         if self._unread or self._ended:
             self._raw.wake()
@@ -209,6 +209,10 @@ class TlsConnection(LayeredConnection):
         if self._closing:
             return
         try:
+            if 0 < len(data) <= READ_BYTES:
+                self._tls.write(data)
+                self._raw.write(self._outgoing.read())
+                return
             for at in range(0, len(data), READ_BYTES):
                 self._tls.write(data[at : at + READ_BYTES])
                 self._flush()
@@ -246,9 +250,8 @@ class TlsConnection(LayeredConnection):
         parts: list[bytes] = []
         room = READ_BYTES
         try:
-            while room >= MAX_RECORD_BYTES and self._failure is None:
-                if not self._incoming.pending and not self._tls.pending():
-                    break  # cheaper than catching SSLWantReadError
+            # Each read takes a whole record, so OpenSSL keeps no plaintext back.
+            while room >= MAX_RECORD_BYTES and self._incoming.pending and self._failure is None:
                 part = self._tls.read(MAX_RECORD_BYTES)
                 if not part:
                     self._ended = True
