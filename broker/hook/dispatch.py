@@ -1,7 +1,7 @@
 """How a handler is called, and the patterns that combine the handlers of one event.
 
-Call an event with the arguments of its method in `HookBase`. The two that run for every delivery have named
-methods instead, which are faster. A handler fails if it raises anything but a MqttError or exceeds the
+Call an event with the arguments of its method in `HookBase`. Those that run for every delivery or run have
+named methods, which are faster. A handler fails if it raises anything but a MqttError or exceeds the
 timeout. Failures are logged. Where a handler decides on a request, they also refuse it with 0x83.
 """
 
@@ -19,6 +19,7 @@ from broker.hook.base import AuthStep, ClientInfo, Hold, HookBase, Origin
 from broker.hook.cancellation import wait_for_hook
 from broker.hook.context import HookContext, HookContexts
 from broker.hook.eager import StartedCoroutine, as_coroutine, await_fully
+from broker.hook.spare_task import SpareTask
 from broker.hook.validation import (
     FailureObserver,
     HookMethod,
@@ -52,14 +53,12 @@ class HookCaller:
         self.contexts = HookContexts()
         self.failure_observers: list[FailureObserver] = []
         self.outside_task = False  # true while the broker runs in an I/O callback instead of a task
+        self.spare_task = SpareTask()
 
     def call_now(self, method: HookMethod, args: tuple[Any, ...] = ()) -> Any:
         """Return the result of a handler that must not wait."""
         result = self.contexts.select(args[0] if args else None).run(method.call, *args)
-        if isinstance(result, CoroutineType):
-            result.close()
-            raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
-        return result
+        return result if result is None or result is True else _reject_coroutine(method, result)
 
     def notify_now(self, method: HookMethod, args: tuple[Any, ...]) -> None:
         """Like `call_now`, but a failure is only logged."""
@@ -125,6 +124,14 @@ class HookCaller:
             check_notification_result(method, await self.call(method, *args))
         except Exception:
             log_hook_failure(method)
+
+
+def _reject_coroutine(method: HookMethod, result: Any) -> Any:
+    """Return the result of a handler that must not wait, or raise TypeError."""
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise TypeError(f"{method.event} must not return a coroutine: it is not awaited")
+    return result
 
 
 async def refuse_on_failure(method: HookMethod, pending: Awaitable[Any]) -> Any:
@@ -267,6 +274,25 @@ class NotifyAllNow(Event[*Args]):
     def __call__(self, *args: *Args) -> None:
         for method in self.handlers:
             self._caller.notify_now(method, args)
+
+
+class NotifyAllPerRun(Event[ClientInfo, bytes, int]):
+    def notify(self, client: ClientInfo, packets: bytes, count: int) -> None:
+        """Like `NotifyAllNow`, with the calls inlined, because a run is often a single message."""
+        context = self._contexts.for_connection(client)
+        for method in self.handlers:
+            if context.entered:
+                self._caller.notify_now(method, (client, packets, count))
+                continue
+            context.entered = True
+            try:
+                result = context.variables.run(method.call, client, packets, count)
+                if result is not None:
+                    check_notification_result(method, _reject_coroutine(method, result))
+            except (Exception, asyncio.CancelledError):
+                log_hook_failure(method)
+            finally:
+                context.entered = False
 
 
 class CollectHolds(Event[ClientInfo | None, Message, bool, Origin]):

@@ -6,6 +6,7 @@ a future that an asyncio task needs to see. The wrappers here yield that future 
 
 from __future__ import annotations
 
+from asyncio import isfuture
 from collections.abc import Awaitable, Coroutine, Generator
 from functools import partial
 from inspect import isawaitable
@@ -78,10 +79,12 @@ class ResumedCoroutine(Coroutine[Any, Any, bool]):
         self._coroutine = coroutine
         self._waits_for = waits_for
         self._is_first_step = True
+        _mark_awaited(waits_for, False)
 
     def send(self, value: Any) -> Any:
         if self._is_first_step:
             self._is_first_step = False
+            _mark_awaited(self._waits_for, True)
             return self._waits_for
         return self._coroutine.send(value)
 
@@ -93,7 +96,16 @@ class ResumedCoroutine(Coroutine[Any, Any, bool]):
         self._coroutine.close()
 
     def __await__(self) -> Any:
-        return self._coroutine.__await__()
+        return self
+
+    def __next__(self) -> Any:
+        return self.send(None)
+
+
+def _mark_awaited(waits_for: object, is_awaited: bool) -> None:
+    """Set the flag that a future has between `await` and its task. Meanwhile no other task can await it."""
+    if isfuture(waits_for):
+        waits_for._asyncio_future_blocking = is_awaited
 
 
 async def await_fully(value: object) -> object:

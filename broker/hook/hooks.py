@@ -71,7 +71,7 @@ class Hooks:
         self.on_taken_back = dispatch.NotifyAllNow(caller, HookBase.on_taken_back)
         self.on_accepted = dispatch.FirstRefusalWithUndo(caller, self.on_taken_back)
         self.on_taken = dispatch.CollectHolds(caller, HookBase.on_taken)
-        self.on_taken_run = dispatch.NotifyAllNow(caller, HookBase.on_taken_run)
+        self.on_taken_run = dispatch.NotifyAllPerRun(caller, HookBase.on_taken_run)
         self.still_held = dispatch.CollectFutures(caller, self.on_taken)
 
         self.user_may_receive = dispatch.AllMustPass(caller, HookBase.user_may_receive)

@@ -105,6 +105,7 @@ class MqttServer(Service):
             for task in pending - self.tasks():
                 cancel_task(task)
             self.abort_all("the grace time is over")
+            pending |= self._core.hooks.caller.spare_task.retire()
         await asyncio.gather(*pending, *self.tasks(), return_exceptions=True)
 
     def sweep(self, now: float) -> list[Coroutine[Any, Any, None]]:
@@ -124,6 +125,7 @@ class MqttServer(Service):
             if session.disconnect_slow:
                 session.disconnect_slow = False
                 client.end(QuotaExceeded("the session's queue is full"))
+        self._core.hooks.caller.spare_task.retire()
         self.backlogs.sweep(now)
         return due_session_tasks(self._core, now)
 
@@ -221,27 +223,32 @@ class MqttServer(Service):
         """Run the client's read loop with *data*.
 
         Creating a task costs more than handling most packets, so the loop starts in this call and moves to
-        a task only if it suspends. Coroutine hooks may need a task, so with them it starts in one.
+        a task only if it suspends. Coroutine hooks need a task from the start, so they borrow one.
         """
         work = serve_client(self._core, client, data)
-        hooks = self._core.hooks
-        if not data or hooks.has_async_hooks:
+        caller = self._core.hooks.caller
+        needs_task = self._core.hooks.has_async_hooks
+        if not data or (needs_task and not caller.spare_task.enter(client)):
             self._spawn(client, work)
             return
-        was_outside_task = hooks.caller.outside_task
-        hooks.caller.outside_task = True
+        was_outside_task = caller.outside_task
+        caller.outside_task = not needs_task
         try:
-            waits_for = work.send(None)
+            try:
+                rest = ResumedCoroutine(work, work.send(None))
+            finally:
+                caller.outside_task = was_outside_task
+                if needs_task:
+                    caller.spare_task.leave()
         except StopIteration as done:
             if not done.value:
                 self._forget(client)
         except (Exception, asyncio.CancelledError) as error:
             self._on_task_failed(client, error)
         else:
-            task = self._spawn(client, ResumedCoroutine(work, waits_for))
+            task = caller.spare_task.take_over(rest) if needs_task else asyncio.create_task(rest)
+            self._track(client, task)
             client.task = None if client.read_finished else task
-        finally:
-            hooks.caller.outside_task = was_outside_task
 
     def _handle_disconnect(self, client: Client) -> None:
         """Handle a two-byte DISCONNECT from an idle client."""
@@ -257,10 +264,12 @@ class MqttServer(Service):
             else:
                 self._spawn(client, _finish_cleanup(cleanup))
 
-    def _spawn(self, client: Client, work: Coroutine[Any, Any, bool]) -> asyncio.Task[bool]:
-        task = self._tasks[client] = asyncio.create_task(work)
+    def _spawn(self, client: Client, work: Coroutine[Any, Any, bool]) -> None:
+        self._track(client, asyncio.create_task(work))
+
+    def _track(self, client: Client, task: asyncio.Task[bool]) -> None:
+        self._tasks[client] = task
         task.add_done_callback(partial(self._on_task_done, client))
-        return task
 
     def _on_task_done(self, client: Client, task: asyncio.Task[bool]) -> None:
         error = None if task.cancelled() else task.exception()

@@ -18,6 +18,7 @@ from typing import Final
 
 from broker.errors import MqttError
 from broker.hook.context import ConnectionContext
+from broker.hook.eager import PendingResult
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import HookResult
 from broker.mqtt.fastlane.current_read import CurrentRead
@@ -40,7 +41,7 @@ class RunNotifier:
     """Tracks the part of a read that has not yet been reported to `on_taken_run` hooks."""
 
     def __init__(self, core: MqttState) -> None:
-        self._hooks = core.hooks
+        self._on_taken_run = core.hooks.on_taken_run
         self._stats = core.stats
         self._start = 0
         self._publish_count_at_start = 0
@@ -53,14 +54,14 @@ class RunNotifier:
 
     def notify(self, client: Client, data: bytes, end: int) -> None:
         """Report the packets up to *end*, if they include a PUBLISH."""
-        if not self.enabled:
-            return
         count = self._stats.publish_received - self._publish_count_at_start
-        packets = data[self._start : end]
-        self.start_at(end)
-        if count:
-            client.info.publish_received += count
-            self._hooks.on_taken_run(client.info, packets, count)
+        start = self._start
+        self._start = end
+        if count and self.enabled:
+            self._publish_count_at_start += count
+            info = client.cached_info or client.info
+            info.publish_received += count
+            self._on_taken_run.notify(info, data[start:end], count)
 
 
 class HookPrecheck:
@@ -101,11 +102,10 @@ class HookPrecheck:
         self._approved_start = 0
         self._approved_end = 0
 
-    def consume(self, client: Client, data: bytes) -> int:
-        """Handle the leading packets of *data*, of any type, and return the offset after them."""
+    def consume(self, client: Client, data: bytes, offset: int) -> int:
+        """Handle the packets from *offset* on, of any type, and return the offset after them."""
         self._deadline = self.clock() + HOOK_SECONDS_PER_READ
         size = len(data)
-        offset = 0
         while offset < size and not client.is_closing:
             if data[offset] & TYPE_MASK != PUBLISH_0:
                 start = offset
@@ -125,27 +125,33 @@ class HookPrecheck:
     def _consume_publishes(self, client: Client, data: bytes, offset: int) -> int:
         """Run the hooks and forward the approved packets. Return the offset after those forwarded."""
         hooks = self._hooks
-        was_outside_task = hooks.caller.outside_task
-        outside_task = was_outside_task or client.task is None or client.task is not asyncio.current_task()
-        if outside_task and hooks.has_async_hooks:
-            return offset  # a coroutine may need the client's own task, for example for asyncio.timeout()
         if client.optional.prechecked:
             return offset  # the hooks have already seen the next packet
-        hooks.caller.outside_task = outside_task
+        caller = hooks.caller
+        was_outside_task = caller.outside_task
+        outside_task = was_outside_task or client.task is None or client.task is not asyncio.current_task()
+        borrows_task = outside_task and hooks.has_async_hooks
+        if borrows_task and (client.task is not None or not caller.spare_task.enter(client)):
+            return offset  # the read loop offers the packets again, in its task
+        caller.outside_task = outside_task and not borrows_task
+        has_suspended = False
         self.active_client = client
         self._data = data
         self._approved_start = offset
         self._approved_end = offset
         self._read.load_permissions(client)
         try:
-            context = hooks.caller.contexts.for_connection(client.info)
+            context = caller.contexts.for_connection(client.info)
             unapproved = context.run(self._run_hooks, context, client, data, offset)
             self._forward_approved(client)
             if unapproved is not None:
                 message, result = unapproved
+                has_suspended = isinstance(result, PendingResult)
                 _leave_to_handler(client, message, result)
         finally:
-            hooks.caller.outside_task = was_outside_task
+            if borrows_task:
+                caller.spare_task.leave(client if has_suspended else None)
+            caller.outside_task = was_outside_task
             self.active_client = None
             self._data = b""
             self._approved.clear()

@@ -139,7 +139,7 @@ class FastLane:
         offset = 0
         if not pubacks_only and data[0] in self._uniform_first_bytes:
             offset = self._uniform.consume(client, data)
-        elif data[0] == PUBACK and not self.precheck.enabled:
+        elif data[0] == PUBACK:
             offset = self._acks.consume_run_pubacks(client, client.session, data, 0)
         if offset < len(data):
             offset = self._consume_mixed(client, data, offset, pubacks_only)
@@ -173,7 +173,7 @@ class FastLane:
         self.route_cache.begin_read()
         try:
             if self.precheck.enabled and not pubacks_only:
-                return self.precheck.consume(client, data)
+                return self.precheck.consume(client, data, offset)
             return self._consume_packets(client, data, offset, self._has_publish_hooks, pubacks_only)
         except BaseException:
             self.route_cache.clear()  # the cached recipients may hold packets that were never flushed

@@ -1,0 +1,143 @@
+"""Coroutine hooks have a task of their own when a socket's callback starts them."""
+
+import asyncio
+import contextlib
+
+import anyio
+import pytest
+
+from broker import Broker, HookBase, NotAuthorized
+from broker.packet.codec import encode
+from broker.packet.enums import Version
+from broker.packet.packets import Connect, Publish
+from broker.packet.reader import PacketReader
+from tests.support.peer import Clock, run_async
+
+ROUNDS = 6  # later rounds find the state that earlier ones left
+
+
+class Socket:
+    async def connect(self, broker, client_id):
+        port = int(broker.listeners[0].url.rpartition(":")[2])
+        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", port)
+        self.packets = PacketReader(from_client=False)
+        self.packets.version = Version.MQTT_5
+        self.send(Connect(client_id, Version.MQTT_5))
+        assert await self.answer() == 0
+        return self
+
+    def send(self, packet):
+        self.writer.write(encode(packet, Version.MQTT_5))
+
+    async def answer(self):
+        """Return the Reason Code of the next packet."""
+        async with asyncio.timeout(30):
+            while not (packets := self.packets.feed(data := await self.reader.read(100))):
+                assert data, "the connection was closed"
+        return packets[0].reason_code
+
+
+@contextlib.asynccontextmanager
+async def serving(work, count):
+    """Yield a broker whose hook awaits *work* for the topic `work`, and *count* clients."""
+
+    class Hook(HookBase):
+        async def on_publish(self, client, message):
+            assert asyncio.current_task() is not None
+            if message.topic_name == "work":
+                await work(broker, client)
+            raise NotAuthorized("the hook ran to its end")
+
+    before = asyncio.all_tasks()
+    async with Broker(listen="tcp://127.0.0.1:0", hooks=[Hook()], clock=Clock()) as broker:
+        clients = [await Socket().connect(broker, f"c{number}") for number in range(count)]
+        try:
+            yield broker, clients
+        finally:
+            for client in clients:
+                client.writer.close()
+    assert asyncio.all_tasks() == before
+
+
+async def asyncio_timeout(broker, client):
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
+
+
+async def anyio_timeout(broker, client):
+    with anyio.move_on_after(0):
+        await anyio.sleep_forever()
+
+
+async def task_group(broker, client):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.sleep(0))
+
+
+async def own_cancellation(broker, client):
+    asyncio.current_task().cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+
+
+async def sweep(broker, client):
+    await broker.sweep()
+
+
+@pytest.mark.parametrize("properties", [{}, {"content_type": "text/plain"}])
+@pytest.mark.parametrize("work", [asyncio_timeout, anyio_timeout, task_group, own_cancellation, sweep])
+@run_async
+async def test_hook_that_waits_disturbs_no_other_client(work, properties):
+    async with serving(work, 3) as (_, clients):
+        for number in range(ROUNDS):
+            for topics in (["plain"] * 3, ["work", "plain", "work"], ["plain", "work", "plain"]):
+                for client, topic in zip(clients, topics, strict=True):
+                    client.send(Publish(topic, b"", 1, packet_id=number + 1, properties=properties))
+                assert [await client.answer() for client in clients] == [0x87] * 3
+
+
+@pytest.mark.parametrize("properties", [{}, {"content_type": "text/plain"}])
+@run_async
+async def test_hooks_of_several_clients_can_await_one_future(properties):
+    waiting = []
+
+    async def wait_for_all(broker, client):
+        waiting.append(asyncio.current_task())
+        if len(waiting) == 3:
+            everyone.set_result(None)
+        await everyone
+
+    async with serving(wait_for_all, 3) as (_, clients):
+        for _ in range(ROUNDS):
+            everyone = asyncio.get_running_loop().create_future()
+            waiting.clear()
+            for topic in ("plain", "work"):
+                for client in clients:
+                    client.send(Publish(topic, b"", 1, packet_id=1, properties=properties))
+                assert [await client.answer() for client in clients] == [0x87] * 3
+            assert len(set(waiting)) == 3
+
+
+@run_async
+async def test_disconnecting_a_client_cancels_only_its_own_hook():
+    started = asyncio.Event()
+    cancelled = []
+
+    async def wait_forever(broker, client):
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.append(client.client_id)
+
+    async with serving(wait_forever, 2) as (broker, (stuck, other)):
+        for _ in range(2):
+            other.send(Publish("plain", b"", 1, packet_id=1))
+            assert await other.answer() == 0x87
+        stuck.send(Publish("work", b"", 1, packet_id=1))
+        await started.wait()
+        await broker.disconnect("c0")
+        assert cancelled == ["c0"]
+        other.send(Publish("plain", b"", 1, packet_id=1))
+        assert await other.answer() == 0x87
