@@ -144,13 +144,13 @@ def read_properties(
     Raise MalformedPacket if a property is truncated, unknown or not allowed in *where*, ProtocolError if it
     is repeated or out of range, and TopicAliasInvalid for Topic Alias 0.
     """
+    if at < end and buffer[at] == 0:
+        return NO_PROPERTIES, at + 1
     length, width = read_varint(buffer[at : min(at + 4, end)], 0)  # must not read into the next packet
     at += width
     stop = at + length
     if stop > end:
         raise MalformedPacket("properties run past the end of the packet")
-    if length == 0:
-        return NO_PROPERTIES, at
     return read_block(buffer[at:stop], where, strict), stop
 
 

@@ -74,8 +74,8 @@ def _check_text(topic: str, error: type[MqttError]) -> None:
 
 
 def _check_wildcards(topic_filter: str) -> None:
-    *parents, last = topic_filter.split("/")
-    if any("#" in level for level in parents) or ("#" in last and last != "#"):
+    enclosed = f"/{topic_filter}/"
+    if "#" in topic_filter and enclosed.count("#") != enclosed.endswith("/#/"):
         raise TopicFilterInvalid("# must be the whole last level of a filter, as in a/#")
-    if any("+" in level and level != "+" for level in (*parents, last)):
+    if "+" in topic_filter and not enclosed.count("+") == enclosed.count("/+") == enclosed.count("+/"):
         raise TopicFilterInvalid("+ must be a whole level of a filter, as in a/+/b")

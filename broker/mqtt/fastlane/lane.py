@@ -56,6 +56,7 @@ from broker.mqtt.state import MqttState
 from broker.packet.wire import TopicNames
 
 CONNECTED: Final = Phase.CONNECTED
+SUBSCRIBE: Final = 0x82
 PINGREQ: Final = 0xC0
 PINGREQS: Final = re.compile(rb"(?:\xc0\0)++")  # possessive, so that it keeps no state for backtracking
 PINGRESP: Final = b"\xd0\0"
@@ -141,7 +142,7 @@ class FastLane:
             offset = self._uniform.consume(client, data)
         elif data[0] == PUBACK:
             offset = self._acks.consume_run_pubacks(client, client.session, data, 0)
-        if offset < len(data):
+        if offset < len(data) and data[offset] != SUBSCRIBE:
             offset = self._consume_mixed(client, data, offset, pubacks_only)
         if notifier.enabled:
             notifier.notify(client, data, offset)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable
 from contextlib import nullcontext
+from functools import lru_cache
 from typing import Any
 
 from broker.config import Limits
@@ -39,6 +40,7 @@ from broker.mqtt.session_lifecycle import (
     take_over_session,
 )
 from broker.mqtt.state import MqttState
+from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connack, Connect, Properties, Will
 from broker.packet.properties import Place, property_block
@@ -53,6 +55,9 @@ from broker.topic.name import check_topic_name
 log = logging.getLogger("broker.client")
 
 MAX_ANNOUNCED_PACKET_BYTES = 268_435_455  # paho-mqtt rejects a CONNACK with a larger value
+UNUSUAL_PROPERTIES = frozenset(
+    {"assigned_client_identifier", "authentication_data", "response_information", "user_property"}
+)
 
 
 def handle_connect(core: MqttState, client: Client, packet: Connect) -> Awaitable[None] | None:
@@ -270,7 +275,7 @@ def _build_will(core: MqttState, packet: Connect) -> PendingWill | None:
     """Validate and return the will, which a hook may have changed."""
     try:
         will = will_from_connect(packet)
-        if will is not None:
+        if will is not None and core.hooks.has_hooks:
             check_topic_name(will.message.topic_name)
             property_block(will.message.properties, Place.PUBLISH)
             property_block({"will_delay_interval": will.delay}, Place.WILL)
@@ -376,7 +381,8 @@ def _attach_session(
         client.info  # noqa: B018  create it now, with the requested Keep Alive
     else:
         keep_alive = client.options.keep_alive
-    client.options = _connect_options(core, packet, keep_alive)  # a hook may have changed the packet
+    if keep_alive != packet.keep_alive or core.hooks.has_hooks:  # a hook may have changed the packet
+        client.options = _connect_options(core, packet, keep_alive)
     _enable_outbound_aliases(core, client, properties)
     window = min(properties.get("receive_maximum", 65535), limits.outbound_receive_maximum)
     core.clients[session.client_id] = client
@@ -390,7 +396,7 @@ def _attach_session(
         connack_properties.update(_server_properties(core, client, packet, session))
     if core.journal.failure is None:
         client.output.cork(core.journal.require_commit(changes))
-    client.send(Connack(present and packet.version is not Version.MQTT_3_1, 0, connack_properties))
+    _send_connack(client, present and packet.version is not Version.MQTT_3_1, connack_properties)
     log_connected(client, present)
     if core.hooks.has_hooks:
         if present:
@@ -400,6 +406,20 @@ def _attach_session(
     session.send_pending()
     for callback in core.on_session_attached:
         callback(session, packet)
+
+
+def _send_connack(client: Client, present: bool, properties: dict[str, Any]) -> None:
+    """Send a successful CONNACK. Most clients get the same bytes, which are encoded once."""
+    is_usual = client.options.maximum_packet_size is None and UNUSUAL_PROPERTIES.isdisjoint(properties)
+    if is_usual:
+        client.output.put_control(_encode_connack(client.version, present, tuple(properties.items())))
+    else:
+        client.send(Connack(present, 0, properties))
+
+
+@lru_cache(maxsize=64)
+def _encode_connack(version: Version, present: bool, properties: tuple[tuple[str, Any], ...]) -> bytes:
+    return encode(Connack(present, 0, dict(properties)), version)
 
 
 def log_connected(client: Client, present: bool) -> None:
@@ -494,4 +514,4 @@ def _server_properties(core: MqttState, client: Client, packet: Connect, session
     has_auth_hooks = core.hooks.authenticates or "authentication_method" in packet.properties
     if has_auth_hooks and client.info.user_properties:
         unchecked["user_property"] = list(client.info.user_properties)
-    return properties | encodable_properties(unchecked, Place.CONNACK)
+    return properties | encodable_properties(unchecked, Place.CONNACK) if unchecked else properties
