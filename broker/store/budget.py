@@ -214,6 +214,13 @@ class Shortage:
         """Evict history if something other than stored data has taken the room."""
         self.room(on_disk=self.disk is not None)
 
+    def is_ample(self, size: int) -> bool:
+        """Return True if *size* more bytes clearly cause no shortage. This is cheaper than `room`."""
+        if 2 * (self._budget.used + size) > self._stored_memory_bytes:
+            return False
+        disk = self.disk
+        return disk is None or disk.used_bytes + 3 * (disk.unwritten_bytes + size) < disk.free_bytes
+
     def live_room(self, on_disk: bool) -> int:
         """Like `room`, for connected clients. They may also use the first part of the reserve."""
         return self._room_in_reserve(on_disk, 2)

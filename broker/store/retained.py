@@ -100,7 +100,7 @@ class MemoryRetainedStore:
 
     def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
         """Iterate over unexpired matches. Later messages are skipped, since the subscriber gets them live."""
-        return self._find_up_to(topic_filter, now, self._sequence)
+        return self._find_up_to(topic_filter, now, self._sequence) if self._index else iter(())
 
     def _find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
         for chunk in self._index.slices(topic_filter):
@@ -146,9 +146,10 @@ class MemoryRetainedStore:
 
     def free_slots(self, size: int) -> int:
         """Return how many messages that total *size* bytes `put_encoded` may store. If 0, use `put`."""
-        free_bytes = (
-            min(self._shortage.live_room(on_disk=False), self._shortage.live_room(on_disk=True)) - size
-        )
+        shortage = self._shortage
+        free_bytes = size * (self._overhead or 1)  # each message has at least one byte
+        if not shortage.is_ample(size + free_bytes):
+            free_bytes = min(shortage.live_room(on_disk=False), shortage.live_room(on_disk=True)) - size
         if self.size + size > self._maximum_bytes or free_bytes < 0:
             return 0
         return min(self._maximum_messages - len(self._index), free_bytes // (self._overhead or 1))
