@@ -20,6 +20,28 @@ from broker.config.root import Config
 from broker.config.schema import Between, Section, Setting, settings_of, to_toml
 
 MARKER = "<!-- Generated from here on by: python -m broker.config.reference docs/configuration.md -->"
+COMMON_SETTINGS = (
+    "listen",
+    "hooks",
+    "auth.password_file",
+    "auth.anonymous",
+    "acl.file",
+    "tls.certificate",
+    "tls.key",
+    "tls.client_ca",
+    "store.path",
+    "http.listen",
+    "http.token",
+    "log.level",
+    "log.file",
+    "message_log.path",
+    "limits.maximum_packet_size",
+    "limits.session_expiry_interval",
+    "limits.maximum_queued_bytes",
+    "limits.queue_full",
+    "capacity.maximum_connections",
+    "capacity.maximum_bytes",
+)
 
 
 class Entry(NamedTuple):
@@ -90,8 +112,12 @@ def _allowed(setting: Setting) -> str:
 
 def regenerate(document: str) -> str:
     """Return *document* with everything after MARKER replaced by the current reference."""
+    groups = list(describe())
+    entries = {entry.key: entry for group in groups for entry in group.entries}
+    introduction = "The sections after this one list every setting, including these."
+    common = Group("Common settings", introduction, [entries[key] for key in COMMON_SETTINGS])
     lines = [document.partition(MARKER)[0] + MARKER]
-    for group in describe():
+    for group in (common, *groups):
         lines += ["", f"### {group.header or 'Top level'}"]
         if group.description:
             lines += ["", group.description]
