@@ -1,6 +1,8 @@
 # Not tested: this image has never been built. See docs/deployment.md.
 FROM python:3.13-slim AS build
 ARG EXTRAS=auth
+ARG PYBROKER_COMPILE=1
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev
 WORKDIR /source
 COPY pyproject.toml hatch_build.py README.md constraints.txt ./
 COPY broker broker
