@@ -40,18 +40,23 @@ class Filling:
         mark = f"{cluster.settings.prefix}.{UNFINISHED}.{self._command}.{cluster.id}.{stream.name}"
         return config | {"subjects": [stream.subjects, mark]}
 
-    async def check_replaceable(self) -> None:
-        """Raise ClusterError if the streams are in use or hold a cluster's data."""
+    async def check_replaceable(self) -> list[Stream]:
+        """Return the streams that may be deleted. Raise ClusterError if they are in use or hold data.
+
+        A starting server may deny that a stream exists, so one that was not examined is never deleted.
+        """
         if mark := await self._streams.find_mark():
             await self._check_ended(mark)
-            return
+            return list(self._streams.all)
+        existing = [stream for stream in self._streams.all if await stream.describe() is not None]
         await self._cluster.require_stopped_nodes()
-        if await self._has_data():
+        if await self._has_data(existing):
             names = ", ".join(stream.name for stream in self._streams.all)
             raise ClusterError(
                 f"NATS at {self._cluster.nats.url} already has a cluster with data; use another NATS "
                 f"account or other servers for the {self._command}, or delete the streams {names}"
             )
+        return existing
 
     async def _check_ended(self, mark: Mark) -> None:
         """A running command does not answer, but NATS tells whether it is subscribed."""
@@ -66,9 +71,8 @@ class Filling:
             f"another `pybroker cluster {mark.command}` is still connected to NATS; wait until it has ended"
         )
 
-    async def _has_data(self) -> bool:
+    async def _has_data(self, existing: list[Stream]) -> bool:
         streams = self._streams
-        existing = [stream for stream in streams.all if await stream.describe() is not None]
         for stream in existing:
             if stream is not streams.log:
                 async for stored in stream.read(stream.subjects):
@@ -82,18 +86,18 @@ class Filling:
     async def clear(self) -> None:
         cluster = self._cluster
         log = self._streams.log
-        await self.check_replaceable()
+        replaceable = await self.check_replaceable()
         mark = await self._streams.find_mark()
         if mark is not None and mark.command == "restore":
             cluster.progress.say("waiting for NATS to give up the interrupted restore")
             await sleep(STALL_SECONDS)
-        if description := await log.describe():
+        if log in replaceable and (description := await log.describe()):
             await cluster.manage("update", log, self.marked(log, description["config"]))
         else:
-            if mark is not None:  # a NATS cluster keeps the name of a stream whose restore has failed
+            if log in replaceable:  # a NATS cluster keeps the name of a stream whose restore has failed
                 await cluster.manage("delete", log, {})
             await cluster.manage("create", log, self.marked(log, log.config))
-        for stream in self._streams.all:
+        for stream in replaceable:
             if stream is not log:
                 await cluster.manage("delete", stream, {})
 

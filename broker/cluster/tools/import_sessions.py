@@ -6,6 +6,7 @@ import heapq
 import json
 import secrets
 from collections.abc import Iterator
+from functools import lru_cache
 from operator import itemgetter
 
 from broker.cluster import groups
@@ -29,7 +30,7 @@ from broker.cluster.sessions.payloads import (
     payload_subject,
 )
 from broker.cluster.tools.import_target import Target
-from broker.cluster.tools.store_reader import StoreReader
+from broker.cluster.tools.store_reader import CACHED_CONTENTS, StoreReader
 from broker.core.will_permissions import ALLOWED, NOTE_PREFIX
 from broker.diagnostics import quote
 from broker.packet.message import Message
@@ -57,6 +58,7 @@ class SessionImport:
         self._state = target.streams.state
         self._shared_contents = store.shared_contents(MIN_PAYLOAD_BYTES)
         self._digests: set[str] = set()  # of the payloads that are stored apart
+        self._digest_of = lru_cache(CACHED_CONTENTS)(payload_digest)
         self.backlog_bytes = 0  # that the nodes will hold in memory
         self.largest_backlog = (0, "")  # its bytes and ClientID
 
@@ -163,7 +165,7 @@ class SessionImport:
         payload = message.payload
         if not may_store_apart(payload, len(head.payloads), self._target.max_bytes):
             return ""
-        digest = payload_digest(payload)
+        digest = self._digest_of(payload)
         if digest not in self._digests:
             self._digests.add(digest)
             self.backlog_bytes += len(payload)

@@ -40,7 +40,8 @@ async def restore(settings: Cluster, folder: Path, progress: Progress) -> str:
         for stream in (streams.shared, streams.state, streams.logs, streams.log):
             snapshot = manifest.streams[stream.name]
             progress.begin(f"restoring {stream.name}", snapshot.size)
-            await cluster.manage("delete", stream, {})
+            if stream is streams.log:
+                await cluster.manage("delete", stream, {})
             with archive.translate_file_errors(folder):
                 await _send(
                     cluster, stream, configs[stream], archive.snapshot_path(folder, stream.name), snapshot

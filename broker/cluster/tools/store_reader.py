@@ -25,7 +25,7 @@ from broker.store.rows import message_of
 from broker.store.schema import COLUMNS, column_names
 from broker.store.validation import find_row_problem, is_valid_time
 
-CACHED_RUNS = 8
+CACHED_CONTENTS = 16  # neighbouring sessions often have the same messages
 
 # The column by which the rows of each table are looked up. The store has no index on it.
 OWNERS = {
@@ -59,7 +59,8 @@ class StoreReader:
         self._path = path
         self._tables = tables_in(db)
         self.is_validated = False  # skips the checks, once all rows have passed them
-        self.run = lru_cache(CACHED_RUNS)(self._read_run)
+        self.message = lru_cache(CACHED_CONTENTS)(self._read_message)
+        self.run = lru_cache(CACHED_CONTENTS)(self._read_run)
         meta = read_meta(db)
         self.clock_offset = 0.0  # store time minus Unix time
         if is_valid_time(meta.get("time")) and is_valid_time(meta.get("wall")):
@@ -138,7 +139,7 @@ class StoreReader:
 
     # ---- messages
 
-    def message(self, row_id: int) -> Message:
+    def _read_message(self, row_id: int) -> Message:
         return message_of(self._row(Table.MESSAGE, row_id), self.clock_offset)
 
     def _read_run(self, row_id: int) -> list[Message]:
