@@ -2,6 +2,7 @@
 
 import shutil
 import sqlite3
+import time
 import tracemalloc
 from contextlib import closing
 
@@ -14,7 +15,7 @@ from tests.cluster import commands
 from tests.cluster.commands import check, leave_subscribed, populate, receive, run, single_broker, start_node
 from tests.cluster.test_sessions import expect_only, resume
 from tests.conformance import wire
-from tests.store.contents import FORMATS, write_store
+from tests.store.contents import CENTURY, FORMATS, NOTED, write_store
 from tests.support.nats import find_server, wait_for
 
 
@@ -92,6 +93,8 @@ def test_store_of_each_format_is_imported_unchanged(cluster, store, version):
         bytes(range(256)) * 40,
         wire.PUBREL,
     )
+    remaining = NOTED.wall + CENTURY - time.time()  # store time is 100 s behind
+    assert resent[1].properties["message_expiry_interval"] == pytest.approx(remaining, abs=70)
     for _ in range(2 if version >= 4 else 1):
         receive(reader, topic_name="house/empty")
     if version >= 2:
@@ -101,9 +104,27 @@ def test_store_of_each_format_is_imported_unchanged(cluster, store, version):
             receive(vier, payload=payload)
 
 
+def test_trimmed_stream_keeps_its_offsets(cluster, store):
+    broker = single_broker(cluster, store, "streams.topics=t", "streams.maximum_messages=600")
+    publisher = broker.connect("publisher")
+    publisher.send(*(wire.publish("t", b"%d" % offset) for offset in range(1, 701)))
+    publisher.publish("t", "701", 1)
+    broker.stop()
+    run(cluster, "import", store)
+
+    node = cluster.node({"streams.topics": "t", "streams.maximum_messages": 1000})
+    node.connect("publisher").publish("t", "702", 1)
+    reader = node.connect("reader")
+    reader.auto_ack = True
+    reader.subscribe("$stream/@earliest/t", qos=1)
+    for offset in map(str, range(102, 703)):
+        assert receive(reader, payload=offset)[1]["offset"] == offset
+
+
 def test_losses_are_reported_before_anything_is_written(cluster, store):
     broker = single_broker(cluster, store)
     leave_subscribed(broker, "device", "large")
+    leave_subscribed(broker, "member", "$share/g/large")
     leave_subscribed(broker, "worker", "$queue/q")
     large = b"x" * (3 << 19)
     publisher = broker.connect("publisher")
@@ -122,7 +143,7 @@ def test_losses_are_reported_before_anything_is_written(cluster, store):
         run(cluster, "import", store, say=lines.append)
     assert [line.partition(":")[0] for line in lines[-4:]] == [
         "cannot import the notes of 'billing' (1)",
-        "cannot import the retained message on 'large'",
+        "cannot import a message for '$share/g/large' on 'large'",
         "cannot import message 2 of '$queue/q'",
         "cannot import message 4 of '$queue/q'",
     ]
@@ -139,6 +160,7 @@ def test_losses_are_reported_before_anything_is_written(cluster, store):
     run(cluster, "import", store, "--allow-loss")
     node = cluster.node()
     receive(resume(node), payload=large)
+    assert node.run(node.broker.get_retained("large")).payload == large
     node.connect("publisher").publish("$queue/q", "fifth", 1)
     worker = resume(node, "worker")
     for offset, payload in (("1", "first"), ("3", "third"), ("5", "fifth")):

@@ -44,7 +44,7 @@ DELIVERY_OVERHEAD_BYTES = 300  # in the memory of a node
 SERIES = "0"  # below the token of any claim, so the first owner begins a series of its own
 
 
-def fits_log(target: Target, message: Message, what: str) -> bool:
+def _fits_log(target: Target, message: Message, what: str) -> bool:
     """Return False, and note the loss, if a node could not publish *message*."""
     size = HEADER_BYTES + len(message.topic_name.encode()) + len(message.wire) + len(message.payload)
     maximum = target.max_bytes - min(PACKET_ALLOWANCE_BYTES, target.max_bytes // 2)
@@ -72,7 +72,7 @@ class SessionImport:
         head.expires_at = store.unix_time(expires_at)
         changes = bytearray()
         will = None if will_id is None else store.message(will_id)
-        if will is not None and fits_log(self._target, will, f"the will of {quote(client_id)}"):
+        if will is not None and _fits_log(self._target, will, f"the will of {quote(client_id)}"):
             changes += encode_change(Kind.WILL, "", encode_message(will, 0))
             head.will_id = secrets.token_hex(12)
             head.will_delay = will_delay
@@ -128,7 +128,7 @@ class SessionImport:
     def _add_held(self, head: Head, row: Row) -> bytes:
         _, packet_id, message_id = row.values
         message = self._store.message(message_id)
-        if not fits_log(self._target, message, f"a QoS 2 message from {quote(head.client_id)}"):
+        if not _fits_log(self._target, message, f"a QoS 2 message from {quote(head.client_id)}"):
             return b""
         return encode_change(Kind.HELD, f"{packet_id} {secrets.token_hex(12)}", encode_message(message, 0))
 
@@ -139,7 +139,7 @@ class SessionImport:
         for content_id, delivery in self._deliveries(session_id):
             message = delivery.message
             # Only a shared subscription's message may have to pass through the log, to another member.
-            if delivery.shared_filter and not fits_log(
+            if delivery.shared_filter and not _fits_log(
                 self._target, message, f"a message for {quote(delivery.shared_filter)}"
             ):
                 continue

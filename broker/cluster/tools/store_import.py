@@ -19,7 +19,7 @@ from broker.cluster.errors import ClusterError, NoAnswer
 from broker.cluster.sessions.adoption import MAX_FILL
 from broker.cluster.tools.filling import Filling
 from broker.cluster.tools.import_logs import LogImport
-from broker.cluster.tools.import_sessions import SessionImport, fits_log
+from broker.cluster.tools.import_sessions import SessionImport
 from broker.cluster.tools.import_target import NatsTarget, Target
 from broker.cluster.tools.maintenance import Maintenance
 from broker.cluster.tools.progress import Progress, format_size
@@ -168,10 +168,8 @@ async def _copy_rows(rows: Iterator[tuple[int, Row]], copy: Callable[[int, Row],
 def _retained_entries(store: StoreReader, target: Target) -> Iterator[bytes]:
     codec = Codec(lambda: 0.0, lambda: 0.0)  # the expiry is already a Unix time
     for _, row in store.rows(Table.RETAINED):
-        message = store.message(row.values[0])
-        if fits_log(target, message, "the retained message"):
-            target.counts["retained messages"] += 1
-            yield codec.encode(message)
+        target.counts["retained messages"] += 1
+        yield codec.encode(store.message(row.values[0]))  # of any size, because a snapshot is cut into pages
 
 
 async def _copy_notes(store: StoreReader, target: Target) -> None:
