@@ -82,6 +82,7 @@ nav:
       - Development:
           - repository/CONTRIBUTING.md
           - repository/ARCHITECTURE.md
+          - fast-lane.md
           - testing.md
           - repository/tests/fuzz/README.md
           - repository/benchmarks/README.md

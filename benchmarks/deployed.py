@@ -1,6 +1,6 @@
-"""Measure the CPU time that a device fleet costs in the set-ups that people deploy.
+"""Measure the CPU time of a message in the set-ups that people deploy.
 
-    python benchmarks/deployed.py [SETUP...] [--compiled PYTHON] [--release FOLDER]
+    python benchmarks/deployed.py [SETUP...] [--compiled PYTHON] [--release FOLDER] [--write]
 
 All brokers of a set-up keep running with their fleets connected, while the load moves from one to the next
 every quarter second. docs/performance.md describes the method.
@@ -12,21 +12,27 @@ import argparse
 import contextlib
 import json
 import os
+import platform
+import re
 import resource
 import shlex
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import zip_longest
 from pathlib import Path
 
 import peers
 from mqttload import compare
 from run import build, free_ports
-from tables import COMPILED, RELEASE, SOURCE, markdown, short
+from scenarios import BACKLOG, VARIED
+from tables import COMPILED, RELEASE, SOURCE, between, markdown, short
 
+DOCUMENT = peers.HERE.parent / "docs" / "performance.md"
 TURN_SECONDS = 0.25
+DEVICE_BUDGET_US = 5e6  # half of a core during the ten seconds between two messages of a device
 CONNECTS_PER_TURN = 500
 PASSWORD = "benchmark"
 ACL = "user subscriber-0\ntopic read load/#\n\npattern readwrite load/%c/#\n"
@@ -38,22 +44,33 @@ TWIN = "identical code"
 class Setup:
     title: str
     features: str  # words that `pybroker_command`, `mosquitto_settings` and `load_command` understand
-    goals: tuple[float, float, float]  # mosquitto / source, mosquitto / compiled, source / 0.2.0
+    goals: tuple[float, ...] = ()  # mosquitto / source, mosquitto / compiled, source / 0.2.0
+    load: str = ""  # the generator's arguments for one turn, unless the load is a fleet
 
     def has(self, feature: str) -> bool:
         return feature in self.features.split()
 
+    @property
+    def is_fleet(self) -> bool:
+        return not (self.load or self.has("connect"))
 
+
+PIPELINED = f"{VARIED} --secs {TURN_SECONDS} --warmup 0"
 SETUPS = {
-    "plain": Setup("Daemon", "", (0.7, 1.0, 0.85)),
-    "embedded": Setup("Embedded", "embedded", (0.7, 1.0, 0.85)),
-    "acl": Setup("Passwords and ACL patterns", "acl", (0.65, 0.9, 0.85)),
+    "plain": Setup("daemon", "", (0.7, 1.0, 0.85)),
+    "embedded": Setup("embedded", "embedded", (0.7, 1.0, 0.85)),
+    "acl": Setup("passwords and ACL patterns", "acl", (0.65, 0.9, 0.85)),
     "tls": Setup("TLS", "tls", (0.7, 0.9, 0.85)),
-    "log": Setup("Message log", "log", (0.55, 0.8, 0.85)),
-    "hook": Setup("Embedded, with `async on_publish`", "embedded hook", (0.55, 0.8, 0.7)),
+    "log": Setup("message log", "log", (0.55, 0.8, 0.85)),
+    "hook": Setup("embedded, with `async on_publish`", "embedded hook", (0.55, 0.8, 0.7)),
     "combined": Setup("TLS, ACL, log and persistent sessions", "tls acl log session", (0.6, 0.8, 0.7)),
+    "retained": Setup("retained, QoS 0", "retain", (0.6, 0.6)),
     "connect": Setup("One device connects and subscribes", "connect", (0.5, 0.7, 0.7)),
-    "retained": Setup("Retained QoS 0 messages", "retain", (0.6, 0.6, 1.0)),
+    "pipelined-0": Setup("Pipelined: QoS 0", "", load=PIPELINED),
+    "pipelined-1": Setup("Pipelined: QoS 1", "", load=f"{PIPELINED} --qos 1"),
+    "offline": Setup(
+        "One at a time to an offline session, then delivered", "", load=f"{BACKLOG} --count 300 --window 1"
+    ),
 }
 
 
@@ -117,8 +134,8 @@ def on_core(core: int) -> int:
 
 
 def load_command(setup: Setup, port: int) -> list[str]:
-    words = [str(build()[0]), "fleet", "--devices", "--port", str(port), "--warmup", "0", "--stall", "20"]
-    words += ["--retain"] if setup.has("retain") else ["--qos", "1"]
+    fleet = f"fleet --devices --warmup 0 {'--retain' if setup.has('retain') else '--qos 1'}"
+    words = [str(build()[0]), *(setup.load or fleet).split(), "--port", str(port), "--stall", "20"]
     words += [f"--{feature}" for feature in ("tls", "session") if setup.has(feature)]
     if setup.has("acl"):
         words += ["--pass", PASSWORD]
@@ -145,7 +162,8 @@ class Contender:
         stack.callback(self._broker.stop)
         self._load = load_command(setup, tls_port if setup.has("tls") else plain_port)
         self._fleet: subprocess.Popen[str] | None = None
-        if not setup.has("connect"):
+        self._setup = setup
+        if setup.is_fleet:
             size = ["--pubs", str(options.devices), "--topics", str(8 * options.devices)]
             pace = ["--rate", str(options.rate), "--secs", str(TURN_SECONDS), "--turns"]
             fleet = subprocess.Popen(
@@ -161,17 +179,22 @@ class Contender:
         The time runs from the end of the previous turn, so it includes any work that the broker put off.
         """
         pids = self._broker.pids()
-        if self._fleet is None:
+        if self._setup.has("connect"):
             flags = ["--pubs", str(CONNECTS_PER_TURN), "--secs", "0", "--pid", ",".join(map(str, pids))]
             return json.loads(subprocess.check_output([*self._load, *flags]))["connect_cpu_us"], 0.0
-        assert self._fleet.stdin is not None and self._fleet.stdout is not None
-        print(file=self._fleet.stdin, flush=True)
-        result = json.loads(self._fleet.stdout.readline() or sys.exit("the load generator failed"))
+        if self._fleet is None:
+            result = json.loads(subprocess.check_output(self._load))
+            count = result["delivered"]
+        else:
+            assert self._fleet.stdin is not None and self._fleet.stdout is not None
+            print(file=self._fleet.stdin, flush=True)
+            result = json.loads(self._fleet.stdout.readline() or sys.exit("the load generator failed"))
+            count = result["delivered"] - self._delivered
+            self._delivered += count
         if result["lost"] or result["duplicated"]:
             sys.exit(f"messages were lost or reordered: {result}")
         before, self._cpu_seconds = self._cpu_seconds, compare.cpu_seconds(pids)
-        earlier, self._delivered = self._delivered, result["delivered"]
-        return (self._cpu_seconds - before) * 1e6 / (self._delivered - earlier), result["p99_us"]
+        return (self._cpu_seconds - before) * 1e6 / count, result.get("p99_us", 0.0)
 
 
 @dataclass(frozen=True)
@@ -194,23 +217,65 @@ def measure(setup: Setup, builds: dict[str, Build | None], options: argparse.Nam
     )
 
 
-def spread(values: Sequence[float]) -> str:
+def median_cpu(rounds: list[Round], name: str) -> float:
+    return statistics.median(each.cpu_us[name] for each in rounds)
+
+
+def median_p99(rounds: list[Round], name: str) -> float:
+    return statistics.median(each.p99_us[name] for each in rounds)
+
+
+def ratio(rounds: list[Round], above: str, below: str) -> str:
+    """Return the median ratio of two brokers' CPU times, with its lowest and highest value."""
+    values = [each.cpu_us[above] / each.cpu_us[below] for each in rounds]
     return f"{statistics.median(values):.2f} ({min(values):.2f}–{max(values):.2f})"
 
 
 def describe(setup: Setup, rounds: list[Round]) -> Iterator[tuple[str, str]]:
-    """Yield the heading and the text of each cell in a set-up's row."""
+    """Yield the heading and the text of each cell in a set-up's printed row."""
     names = list(rounds[0].cpu_us)
     yield "Set-up", setup.title
     for name in names:
-        yield f"{name}, µs", short(statistics.median(each.cpu_us[name] for each in rounds))
-    ratios = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (SOURCE, TWIN)]
-    for (above, below), goal in zip(ratios, (*setup.goals, 1.0), strict=True):
+        yield f"{name}, µs", short(median_cpu(rounds, name))
+    pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (SOURCE, TWIN)]
+    for (above, below), goal in zip_longest(pairs, setup.goals):
         if below in names:
-            text = spread([each.cpu_us[above] / each.cpu_us[below] for each in rounds])
-            yield f"{above} / {below}", f"{text}, goal {goal}"
-    latencies = (statistics.median(each.p99_us[name] for each in rounds) for name in names)
-    yield "p99, µs", " / ".join(short(each) for each in latencies if each)
+            yield f"{above} / {below}", ratio(rounds, above, below) + (f", goal {goal}" if goal else "")
+    yield "p99, µs", " / ".join(short(median_p99(rounds, name)) for name in names if setup.is_fleet)
+
+
+def write_document(results: dict[Setup, list[Round]], machine: str) -> None:
+    """Replace the tables of the manual."""
+    cpu_rows = []
+    device_rows = []
+    for setup, rounds in results.items():
+        row = [
+            f"Fleet: {setup.title}" if setup.is_fleet else setup.title,
+            short(median_cpu(rounds, MOSQUITTO)),
+        ]
+        for name in (SOURCE, COMPILED):
+            row += [short(median_cpu(rounds, name)), ratio(rounds, MOSQUITTO, name)]
+        cpu_rows.append(row)
+        if setup.is_fleet:
+            devices = [round(DEVICE_BUDGET_US / median_cpu(rounds, name), -3) for name in (SOURCE, COMPILED)]
+            latencies = [median_p99(rounds, name) for name in (MOSQUITTO, SOURCE, COMPILED)]
+            device_rows.append([setup.title, *map(short, devices + latencies)])
+    cpu_head = ["Load", MOSQUITTO, SOURCE, "ratio", "[compiled](#the-compiled-build)", "ratio"]
+    device_head = ["Fleet", "Devices", "compiled", f"p99 in µs: {MOSQUITTO}", SOURCE, COMPILED]
+    text = between(
+        DOCUMENT.read_text(encoding="utf-8"), "cpu", f"{markdown(cpu_head, cpu_rows)}\n\n{machine}"
+    )
+    DOCUMENT.write_text(between(text, "devices", markdown(device_head, device_rows)), encoding="utf-8")
+
+
+def describe_machine(options: argparse.Namespace) -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    return (
+        f"Measured on {os.cpu_count()} cores of {model[1] if model else platform.machine()}, with "
+        f"{platform.python_implementation()} {platform.python_version()} and "
+        f"{peers.mosquitto(options.mosquitto)[0].title}.\n"
+        f"Each figure is the median of {options.rounds} rounds of {options.turns} turns."
+    )
 
 
 def main() -> None:
@@ -220,6 +285,7 @@ def main() -> None:
     add("--compiled", metavar="PYTHON", help="add the compiled build that this interpreter has installed")
     add("--release", type=Path, metavar="FOLDER", help="add the source tree of an earlier release")
     add("--twin", action="store_true", help="add this tree a second time, to see the noise")
+    add("--write", action="store_true", help="update docs/performance.md; needs --compiled and all set-ups")
     add("--mosquitto", default="mosquitto", metavar="BINARY")
     add("--rounds", type=int, default=3, help="each round starts new brokers")
     add("--turns", type=int, default=12, help="measured turns in a round")
@@ -231,6 +297,8 @@ def main() -> None:
         parser.error(f"unknown set-up: {', '.join(sorted(unknown))}")
     if min(options.rounds, options.turns, options.warm_turns, options.devices, options.rate) < 1:
         parser.error("all numbers must be at least 1")
+    if options.write and (options.setups or not options.compiled):
+        parser.error("--write needs --compiled, and measures all set-ups")
     builds = {MOSQUITTO: None, SOURCE: Build(sys.executable, str(peers.HERE.parent))}
     if options.compiled:
         peers.compiled(options.compiled)  # exits unless it has a compiled build
@@ -243,11 +311,15 @@ def main() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     build()
+    results = {}
     rows = []
     for setup in (SETUPS[name] for name in options.setups or SETUPS):
-        rows.append(dict(describe(setup, [measure(setup, builds, options) for _ in range(options.rounds)])))
+        results[setup] = [measure(setup, builds, options) for _ in range(options.rounds)]
+        rows.append(dict(describe(setup, results[setup])))
         print("#", *rows[-1].values(), sep="  ", file=sys.stderr, flush=True)
     print(markdown(list(rows[0]), [list(row.values()) for row in rows]))
+    if options.write:
+        write_document(results, describe_machine(options))
 
 
 if __name__ == "__main__":

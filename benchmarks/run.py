@@ -1,8 +1,8 @@
-"""Compare pybroker with other MQTT brokers. docs/performance.md describes the method.
+"""Compare pybroker with other MQTT brokers on many loads. README.md describes the method.
 
-python benchmarks/run.py                          # the default scenarios; updates docs/performance.md
+python benchmarks/run.py
 python benchmarks/run.py --compiled ENV/bin/python --release ../pybroker-0.1.0
-python benchmarks/run.py --scenario 'fleet-8k-*'  # only prints the tables
+python benchmarks/run.py --scenario 'fleet-8k-*'
 python benchmarks/run.py --all --rounds 5
 """
 
@@ -11,10 +11,8 @@ from __future__ import annotations
 import argparse
 import fnmatch
 import itertools
-import json
 import math
 import os
-import platform
 import random
 import re
 import resource
@@ -26,7 +24,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import chart
 import peers
 import tables
 from mqttload import compare
@@ -35,8 +32,6 @@ from quiet import Quiet
 from scenarios import SCENARIOS, TABLES, Scenario
 
 SOURCE = HERE / "mqttload" / "mqttload.c"
-DOCUMENT = HERE.parent / "docs" / "performance.md"
-DATA = HERE / "results.jsonl"  # a description of the machine, then one line for each run
 DEFAULT_MINUTES = 6.3  # the default benchmark starts no scenario after this
 REGRESSION_ROUNDS = 5
 FLEET_TIME_FACTOR = 1.5  # a fleet sends few messages, so its percentiles need a longer run
@@ -54,31 +49,11 @@ def main() -> None:
     if options.list:
         print("\n".join(f"{each.name:24} {each.over:4} {each.load}" for each in chosen))
         return
-    should_write = options.write or not (options.scenario or options.broker)
-    if options.again:
-        header, *runs = map(json.loads, DATA.read_text().splitlines())
-    else:
-        header = {"machine": describe_machine(options)}
-        runs = list(run(build(), contenders(options), chosen, options))
-        if should_write:
-            DATA.write_text("".join(json.dumps(line) + "\n" for line in (header, *runs)))
+    runs = list(run(build(), contenders(options), chosen, options))
     results = tables.Results(runs)
     print("\n\n".join(results.table(name) for name in TABLES if any(results.rows(name))))
     if any(each["broker"] == tables.RELEASE for each in runs):
         print("\n" + results.regressions())
-    if should_write:
-        write_document(results, header["machine"])
-
-
-def write_document(results: tables.Results, machine: str) -> None:
-    picture = DOCUMENT.with_suffix(".svg")
-    picture.write_text(chart.draw(results), encoding="utf-8")
-    parts = {name: results.table(name) for name in TABLES}
-    parts["chart"] = f"![pybroker relative to {results.brokers[0]}]({picture.name})\n\n{machine}"
-    document = DOCUMENT.read_text(encoding="utf-8")
-    for name, text in parts.items():
-        document = tables.between(document, name, text)
-    DOCUMENT.write_text(document, encoding="utf-8")
 
 
 def parse_options() -> argparse.Namespace:
@@ -102,8 +77,6 @@ def parse_options() -> argparse.Namespace:
     add("--variant", action="append", default=[], metavar="NAME=FLAGS", help="add this tree with other flags")
     add("--peer", action="append", default=[], metavar="NAME=COMMAND", help="add any broker; see peers.py")
     add("--conf", action="append", default=[], metavar="NAME=TEXT", help="the configuration file of a --peer")
-    add("--write", action="store_true", help="write the results even with --scenario or --broker")
-    add("--again", action="store_true", help=f"rebuild the tables and the chart from {DATA.name}")
     return parser.parse_args()
 
 
@@ -268,19 +241,6 @@ def summary(scenario: Scenario, answer: dict[str, Any]) -> str:
     if answer["_error"]:
         return "failed: " + " ".join(answer["_error"].split())[-300:]
     return ", ".join(f"{each.key} {tables.short(answer.get(each.key))}" for each in scenario.figures)
-
-
-def describe_machine(options: argparse.Namespace) -> str:
-    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    rounds = (
-        options.rounds or f"1, and up to {REGRESSION_ROUNDS} for varied QoS 0 and 1, connecting and idling"
-    )
-    return (
-        f"Measured on {os.cpu_count()} cores of {model[1] if model else platform.machine()} with "
-        f"{platform.python_implementation()} {platform.python_version()}. "
-        f"Timed runs last {options.secs:g} s, or {options.secs * FLEET_TIME_FACTOR:g} s for fleets.\n"
-        f"Rounds: {rounds}."
-    )
 
 
 def say(text: str) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
-# The tables of docs/performance.md, with the heading of each one's first column.
+# The tables that run.py prints, with the heading of each one's first column.
 TABLES = {
     "fleet-cpu": "CPU µs per message",
     "fleet-latency": "p99 delivery latency, µs",

@@ -86,6 +86,15 @@ def test_scenarios_deliver_everything(patterns: list[str], row_count: int) -> No
 
 
 @pytest.mark.full
+def test_deployed_measures_each_set_up() -> None:
+    require_tool("mosquitto")
+    size = ["--rounds", "1", "--turns", "1", "--warm-turns", "1", "--devices", "20", "--rate", "200"]
+    _, _, *body = rows(run("deployed", *size))
+    assert len(body) == 12
+    assert all(float(cell.replace(",", "")) > 0 for row in body for cell in row[1:3])
+
+
+@pytest.mark.full
 def test_startup_compares_two_trees() -> None:
     _, _, row = rows(run("startup", str(BENCHMARKS.parent), "--rounds", "1"))
     assert all(float(cell) > 0 for cell in row[1:])

@@ -1,11 +1,9 @@
-"""The benchmark's tables and chart, from made-up results."""
+"""The benchmark's tables, from made-up results."""
 
 import importlib
-import json
 import shutil
 import sys
 from pathlib import Path
-from xml.etree import ElementTree
 
 import pytest
 
@@ -59,18 +57,18 @@ def test_release_appears_only_in_the_regression_table(load):
     assert "release" not in results.table("pipelined")
 
 
-def test_document_and_chart_are_rebuilt_from_the_data_file(load, monkeypatch, tmp_path):
-    run = load("run")
-    monkeypatch.setattr(run, "DOCUMENT", Path(shutil.copy(run.DOCUMENT, tmp_path)))
-    monkeypatch.setattr(run, "DATA", tmp_path / "results.jsonl")
-    lines = [{"machine": "A machine."}, *BASELINE, result("pybroker", cpu_us=40, p99_us=800)]
-    run.DATA.write_text("\n".join(map(json.dumps, lines)))
-    monkeypatch.setattr(sys, "argv", ["run.py", "--again"])
-    run.main()
-    document = run.DOCUMENT.read_text(encoding="utf-8")
-    for text in ("A machine.", "| 400 | 800 (0.50x) ✓ |", "pybroker met 0 and missed 1", "## Method"):
-        assert text in document
-    assert "0.50" in "".join(ElementTree.parse(tmp_path / "performance.svg").getroot().itertext())
+def test_manual_gets_the_medians_and_their_spread(load, monkeypatch, tmp_path):
+    deployed = load("deployed")
+    monkeypatch.setattr(deployed, "DOCUMENT", Path(shutil.copy(deployed.DOCUMENT, tmp_path)))
+    p99_us = {"mosquitto": 200, "pybroker": 500, "compiled": 400}
+    rounds = [
+        deployed.Round({"mosquitto": 60, "pybroker": us, "compiled": 50}, p99_us) for us in (80, 100, 120)
+    ]
+    deployed.write_document({deployed.SETUPS["tls"]: rounds}, "A machine.")
+    document = deployed.DOCUMENT.read_text(encoding="utf-8")
+    assert "| Fleet: TLS | 60.0 | 100 | 0.60 (0.50–0.75) | 50.0 | 1.20 (1.20–1.20) |" in document
+    assert "| TLS | 50,000 | 100,000 | 200 | 500 | 400 |" in document
+    assert "A machine." in document and "goal" not in document.lower()
 
 
 def test_missing_markers_are_an_error(load):
