@@ -17,7 +17,7 @@ import random
 import secrets
 import ssl
 from collections import deque
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Iterator
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -198,6 +198,23 @@ class Connection:
         self.last_problem = problem
         self._log.log(logging.WARNING, "nats", problem, "%s", problem)
 
+    @contextlib.contextmanager
+    def watch_retries(self) -> Iterator[Callable[[str], None]]:
+        """Yield a function that notes a failed attempt. One that comes late sets `lasting_problem`."""
+        number = next(self._numbers)
+        first_failed_at = inf
+
+        def note_failure(problem: str) -> None:
+            nonlocal first_failed_at
+            first_failed_at = min(first_failed_at, monotonic())
+            if monotonic() - first_failed_at > STUCK_AFTER_SECONDS:
+                self._stuck_calls[number] = problem
+
+        try:
+            yield note_failure
+        finally:
+            self._stuck_calls.pop(number, None)
+
     def disconnect(self) -> None:
         """Drop the sockets. While the lease lasts, the next server is tried."""
         if self._sockets is not None:
@@ -328,17 +345,16 @@ class Connection:
         is_bulk: bool = False,
     ) -> dict[str, Any]:
         """Repeat a JetStream request until it succeeds or fails with an *expected* code. Raise Fenced."""
-        number = next(self._numbers)
         self._unconfirmed_bytes += len(data)
         try:
-            return await self._repeat(number, subject, data, expected, headers, is_bulk)
+            with self.watch_retries() as note_failure:
+                return await self._repeat(note_failure, subject, data, expected, headers, is_bulk)
         finally:
             self._unconfirmed_bytes -= len(data)
-            self._stuck_calls.pop(number, None)
 
     async def _repeat(
         self,
-        number: int,
+        note_failure: Callable[[str], None],
         subject: str,
         data: bytes,
         expected: Container[int],
@@ -346,7 +362,6 @@ class Connection:
         is_bulk: bool,
     ) -> dict[str, Any]:
         node_id = self.lease.node_id
-        first_failed_at = inf
         timeout = 1.0
         for attempt in itertools.count():
             seconds = timeout + (self._transfer_seconds() if len(data) > LARGE_WRITE_BYTES else 0)
@@ -367,9 +382,7 @@ class Connection:
                     break
                 problem = _describe(answer["error"])
                 self.report(f"JetStream at {self.url} reports: {problem}")
-            first_failed_at = min(first_failed_at, monotonic())
-            if monotonic() - first_failed_at > STUCK_AFTER_SECONDS:
-                self._stuck_calls[number] = problem
+            note_failure(problem)
             self.retries += 1
             self._failing_since = min(self._failing_since, monotonic())
             await sleep(RETRY_SECONDS * min(1 + attempt, 3))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Any
 
 from broker.cluster.entries import HEADER, HEADER_BYTES, KEEP, Codec
-from broker.packet.message import Message, Retained, as_message, retained_size
+from broker.packet.message import Message, Retained, as_message
 from broker.store.retained import MemoryRetainedStore
 
 
@@ -22,6 +23,8 @@ class Undecoded:
 
 class EntryStore(MemoryRetainedStore):
     """Also takes and returns entries of the log. An empty entry stands for the absence of a message."""
+
+    _size_of: Any = attrgetter("size")  # a node has no fast lane, so it stores no tuples
 
     def __init__(self, *arguments: Any, codec: Codec) -> None:
         super().__init__(*arguments)
@@ -48,7 +51,7 @@ class EntryStore(MemoryRetainedStore):
                 added += 1
                 growth += size
             else:
-                growth += size - retained_size(replaced[1])
+                growth += size - self._size_of(replaced[1])
         self.size += growth
         self._budget.used += growth + added * self._overhead
 

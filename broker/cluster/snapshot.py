@@ -31,6 +31,7 @@ KIND = "snapshot"
 NAME = "retained"
 MAX_PAGE_BYTES = 128 << 10
 ABANDONED_AFTER_SECONDS = 5.0  # without a new page
+WARN_AFTER_ATTEMPTS = 3
 POLL_SECONDS = 0.02
 
 Changes = list[tuple[str, bytes]]  # topics and their entries
@@ -77,7 +78,11 @@ class Snapshots:
 
         *apply* gets the changes of each page or record, then the record's sequence and size, or zeros.
         """
+        attempt = 0
         while True:
+            attempt += 1
+            if attempt % WARN_AFTER_ATTEMPTS == 0:
+                log.warning("the log is trimmed faster than the retained messages load (cluster.log_bytes)")
             clear()
             head, version = await self.read_head()
             bounds = await self._log.bounds()

@@ -17,14 +17,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 
-from broker.cluster.connection import STREAM_FULL, STUCK_AFTER_SECONDS
+from broker.cluster.connection import STREAM_FULL
 from broker.cluster.entries import INDEX_BITS
 from broker.cluster.follower import Follower
 from broker.cluster.members import Members
 from broker.cluster.retained import RetainedMessages
 from broker.cluster.snapshot import Snapshots
 from broker.cluster.streams import DUPLICATE_IN_PROGRESS, DUPLICATE_WINDOW_SECONDS, Bounds, Stream
-from broker.timing import monotonic, sleep
+from broker.timing import sleep
 
 TRIM_FILL = 3 / 4
 PAUSE_FILL = 7 / 8
@@ -36,6 +36,8 @@ MIN_RECORD_GROWTH_BYTES = 4096  # a joining node reads a smaller record no faste
 MIN_FREED_BYTES = 256 << 10  # a snapshot is also written if that halves the stored one
 RETRY_SECONDS = 0.02
 STANDBY_SECONDS = 0.5
+APPEND_ERRORS = (STREAM_FULL, DUPLICATE_IN_PROGRESS)
+REMEMBERED = "NATS refused a write to the full log, and ignores its repetition (cluster.log_bytes)"
 
 
 class Trimmer:
@@ -131,27 +133,26 @@ class Trimmer:
         nats = self._stream.nats
         write_id = append_id
         may_change_id = not append_id
-        started_at = monotonic()
-        while True:
-            write_id = write_id or f"{nats.lease.node_id}-{next(self._numbers)}"
-            headers = {"Nats-Msg-Id": write_id}
-            answer = await nats.call(
-                self._stream.subjects, data, (STREAM_FULL, DUPLICATE_IN_PROGRESS), headers
-            )
-            if "error" not in answer and answer.get("seq"):
-                return int(answer["seq"])
-            is_refused = answer.get("error", {}).get("err_code") == STREAM_FULL
-            may_change_id = may_change_id and is_refused and not answer["was_repeated"]
-            if is_refused:
-                await self._make_room(len(data))
-            elif monotonic() - started_at > STUCK_AFTER_SECONDS:
-                nats.report(
-                    f"NATS has neither stored a write to {self._stream.name} nor accepts it again; messages "
-                    f"wait up to {DUPLICATE_WINDOW_SECONDS} s (cluster.log_bytes may be too small)"
+        was_refused = False
+        with nats.watch_retries() as note_failure:
+            while True:
+                write_id = write_id or f"{nats.lease.node_id}-{next(self._numbers)}"
+                answer = await nats.call(
+                    self._stream.subjects, data, APPEND_ERRORS, {"Nats-Msg-Id": write_id}
                 )
-            if may_change_id:
-                write_id = ""
-            await sleep(RETRY_SECONDS)
+                if "error" not in answer and answer.get("seq"):
+                    return int(answer["seq"])
+                is_refused = answer.get("error", {}).get("err_code") == STREAM_FULL
+                may_change_id = may_change_id and is_refused and not answer["was_repeated"]
+                if may_change_id:
+                    write_id = ""
+                if is_refused:
+                    was_refused = True
+                    await self._make_room(len(data))
+                elif was_refused:
+                    nats.report(f"{REMEMBERED}; messages wait up to {DUPLICATE_WINDOW_SECONDS} s")
+                note_failure(REMEMBERED if was_refused else "NATS has not finished an earlier attempt")
+                await sleep(RETRY_SECONDS)
 
     async def _make_room(self, size: int) -> None:
         """Like `wait_for_room`, but do not rely on this node's estimate."""

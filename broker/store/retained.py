@@ -53,6 +53,8 @@ def _is_live(message: Message, now: float) -> bool:
 class MemoryRetainedStore:
     """The latest retained message of each topic. Implements RetainedStore."""
 
+    _size_of = staticmethod(retained_size)  # a subclass may store messages in a further form
+
     def __init__(
         self,
         maximum_messages: int,
@@ -132,7 +134,7 @@ class MemoryRetainedStore:
         entry = self._index.get(message.topic_name)
         if entry is None:
             return message.size, True
-        return message.size - retained_size(entry[1]), False
+        return message.size - self._size_of(entry[1]), False
 
     def _check_limits(self, growth: int, is_new: bool) -> None:
         if is_new and len(self._index) >= self._maximum_messages:
@@ -253,7 +255,7 @@ class MemoryRetainedStore:
         if self._journal is not None:
             self._journal.delete(RETAINED, self._row_ids.pop(topic_name))
             self._release_message_row(self._journal, message)
-        size = retained_size(message)
+        size = self._size_of(message)
         self.size -= size
         self._budget.release(size + self._overhead)
 

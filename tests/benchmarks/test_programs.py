@@ -138,3 +138,11 @@ def test_asgi_prints_a_ratio_for_each_load() -> None:
     printed = run("asgi", "--turns", "1", "--mebibytes", "8")
     assert [float(row[3]) > 0 for row in rows(printed)[2:]] == [True] * 3
     assert "stalled subscriber" in printed
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("load", ["telemetry", "commands", "retained", "wildcard"])
+def test_cluster_load_compares_nodes_with_a_plain_broker(load: str) -> None:
+    options = "--nodes 0 4 --rounds 1 --devices 40 --rate 200 --secs 0.5"
+    bursts = [row for row in rows(run("cluster_load", load, *options.split())) if row[0] == f"{load}, bursts"]
+    assert [(row[1], float(row[2]) > 0) for row in bursts] == [("Plain", True), ("4", True)]

@@ -11,6 +11,7 @@ from broker.cluster import snapshot
 from broker.cluster.errors import ClusterError
 from broker.cluster.trimming import Trimmer
 from broker.packet.message import Message
+from tests.cluster.harness import KEPT
 from tests.cluster.test_messages import payloads, publish_all, subscriber
 from tests.cluster.test_operations import gauge, wait_rejoined
 from tests.cluster.test_sessions import WAIT_SECONDS, stream_state
@@ -18,6 +19,10 @@ from tests.conformance import wire
 from tests.support.nats import find_server, wait_for
 
 SMALL_LOG = {"cluster.log_bytes": 1 << 20}
+
+
+async def do_nothing(*arguments):
+    pass
 
 
 def parts(node):
@@ -158,9 +163,6 @@ def test_node_that_missed_purged_records_fences_itself_and_loads_again(cluster, 
     ],
 )
 def test_batch_that_the_full_log_refuses_is_stored_once(make_cluster, servers, version, monkeypatch):
-    async def do_nothing(*arguments):
-        pass
-
     monkeypatch.setattr(Trimmer, "wait_for_room", do_nothing)
     monkeypatch.setattr(Trimmer, "_trim_forever", do_nothing)
     cluster = make_cluster(servers, program=find_server(version))
@@ -178,7 +180,27 @@ def test_batch_that_the_full_log_refuses_is_stored_once(make_cluster, servers, v
     assert not gauge(node, "fences")
 
 
-def test_message_larger_than_the_log_is_refused(make_cluster):
+@pytest.mark.full
+def test_refused_write_with_a_fixed_id_is_not_taken_for_stored(make_cluster, monkeypatch):
+    """Three servers of version 2.10 answer its repetition with "duplicate", until they forget the ID."""
+    monkeypatch.setattr(Trimmer, "wait_for_room", do_nothing)
+    monkeypatch.setattr(Trimmer, "_trim_forever", do_nothing)
+    monkeypatch.setattr("broker.cluster.streams.DUPLICATE_WINDOW_SECONDS", 15)
+    node = make_cluster(3, program=find_server((2, 10), below=(2, 11))).node(SMALL_LOG)
+    client = subscriber(node, "t")
+    publisher = node.connect("publisher", **KEPT)
+    publisher.publish("filler", bytes(900_000), 1)
+    publisher.send(wire.publish("t", bytes(200_000), qos=2, packet_id=1))
+    publisher.expect("PUBREC", timeout=WAIT_SECONDS)
+    publisher.send(wire.pubrel(1))
+    wait_for(lambda: "ignores its repetition" in (parts(node).problem() or ""), "the report")
+    publisher.expect("PUBCOMP", timeout=3 * WAIT_SECONDS)
+    client.expect("PUBLISH", payload=bytes(200_000))
+    assert stream_state(node.cluster, "MQ_LOG")["last_seq"] == 2
+    assert parts(node).problem() is None
+
+
+def test_message_as_large_as_the_log_allows_is_stored(make_cluster):
     cluster = make_cluster(nats_config="max_payload: 8MB")
     publisher = cluster.node(SMALL_LOG).connect()
     assert publisher.connack.properties["maximum_packet_size"] < 1 << 20
