@@ -67,9 +67,13 @@ class Records:
     async def delete(self, kind: str, name: str, expect: int | None = None) -> int:
         return await self.put(kind, name, b"", expect)
 
-    async def scan(self, kind: str) -> AsyncIterator[Record]:
-        """Yield the existing records. One that is rewritten meanwhile may come twice."""
-        async for stored in self._stream.read(self._stream.subject(f"{kind}.*")):
+    async def scan(self, kind: str, skips_newer: bool = False) -> AsyncIterator[Record]:
+        """Yield the existing records. One that is rewritten meanwhile may come twice.
+
+        With *skips_newer* it may be left out instead, and the scan ends however fast records are written.
+        """
+        end = (await self._stream.bounds()).last if skips_newer else None
+        async for stored in self._stream.read(self._stream.subject(f"{kind}.*"), end=end):
             record = _decode(stored)
             if record.value:
                 yield record

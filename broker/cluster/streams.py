@@ -241,12 +241,14 @@ class Stream:
             yield stored
             start = stored.sequence + 1
             if count % MAX_SINGLE_READS == 0 and (end is None or end - start > MAX_SINGLE_READS):
-                async for stored in self._consume(subject, start, end):
+                # A consumer of version 2.9 counts replaced records as remaining, and then waits for new ones.
+                last = (await self.bounds()).last if end is None else end
+                async for stored in self._consume(subject, start, last):
                     self.nats.lease.check(node_id)
                     yield stored
                     start = stored.sequence + 1
 
-    async def _consume(self, subject: str, start: int, end: int | None) -> AsyncIterator[Stored]:
+    async def _consume(self, subject: str, start: int, end: int) -> AsyncIterator[Stored]:
         """Yield records from a temporary consumer. Stop early if anything goes wrong."""
         config = {
             "deliver_policy": "by_start_sequence",
@@ -270,10 +272,10 @@ class Stream:
             for reply in replies:
                 count += 1
                 sequence, number, remaining = _delivery_numbers(reply)
-                if number != count or (end is not None and sequence > end):
+                if number != count or sequence > end:
                     return
                 yield Stored(reply.subject, sequence, reply.data)
-                if not remaining:
+                if not remaining or sequence == end:
                     return
 
     async def _pull(self, consumer: str, count: int) -> list[Msg]:

@@ -14,6 +14,7 @@ from tests.cluster.test_sessions import (
 )
 from tests.cluster.traffic import Subscriber, Traffic
 from tests.conformance import wire
+from tests.support.bystander import Bystander
 from tests.support.nats import find_server, wait_for
 
 
@@ -53,15 +54,18 @@ def test_slow_subscriber_keeps_its_newest_messages_when_its_node_dies(cluster):
     expect_only(resume(b), publisher, *payloads)
 
 
-def test_adopted_sessions_share_a_payload_in_memory(cluster):
+@pytest.mark.parametrize(("count", "size"), [(1, 300_000), (60, 10_000)])
+def test_adopted_sessions_share_payloads_in_memory(cluster, count, size):
     a, b = cluster.node(), cluster.node({"capacity.maximum_bytes": 4 << 20})
-    for number in range(20):
+    for number in range(8):
         subscriber(a, client_id=f"device{number}").disconnect()
-    a.connect("publisher").publish("t", bytes(300_000), 1)
+    publisher = a.connect("publisher")
+    for payload in backlog("t", count, size):
+        publisher.publish("t", payload, 1)
     a.stop()
-    wait_for(lambda: gauge(b, "adopted_sessions") >= 20)
+    wait_for(lambda: gauge(b, "adopted_sessions") >= 8)
     assert b.broker._core.budget.used < 2 << 20
-    expect_only(resume(b, "device7"), b.connect("publisher"), bytes(300_000))
+    expect_only(resume(b, "device7"), b.connect("publisher"), *backlog("t", count, size))
 
 
 @pytest.mark.parametrize("ending", ["read", "clean start"])
@@ -128,6 +132,24 @@ def test_cluster_holds_its_offline_sessions_after_a_restart(cluster, caplog):
     for number, name in enumerate(names):
         device = resume(nodes[number % 3], name)
         expect_only(device, publisher, *backlog(name, 50, size), b"alone", b"together", topic_name=name)
+
+
+@pytest.mark.full
+def test_node_that_stays_alone_adopts_only_what_leaves_room_for_clients(cluster, caplog, monkeypatch):
+    monkeypatch.setattr("broker.cluster.sessions.adoption.MAX_WAIT_SECONDS", 1)
+    names = [f"device{number}" for number in range(30)]
+    former = cluster.node()
+    leave_backlogs(former, names, 15, 12_000)
+    former.stop()
+    node = cluster.node({"capacity.maximum_bytes": 4 << 20})
+    with Bystander(node.port()) as bystander:
+        wait_for(lambda: "add a node, delete sessions" in caplog.text)
+        bystander.check()
+    other = cluster.node()
+    wait_for(lambda: len(other.broker._core.cluster.describe_nodes()) == 2, "all sessions to be adopted")
+    publisher = other.connect("publisher")
+    for name in names:
+        expect_only(resume(other, name), publisher, *backlog(name, 15, 12_000), topic_name=name)
 
 
 def test_save_takes_no_memory_from_the_budget(cluster):

@@ -1,7 +1,8 @@
 """Divides the sessions of dead nodes among the live ones.
 
 An offline session goes to a node that has room. If none has, it waits for one to join, as happens when all
-nodes restart. Its new messages are safe in the log meanwhile.
+nodes restart. Its new messages are safe in the log meanwhile. After that, nodes take more, but never so
+much that they would have to refuse clients.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.claims import Claims
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.payloads import MIN_PAYLOAD_BYTES
-from broker.diagnostics import quote
+from broker.diagnostics import LogLimiter, quote
 from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
@@ -24,6 +25,7 @@ log = logging.getLogger("broker.cluster")
 SESSIONS_PER_STEP = 5000  # each has a task
 RESCAN_SECONDS = 1.0
 MAX_FILL = 1 / 2  # of the memory budget; offline backlogs stop growing at five eighths
+MAX_LATE_FILL = 3 / 4  # once the wait is over
 MAX_WAIT_SECONDS = 60.0
 SESSION_BYTES = 2048  # about the memory of an empty session
 
@@ -34,6 +36,7 @@ class Adoption:
         self._claims = claims
         self._node_died = node_died
         self._wait_until: float | None = None  # set once sessions have begun to wait for room
+        self._log = LogLimiter(log, monotonic)
 
     async def run(self) -> None:
         """Run until cancelled. A dead node's record holds its checkpoint, so it is deleted last."""
@@ -64,28 +67,43 @@ class Adoption:
             await node.shared.catch_up()
             return True
         live = node.members.live()
-        with_room = self._nodes_with_room()
-        must_wait = not with_room and any(orphans.values()) and await self._may_wait()
-        room = MAX_FILL * node.core.budget.maximum - node.core.budget.used
+        fill = await self._allowed_fill() if any(orphans.values()) else MAX_FILL
+        with_room = self._nodes_below(fill)
+        room = fill * node.core.budget.maximum - node.core.budget.used
         share = []
         for client_id, size in orphans.items():
-            needs_room = size and (with_room or must_wait)
-            candidates = with_room if needs_room else live
+            candidates = with_room if size else live
             if not candidates or candidates[zlib.crc32(client_id.encode()) % len(candidates)] != node.id:
                 continue
-            if room > 0 or not needs_room:
+            if room > 0 or not size:
                 share.append(client_id)
                 room -= size
         for start in range(0, len(share), SESSIONS_PER_STEP):
             await self._claims.adopt(share[start : start + SESSIONS_PER_STEP])
-        if must_wait and all(orphans.values()):
-            while not (self._nodes_with_room() or self._node_died.is_set()) and await self._may_wait():
-                await sleep(RESCAN_SECONDS)
+        if not with_room and all(orphans.values()):
+            await self._wait_for_room(len(orphans))
         return False
 
-    def _nodes_with_room(self) -> list[str]:
+    async def _wait_for_room(self, count: int) -> None:
+        """Return when a node has room, or another has died."""
+        while not self._node_died.is_set():
+            fill = await self._allowed_fill()
+            if self._nodes_below(fill):
+                return
+            if fill == MAX_LATE_FILL:
+                text = (
+                    "no node has room for %d offline sessions, which lose messages once the log has "
+                    "discarded them; add a node, delete sessions or raise capacity.maximum_bytes"
+                )
+                self._log.log(logging.ERROR, "room", "", text, count)
+            await sleep(RESCAN_SECONDS)
+
+    async def _allowed_fill(self) -> float:
+        return MAX_FILL if self._nodes_below(MAX_FILL) or await self._may_wait() else MAX_LATE_FILL
+
+    def _nodes_below(self, fill: float) -> list[str]:
         members = self._node.members
-        return [node_id for node_id in members.live() if members.memory_fill(node_id) < MAX_FILL]
+        return [node_id for node_id in members.live() if members.memory_fill(node_id) < fill]
 
     async def _may_wait(self) -> bool:
         """Return False after a while, or once the log is halfway to discarding what the sessions need."""
@@ -109,7 +127,7 @@ class Adoption:
 async def _find_orphans(node: Node) -> dict[str, int]:
     """Return the ClientIDs without a live owner, each with the room to wait for, which may be 0."""
     found = {}
-    async for record in node.records.scan(RECORD_KIND):
+    async for record in node.records.scan(RECORD_KIND, skips_newer=True):  # live nodes write those
         try:
             head = Head.decode(record.value)
         except ValueError as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import struct
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 
 from broker.cluster.errors import Fenced
@@ -36,42 +35,43 @@ from broker.packet.enums import Version
 from broker.session.context import NEVER
 from broker.session.session import Session
 from broker.session.will import PendingWill
-from broker.store.budget import MIN_SHARED_BYTES
+from broker.store.budget import MIN_SHARED_BYTES, ByteBudget
+from broker.timing import monotonic
 
 log = logging.getLogger("broker.cluster")
 
 RestoreSource = Callable[[Session, bytes], Awaitable[None]]
 
-MAX_RECENT_PAYLOAD_BYTES = 16 << 20
-RECENT_PAYLOAD_SECONDS = 30
+RECENT_PAYLOAD_SECONDS = 120  # longer than sessions wait for a node with room
+PRUNE_SECONDS = 1.0
+PRUNE_SECONDS_PER_PAYLOAD = 1e-5  # so that pruning takes a small share of the time
 
 
 class RecentPayloads:
     """Lets sessions that are loaded together share a payload in memory, as they did on their former node."""
 
-    def __init__(self, maximum_bytes: int) -> None:
-        self._maximum_bytes = maximum_bytes
-        self._payloads: OrderedDict[bytes, bytes] = OrderedDict()
-        self._size = 0
+    def __init__(self, budget: ByteBudget) -> None:
+        self._budget = budget
+        self._payloads: dict[bytes, bytes] = {}
+        self._used_at = 0.0
 
     def share(self, payload: bytes) -> bytes:
         """Return an equal payload that was loaded recently, or else *payload*."""
         if len(payload) < MIN_SHARED_BYTES:
             return payload
-        if known := self._payloads.get(payload):
-            self._payloads.move_to_end(known)
-            return known
         if not self._payloads:
-            asyncio.get_running_loop().call_later(RECENT_PAYLOAD_SECONDS, self._clear)
-        self._payloads[payload] = payload
-        self._size += len(payload)
-        while self._size > self._maximum_bytes and len(self._payloads) > 1:
-            self._size -= len(self._payloads.popitem(last=False)[0])
-        return payload
+            asyncio.get_running_loop().call_later(PRUNE_SECONDS, self._prune)
+        self._used_at = monotonic()
+        return self._payloads.setdefault(payload, payload)
 
-    def _clear(self) -> None:
-        self._payloads.clear()
-        self._size = 0
+    def _prune(self) -> None:
+        """Forget the payloads that no session holds any more, because the budget does not count them."""
+        if monotonic() - self._used_at > RECENT_PAYLOAD_SECONDS:
+            self._payloads = {}
+        self._payloads = {each: each for each in self._payloads if self._budget.is_shared(each)}
+        if self._payloads:
+            seconds = PRUNE_SECONDS + PRUNE_SECONDS_PER_PAYLOAD * len(self._payloads)
+            asyncio.get_running_loop().call_later(seconds, self._prune)
 
 
 class Loader:
@@ -87,7 +87,7 @@ class Loader:
         self._restore_source = restore_source
         self._page_slots = asyncio.Semaphore(CONCURRENT_PAGES)
         self._large_page_slots = asyncio.Semaphore(CONCURRENT_LARGE_READS)
-        self._payloads = RecentPayloads(min(MAX_RECENT_PAYLOAD_BYTES, writer.core.budget.maximum // 8))
+        self._payloads = RecentPayloads(writer.core.budget)
         self._next_replay: Replay | None = None
         self._latest_task: asyncio.Task[None] | None = None
 
@@ -181,7 +181,7 @@ class Loader:
             delivery = decode_delivery(value, items[Kind.PROGRESS].get(key), clock_offset)
             delivery.record = recorder
             delivery.row_id = int(key)
-            delivery.message.payload = payloads.get(key) or self._payloads.share(delivery.message.payload)
+            delivery.message.payload = self._payloads.share(payloads.get(key) or delivery.message.payload)
             session.reserve_delivery(delivery)
             if delivery.packet_id:
                 session.ensure_inflight().restore(delivery)

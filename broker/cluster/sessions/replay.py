@@ -72,9 +72,12 @@ class Replay:
         if recorder.head.connected and not qos:  # the client may have received it already
             return
         cost = message.size + session.context.overhead
-        is_over_limit = not recorder.head.connected and session.exceeds(session.maximum_bytes, 1, cost)
+        budget = self._core.budget
+        is_over_limit = not recorder.head.connected and (
+            session.exceeds(session.maximum_bytes, 1, cost) or budget.used > budget.pressure_from
+        )
         is_over_limit |= session.backlog_bytes > recorder.backlog_limit(recorder.head.connected, message)
-        if not qos or is_over_limit or not self._core.budget.has_reserve(cost):
+        if not qos or is_over_limit or not budget.has_reserve(cost):
             router.deliver(session, message, subscription)
             return
         if not router.may_receive(session, message.topic_name):
