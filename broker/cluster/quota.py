@@ -17,6 +17,8 @@ from math import inf
 
 from broker.cluster.capacity import Capacity
 from broker.cluster.errors import NoAnswer
+from broker.cluster.retained import ENTRY_OVERHEAD_BYTES
+from broker.cluster.snapshot import Snapshots
 from broker.cluster.streams import Streams
 from broker.core.source import Source
 from broker.core.state import Core
@@ -34,14 +36,18 @@ AMPLE_POLL_SECONDS = 5.0
 MEASURE_SECONDS = 30.0
 SHORT_MEASURE_SECONDS = 3.0  # in a shortage, when the operator may be raising the limit
 RETAINED_COPIES = 2  # a snapshot is deleted only when the next is complete
+MAX_SNAPSHOT_WAIT_SECONDS = 10.0
 FULL = "the store of NATS is nearly full"
 
 
 class Quota:
-    def __init__(self, core: Core, streams: Streams, count_nodes: Callable[[], int]) -> None:
+    def __init__(
+        self, core: Core, streams: Streams, snapshots: Snapshots, count_nodes: Callable[[], int]
+    ) -> None:
         self._core = core
         self._lease = streams.log.nats.lease
         self._capacity = Capacity(streams, core.config.cluster.replicas)
+        self._snapshots = snapshots
         self._count_nodes = count_nodes
         self._space = DiskSpace()
         self._shortage = Shortage(core.budget, self._space)
@@ -52,6 +58,8 @@ class Quota:
         self._node_count = 1
         self._new_bytes = 0  # accepted since the latest poll
         self._measured_at = -inf
+        self._polled_at = -inf
+        self._snapshot_version = 0
 
     @property
     def is_limited(self) -> bool:
@@ -93,10 +101,12 @@ class Quota:
     def _retained_growth(self, message: Message) -> int:
         if not message.payload or message.topic_name.startswith("$SYS/"):
             return 0
-        if self._space.free_bytes > AMPLE_BYTES:  # the look-up is not worth its time
-            return RETAINED_COPIES * message.size
-        replaced = self._core.retained.get(message.topic_name, self._core.clock())
-        return RETAINED_COPIES * max(0, message.size - (0 if replaced is None else replaced.size))
+        growth = message.size + ENTRY_OVERHEAD_BYTES
+        if self._space.free_bytes < AMPLE_BYTES:  # otherwise the look-up is not worth its time
+            replaced = self._core.retained.get(message.topic_name, self._core.clock())
+            if replaced is not None:
+                growth = max(0, message.size - replaced.size)
+        return RETAINED_COPIES * growth
 
     def backlog_limit(self, is_connected: bool, size: int) -> int:
         """Return the largest backlog to which *size* bytes may be added now."""
@@ -116,6 +126,7 @@ class Quota:
 
     async def start(self) -> None:
         self._measured_at = -inf
+        self._polled_at = -inf
         await self._poll()
         if self._measured_at > -inf and not self.is_limited:
             log.warning(
@@ -137,10 +148,19 @@ class Quota:
                 await capacity.measure()
                 self._measured_at = monotonic()
         earlier_bytes = self._new_bytes
-        used = capacity.foreign_bytes + self._core.retained.size  # the streams have the other copy
+        retained_bytes = self._core.retained.size + ENTRY_OVERHEAD_BYTES * len(self._core.retained)
+        used = capacity.foreign_bytes
         for stream in capacity.streams:
             used += (await stream.bounds()).size
         total = int(min(capacity.total_bytes, UNLIMITED_BYTES))
+        snapshot, version = await self._snapshots.read_head()
+        is_being_replaced = snapshot.next_series or version != self._snapshot_version
+        self._snapshot_version = version
+        is_recent = monotonic() - self._polled_at < MAX_SNAPSHOT_WAIT_SECONDS
+        if is_being_replaced and is_recent and retained_bytes > total // 64:
+            return  # the room that is kept for the next snapshot would count twice
+        used += max(retained_bytes, RETAINED_COPIES * retained_bytes - snapshot.size)
+        self._polled_at = monotonic()
         self._space.used_bytes = used
         self._space.free_bytes = total - used
         self._new_bytes -= earlier_bytes

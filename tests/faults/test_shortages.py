@@ -79,10 +79,13 @@ class Site:
         return values[-1] if values else 0
 
     def publish_until(self, is_done, topic_name, payload=PAYLOAD, **fields):
-        """Publish until `is_done(reason_code)`. `{}` in *topic_name* stands for the message's number."""
+        """Publish until `is_done(reason_code)`. `{}` in *topic_name* stands for the message's number.
+
+        The payloads differ, because a cluster stores equal ones once.
+        """
         line = self.client("publisher")
         for number in range(MAX_MESSAGES):
-            if is_done(publish(line, topic_name.format(number), payload, **fields)):
+            if is_done(publish(line, topic_name.format(number), b"%04d" % number + payload[4:], **fields)):
                 return number
         raise AssertionError("the limit was not reached")
 
@@ -181,6 +184,15 @@ def fill_retained(site):
     site.publish_until(is_refused, "retained/{}", retain=True)
 
 
+def fill_retained_then_replace(site):
+    """The log overflows several times, so there are further snapshots."""
+    leave(site.client("modest", "rare", **PERSISTENT))
+    fill_retained(site)
+    publisher = site.client("publisher")
+    assert [publish(publisher, "retained/0", PAYLOAD, retain=True) for _ in range(100)] == [0] * 100
+    check_modest_backlog(site)
+
+
 def fill_queue(site):
     leave(site.client("modest", "rare", **PERSISTENT))
     site.publish_until(is_refused, "$queue/jobs")
@@ -200,9 +212,9 @@ def fill_message_log(site):
     site.publish_until(lambda _: "cannot be written" in site.daemon.log(), "traffic", os.urandom(50_000))
 
 
-def stall_viewer(site):
+def stall_viewer(site, **fields):
     """The viewer reads everything and acknowledges nothing, so the camera has to wait."""
-    viewer = site.client("viewer", "#")
+    viewer = site.client("viewer", "#", **fields)
     camera = site.client("camera")
     frames = (wire.publish("camera", bytes(200_000), qos=1, packet_id=number) for number in range(1, 401))
     threading.Thread(target=ignore_errors, args=(viewer.rest, 10 * WAIT), daemon=True).start()
@@ -269,9 +281,18 @@ def adopt_backlog(site, count):
 # ---- freeing
 
 
+def delete_adopted_sessions(site):
+    """A full node adopts the last of them only when others have been deleted."""
+
+    def is_done():
+        has_adopted_all = len(site.api("GET", "nodes")["items"]) == 1
+        delete_sessions(site)
+        return has_adopted_all
+
+    until(is_done)
+
+
 def delete_sessions(site):
-    if site.cluster is not None:
-        until(lambda: len(site.api("GET", "nodes")["items"]) == 1, 120)  # it has adopted all of them
     while sessions := [
         each["client_id"] for each in site.api("GET", "sessions?search=device-&limit=5")["items"]
     ]:
@@ -341,7 +362,9 @@ SHORTAGES = {
     ),
     "slow readers": Shortage(send_to_slow_readers, settings=(SMALL_MEMORY,), place="none"),
     "stalled viewer": Shortage(stall_viewer, settings=("limits.stall_timeout=300",)),
-    "cluster, wills": in_cluster(partial(kill_node_with_wills, count=50), link=DISTANT, quick=True),
+    "cluster, wills": in_cluster(
+        partial(kill_node_with_wills, count=50), do_nothing, "capacity.grace_time=1", link=DISTANT, quick=True
+    ),
     "cluster, storm of wills": in_cluster(partial(kill_node_with_wills, count=2000), link=DISTANT),
     "cluster, backlog at 10 Mbit/s": in_cluster(
         partial(adopt_backlog, count=1000), link=partial(NarrowDownlink, bytes_per_second=1_250_000)
@@ -353,22 +376,31 @@ SHORTAGES = {
         send_firmware_to_nats, partial(receive_firmware, count=100), LARGER_LOG, nats_bytes="64MB"
     ),
     "cluster, small message for a fleet": in_cluster(
-        send_notice, delete_sessions, SMALL_LOG, nats_bytes="4MB"
+        send_notice, delete_adopted_sessions, SMALL_LOG, nats_bytes="4MB"
     ),
     "cluster, abandoned backlogs": in_cluster(
-        fill_abandoned_sessions, delete_sessions, SMALL_LOG, nats_bytes="8MB"
+        fill_abandoned_sessions, delete_adopted_sessions, SMALL_LOG, nats_bytes="8MB"
     ),
-    "cluster, abandoned sessions": in_cluster(create_sessions, delete_sessions, SMALL_LOG, nats_bytes="8MB"),
-    "cluster, retained": in_cluster(fill_retained, delete_retained, SMALL_LOG, nats_bytes="8MB"),
+    "cluster, abandoned sessions": in_cluster(
+        create_sessions, delete_adopted_sessions, SMALL_LOG, nats_bytes="8MB"
+    ),
+    "cluster, retained": in_cluster(fill_retained_then_replace, delete_retained, SMALL_LOG, nats_bytes="8MB"),
     "cluster, queue": in_cluster(fill_queue, delete_queue, SMALL_LOG, nats_bytes="8MB", quick=True),
+    "cluster, stalled viewer": in_cluster(
+        partial(stall_viewer, **PERSISTENT),
+        lambda site: site.client("viewer"),
+        "limits.stall_timeout=300",
+        LARGER_LOG,
+        nats_bytes="24MB",
+    ),
     "cluster, full node": in_cluster(
-        partial(fill_abandoned_sessions, reason="memory"), delete_sessions, SMALL_MEMORY
+        partial(fill_abandoned_sessions, reason="memory"), delete_adopted_sessions, SMALL_MEMORY
     ),
 }
 
 
-def until(condition, seconds=3 * WAIT):
-    deadline = time.monotonic() + seconds
+def until(condition):
+    deadline = time.monotonic() + 3 * WAIT
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.05)
