@@ -14,6 +14,7 @@ import urllib.error
 import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
+from typing import ClassVar
 from urllib.parse import urlsplit
 
 from broker import Broker, Config
@@ -41,6 +42,7 @@ class Node:
     cluster: Cluster
     addresses: list[str]
     http_address: str
+    login: ClassVar = {}  # the User Name and Password of its clients
 
     def url(self, scheme="tcp") -> str:
         return next(address for address in self.addresses if address.startswith(f"{scheme}:"))
@@ -56,7 +58,7 @@ class Node:
 
     def connect(self, client_id="client", version=5, **options) -> Raw:
         client = self.client(version)
-        client.connect(client_id, **options)
+        client.connect(client_id, **self.login | options)
         return client
 
     def get(self, path) -> tuple[int, str]:

@@ -1,20 +1,13 @@
-"""Run the benchmark and the three-host set-up of docs/cluster.md on loopback."""
+"""Run the benchmark and the three-host set-up of docs/cluster.md."""
 
-import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import KEPT, ROOT
-from tests.project.test_docs import blocks
-from tests.support.nats import NatsServer, find_server, wait_for, wait_for_replication
-from tests.support.ports import free_port
-from tests.support.tools import require_tool
-
-GUIDE = ROOT / "docs" / "cluster.md"
-LOGIN = {"user_name": "ann", "password": b"secret"}
+from tests.cluster.harness import ROOT
+from tests.support.nats import find_server
+from tests.support.tools import require, require_tool
 
 
 @pytest.mark.full
@@ -28,46 +21,14 @@ def test_benchmark_loses_no_message_between_nodes():
 
 
 @pytest.mark.full
-def test_three_hosts_survive_the_loss_of_one(cluster, tmp_path):
-    ports = {}
-
-    def write(language, host) -> Path:
-        text = re.sub(r"(listen.*)10\.0\.0\.1", rf"\g<1>10.0.0.{host}", blocks(GUIDE, language)[0])
-        text = re.sub(
-            r"[\d.]+:\d+", lambda match: f"127.0.0.1:{ports.setdefault(match[0], free_port())}", text
-        )
-        text = text.replace("host1", f"host{host}").replace("/var/lib/nats", f"{tmp_path}/data{host}")
-        path = tmp_path / f"host{host}.{language}"
-        path.write_text(text)
-        return path
-
-    command = [sys.executable, "-m", "broker", "passwd", tmp_path / "passwords", "ann"]
-    subprocess.run(command, input=b"secret\n", cwd=ROOT, check=True)
-    servers = []
-    for host in (1, 2, 3):
-        servers.append(
-            NatsServer(find_server((2, 10)), tmp_path, f"host{host}", write("text", host).read_text())
-        )
-        cluster.cleanup.callback(servers[-1].kill)
-    wait_for_replication(servers, **{"user": "pybroker", "pass": "node-secret"})
-    first, second, third = [cluster.serve("-c", write("toml", host)) for host in (1, 2, 3)]
-
-    payload = bytes(2 << 20)  # above the default max_payload
-    first.connect("device", **LOGIN, **KEPT).subscribe("firmware", qos=1)
-    second.connect(**LOGIN).publish("firmware", payload, 1)
-    assert third.get("/ready")[0] == 200
-    command = [sys.executable, "-m", "broker", "ctl", "nodes", "-c", write("toml", 1)]
-    assert "host3" in subprocess.check_output(command, cwd=ROOT, text=True)
-    assert "storage limit" not in first.log
-    first.kill()
-    servers[0].kill()
-
-    def reconnect():
-        device = third.client()
-        try:
-            device.connect("device", **LOGIN, **KEPT)
-        except AssertionError:  # refused while the servers elect leaders
-            return None
-        return device
-
-    wait_for(reconnect, "CONNACK").expect("PUBLISH", payload=payload)
+@pytest.mark.parametrize("versions", [((2, 10), (2, 11)), ((2, 11), (99,))], ids=["2.10", "newest"])
+def test_three_hosts_survive_the_loss_of_one(tmp_path, versions):
+    require_tool("nsenter", install="util-linux")
+    require_tool("ip", install="iproute2")
+    # The new network has no route to any other, and its processes end with the first.
+    isolate = [require_tool("unshare", install="util-linux"), "--map-root-user", "--net"]
+    isolate += ["--pid", "--kill-child", "--mount-proc"]
+    require(subprocess.run([*isolate, "true"]).returncode == 0, "a kernel that allows user namespaces")
+    arguments = [tmp_path, find_server(*versions), require_tool("haproxy")]
+    command = [*isolate, sys.executable, "-m", "tests.cluster.three_hosts", *arguments]
+    subprocess.run(command, cwd=ROOT, check=True)

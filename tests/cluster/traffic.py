@@ -27,6 +27,7 @@ class RoamingClient(threading.Thread):
     def __init__(self, client_id, node):
         super().__init__(name=client_id, daemon=True)
         self.port = node.port()
+        self.login = node.login
         self.connected_port = None
         self.disconnect_codes = []
         self.error = None
@@ -61,7 +62,8 @@ class RoamingClient(threading.Thread):
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         reader = PacketReader(from_client=False)
         reader.version = Version.MQTT_5
-        output = [packets.Connect(self.name, clean_start=False, properties={"session_expiry_interval": 3600})]
+        properties = {"session_expiry_interval": 3600}
+        output = [packets.Connect(self.name, clean_start=False, properties=properties, **self.login)]
         while self.port == port and not self._is_closed:
             if self.connected_port:
                 output += self.produce()

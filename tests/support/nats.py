@@ -101,6 +101,7 @@ class NatsServer(Process):
     def __init__(self, program, folder: Path, name: str, config: str):
         self.name = name
         self.port = int(re.search(r"(?m)^listen: 127.0.0.1:(\d+)", config)[1])
+        self.address = ("127.0.0.1", self.port)
         self.url = f"nats://127.0.0.1:{self.port}"
         path = folder / f"{name}.conf"
         path.write_text(config + "\n")
@@ -119,7 +120,7 @@ class NatsServer(Process):
         payload = json.dumps(body) if body else ""
         inbox = f"_INBOX.{time.monotonic_ns()}"
         request = f"SUB {inbox} 1\r\nPUB $JS.API.{subject} {inbox} {len(payload)}\r\n{payload}\r\n"
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 2) as stream:
+        with contextlib.suppress(OSError), socket.create_connection(self.address, 2) as stream:
             stream.sendall(f"CONNECT {json.dumps(login or {})}\r\n{request}".encode())
             with stream.makefile("rb") as lines:
                 for line in lines:
