@@ -10,6 +10,7 @@ itself.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -149,9 +150,9 @@ class Quota:
                 self._measured_at = monotonic()
         earlier_bytes = self._new_bytes
         retained_bytes = self._core.retained.size + ENTRY_OVERHEAD_BYTES * len(self._core.retained)
-        used = capacity.foreign_bytes
-        for stream in capacity.streams:
-            used += (await stream.bounds()).size
+        # Data that is accepted before the answers may count twice, so the streams are asked together.
+        answers = await asyncio.gather(*(stream.bounds() for stream in capacity.streams))
+        used = capacity.foreign_bytes + sum(bounds.size for bounds in answers)
         total = int(min(capacity.total_bytes, UNLIMITED_BYTES))
         snapshot, version = await self._snapshots.read_head()
         is_being_replaced = snapshot.next_series or version != self._snapshot_version

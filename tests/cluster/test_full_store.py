@@ -120,7 +120,7 @@ def test_store_without_room_refuses_only_new_stored_data_until_its_limit_is_rais
     node.stop()
     node = cluster.node(log_bytes="1MiB", lease=120)
 
-    assert gauge(node, "store_full") and "nearly full" in caplog.text
+    wait_for(lambda: gauge(node, "store_full") and "nearly full" in caplog.text)
     node.client().connect("new", reason=QUOTA_EXCEEDED, **KEPT)
     node.client().connect("new", reason=QUOTA_EXCEEDED, will=wire.Will("will", bytes(50_000)))
     node.connect("new", session_present=False, clean_start=False)

@@ -385,7 +385,7 @@ SHORTAGES = {
         create_sessions, delete_adopted_sessions, SMALL_LOG, nats_bytes="8MB"
     ),
     "cluster, retained": in_cluster(fill_retained_then_replace, delete_retained, SMALL_LOG, nats_bytes="8MB"),
-    "cluster, queue": in_cluster(fill_queue, delete_queue, SMALL_LOG, nats_bytes="8MB", quick=True),
+    "cluster, queue": in_cluster(fill_queue, delete_queue, LARGER_LOG, nats_bytes="32MB", quick=True),
     "cluster, stalled viewer": in_cluster(
         partial(stall_viewer, **PERSISTENT),
         lambda site: site.client("viewer"),
