@@ -210,6 +210,8 @@ class Node(ClusterNode):
         await self._lease.wait_ended()
         try:
             await self._join()
+            if self.log.follower.sequence > (await self.streams.log.bounds()).last:
+                raise ClusterError("NATS lost its log while this node was joining")
             for callback in self.on_rejoin:
                 await callback()
             self._lease.check(self.id)
