@@ -14,7 +14,7 @@ from broker.config.loading import load
 from tests.cable.support import after, pubsub
 from tests.cluster.harness import KEPT, ROOT, EmbeddedNode
 from tests.cluster.test_cable import LISTEN, serving
-from tests.cluster.test_sessions import expect_only, resume
+from tests.cluster.test_sessions import resume
 from tests.conformance import wire
 from tests.support.nats import WAIT_SECONDS, Process, wait_for
 
@@ -160,7 +160,8 @@ def check(node, facts):
         packet, _ = receive(resume(node, name), payload=FIRMWARE, content_type="bin")
         assert packet.properties["subscription_identifier"] == [7]
         assert 2000 < packet.properties["message_expiry_interval"] <= 3000
-    expect_only(resume(node, "member"), publisher, "shared", "new", topic_name="work")
+    member = resume(node, "member")  # its adoption offers the first message to the group again
+    assert {receive(member)[0].payload for _ in range(2)} == {b"shared", b"new"}
 
     watcher = node.connect("watcher")
     watcher.subscribe("wills/#", "state/ü", "state/plain", qos=1)
