@@ -38,6 +38,7 @@ nav:
       - getting-started.md
       - Overview and comparison: repository/README.md
       - Migration: migration.md
+      - upgrading.md
   - Guides:
       - Python:
           - embedding.md
