@@ -25,7 +25,7 @@ from broker.timing import monotonic
 MAX_WAITING_BYTES = 8 << 20  # above this, publishers are not read
 MAX_BATCH_BYTES = 256 << 10  # a larger message has a batch to itself
 MAX_BATCH_ENTRIES = 4096
-MAX_PACED_ENTRIES = 512  # a batch with this many does not wait for the tick
+MAX_PACED_ENTRIES = 128  # a batch with this many does not wait for the tick
 MAX_BATCH_SINGLES = 128  # the renewal of the lease queues behind their requests
 ENTRY_OVERHEAD_BYTES = 300
 
