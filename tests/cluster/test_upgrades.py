@@ -59,7 +59,7 @@ def test_queue_with_contradicting_records_is_reported_and_not_served(cluster, is
         node.connect("reader").subscribe("$stream/@earliest/$queue/orders", qos=1)
 
     wait_for(lambda: gauge(node, "diverged_logs"))
-    assert "'$queue/orders' in NATS contradict each other" in caplog.text
+    wait_for(lambda: "'$queue/orders' in NATS contradict each other" in caplog.text)
     publisher = node.connect("publisher")
     publisher.publish("$queue/orders", "c", 1, reason=range(0x80, 0x100))
     publisher.publish("$queue/other", "c", 1, reason=0)
