@@ -264,6 +264,16 @@ def test_log_grows_as_far_as_the_server_allows_and_shrinks(cluster):
 
 @pytest.mark.full
 @pytest.mark.parametrize("version", REPLICATED_VERSIONS)
+def test_single_server_refuses_more_replicas_and_stays_usable(make_cluster, version):
+    cluster = make_cluster(program=find_server(version))
+    cluster.node().stop()
+    with pytest.raises(BrokerError, match="is a single server"):
+        run(cluster, "resize", replicas=3)
+    cluster.node().connect("device")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("version", REPLICATED_VERSIONS)
 def test_replicas_are_added_and_removed(make_cluster, version):
     cluster = make_cluster(3, program=find_server(version))
     node = start_node(cluster, replicas=1)
