@@ -24,7 +24,7 @@ from broker.cluster.sessions.loading import Loader, RestoreSource
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sessions.slots import NewestFirstSlots
 from broker.cluster.sessions.writer import RecordWriter
-from broker.diagnostics import quote
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
 from broker.futures import resolve
 from broker.mqtt.session_lifecycle import check_session_owner, detach_lost_connection, detach_session
@@ -39,6 +39,7 @@ OFFER = "offer_session"
 OFFER_SECONDS = 5.0
 POLL_SECONDS = 0.5
 CONCURRENT_CLAIMS = 128  # the renewal of the lease queues behind their requests
+LONG_QUEUE_CLAIMS = 1000
 CONCURRENT_REMINDERS = 32  # for each former owner, which may be dead and have had any number of sessions
 CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to queue behind
 
@@ -111,9 +112,13 @@ class Claims:
                 self._waiters.discard(waiter)
 
     async def refuse_during_outages(self) -> None:
-        """Wake the waiting clients whenever the node is unavailable. Run until cancelled."""
+        """Wake the waiting clients whenever the node is unavailable, and report a long queue."""
+        warnings = LogLimiter(log)
         while True:
             await sleep(POLL_SECONDS)
+            if self._slots.waiting > LONG_QUEUE_CLAIMS:
+                text = "%d clients are waiting for CONNACK, because more connect than this node can serve"
+                warnings.log(logging.WARNING, "queue", None, text, self._slots.waiting)
             if not self._node.is_available:
                 for waiter in self._waiters:
                     resolve(waiter)

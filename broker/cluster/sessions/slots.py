@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from itertools import cycle
+
+OLDEST_EVERY = 4
 
 
 class NewestFirstSlots:
-    """A semaphore that admits its newest waiter first.
+    """A semaphore that usually admits its newest waiter.
 
     In a long queue, the oldest clients are about to give up. Serving them first would finish nobody's work.
+    Every fourth turn is theirs, so that a client that came just before a storm does not wait for all of it.
     """
 
     def __init__(self, count: int) -> None:
         self._free = count
-        self._waiters: list[asyncio.Future[None]] = []
+        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._turns = cycle(range(OLDEST_EVERY))
+
+    @property
+    def waiting(self) -> int:
+        return len(self._waiters)
 
     async def __aenter__(self) -> None:
         if self._free:
@@ -33,7 +43,7 @@ class NewestFirstSlots:
 
     def _release(self) -> None:
         while self._waiters:
-            waiter = self._waiters.pop()
+            waiter = self._waiters.pop() if next(self._turns) else self._waiters.popleft()
             if not waiter.done():
                 waiter.set_result(None)
                 return
