@@ -74,10 +74,12 @@ class DropReporter:
         explanation = self._explanations.get(reason, reason)
         if reason == "queue_full" and client_id.startswith("$local/"):
             explanation = LOCAL_QUEUE_FULL
-        topic = "an unknown topic" if message is None else quote(message.topic_name)
+        what = f"a message on {'an unknown topic' if message is None else quote(message.topic_name)}"
+        if reason == "log_trimmed":
+            what = "an unknown number of messages"
         self._limiter.log(
             level, reason, client_id,
-            "dropped a message on %s for client %s: %s [%s]", topic, quote(client_id), explanation, reason,
+            "dropped %s for client %s: %s [%s]", what, quote(client_id), explanation, reason,
         )  # fmt: skip
 
     def refused(self, client_id: str, message: Message, error: MqttError, kind: str = "message") -> None:

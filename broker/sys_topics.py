@@ -43,8 +43,10 @@ class SysTopics(Service, FilterProvider):
             "publishers/slowdowns": core.flow.slowdown_count,
             **core.journal.gauges(),
         }
-        if core.shortage.disk is not None:
-            values["store/disk/limit_bytes"] = core.shortage.usage(on_disk=True)[1]
+        if (shortage := core.disk_shortage) is not None and shortage.disk is not None:
+            values["store/disk/used_bytes"] = shortage.disk.used_bytes
+            values["store/disk/free_bytes"] = shortage.disk.free_bytes
+            values["store/disk/limit_bytes"] = shortage.usage(on_disk=True)[1]
         return values
 
     def initial_messages(self, topic_filter: str) -> list[Message]:

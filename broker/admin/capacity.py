@@ -6,6 +6,7 @@ from broker.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, reco
 from broker.admin.routing import API, Json, route
 from broker.core.state import Core
 from broker.mqtt.server import MqttServer
+from broker.store.budget import Shortage
 
 # A refusal makes the broker unready for this long. Afterwards a load balancer sends clients again,
 # including those that may resume a session and drain it.
@@ -41,7 +42,7 @@ class CapacityRoutes:
         Stored data stops growing at the `limit_bytes` of memory and disk. Live traffic may use the rest.
         """
         core = self._core
-        disk = core.shortage.disk
+        disk = None if core.disk_shortage is None else core.disk_shortage.disk
         refusals = core.stats.refusals
         self._survey.refresh()
         return {
@@ -86,12 +87,13 @@ class CapacityRoutes:
     def warnings(self) -> list[str]:
         """Describe the shortages that an operator should act on. The texts contain no client data."""
         warnings = [f"there is no room for new clients: {text}" for text in self._reached_limits().values()]
-        shortage = self._core.shortage
+        core = self._core
         resources = {False: "memory is nearly full for stored data (capacity.maximum_bytes)"}
-        if shortage.disk is not None:
-            resources[True] = "the disk is nearly full for stored data (store.path)"
+        if core.disk_shortage is not None:
+            setting = "max_file_store or max_file of NATS" if core.config.cluster.enabled else "store.path"
+            resources[True] = f"the disk is nearly full for stored data ({setting})"
         for on_disk, text in resources.items():
-            used, limit = shortage.usage(on_disk)
+            used, limit = self._shortage(on_disk).usage(on_disk)
             if used >= NEARLY_FULL * limit:
                 warnings.append(text)
         return warnings
@@ -109,8 +111,11 @@ class CapacityRoutes:
             limits["sessions"] = "too many sessions (capacity.maximum_sessions)"
         return limits
 
+    def _shortage(self, on_disk: bool) -> Shortage:
+        return (self._core.disk_shortage if on_disk else None) or self._core.shortage
+
     def _usage(self, on_disk: bool, maximum_bytes: int) -> Json:
-        used_bytes, limit_bytes = self._core.shortage.usage(on_disk)
+        used_bytes, limit_bytes = self._shortage(on_disk).usage(on_disk)
         return {"used_bytes": used_bytes, "limit_bytes": limit_bytes, "maximum_bytes": maximum_bytes}
 
     def _slowed(self) -> list[Json]:

@@ -34,6 +34,7 @@ from broker.cluster.streams import Streams
 from broker.core.cluster import ClusterNode, CommandHandler
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.state import MqttState
+from broker.store.budget import Shortage
 from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
@@ -125,6 +126,10 @@ class Node(ClusterNode):
             "memory_fill": budget.used / budget.maximum,
             "memory_budget": budget.maximum,
         }
+
+    @property
+    def disk_shortage(self) -> Shortage | None:
+        return self.quota.shortage
 
     def gauges(self) -> dict[str, int | str]:
         follower = self.log.follower

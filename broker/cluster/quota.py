@@ -52,6 +52,7 @@ class Quota:
         self._count_nodes = count_nodes
         self._space = DiskSpace()
         self._shortage = Shortage(core.budget, self._space)
+        self.on_excess: Callable[[int], None] = lambda size: None  # asks for expendable data to be deleted
         self.is_full = False  # for the log and the metrics
         self.unsaved_bytes = 0  # that this node's sessions have yet to write
         self.writing_bytes = 0  # in the saves that are under way
@@ -65,6 +66,11 @@ class Quota:
     @property
     def is_limited(self) -> bool:
         return self._capacity.total_bytes < inf
+
+    @property
+    def shortage(self) -> Shortage | None:
+        """The present figures, or None if the limit is unknown."""
+        return self._current() if self.is_limited else None
 
     def _current(self) -> Shortage:
         unseen = self.unsaved_bytes + self.writing_bytes + self._new_bytes
@@ -144,7 +150,8 @@ class Quota:
 
     async def _poll(self) -> None:
         capacity = self._capacity
-        if monotonic() - self._measured_at > (SHORT_MEASURE_SECONDS if self._is_short() else MEASURE_SECONDS):
+        is_short = self._excess_bytes() > 0
+        if monotonic() - self._measured_at > (SHORT_MEASURE_SECONDS if is_short else MEASURE_SECONDS):
             with suppress(NoAnswer):  # the servers may be electing a leader
                 await capacity.measure()
                 self._measured_at = monotonic()
@@ -169,11 +176,13 @@ class Quota:
         for stream in capacity.streams:
             stream.must_free_room = used > total // 4
         self._report()
+        if (excess := self._excess_bytes()) > 0:
+            self.on_excess(excess)
 
-    def _is_short(self) -> bool:
-        """Return True if less than a quarter of the room for stored data is left."""
+    def _excess_bytes(self) -> int:
+        """Return by how much the data exceeds three quarters of its room. It is negative otherwise."""
         used, ceiling = self._current().usage(on_disk=True)
-        return used > ceiling * 3 // 4
+        return used - ceiling * 3 // 4
 
     def _report(self) -> None:
         was_full = self.is_full
@@ -183,8 +192,8 @@ class Quota:
         self._refused = False
         if self.is_full and not was_full:
             log.error(
-                "%s (%d of %d bytes, apart from the log), so new stored data is refused; delete sessions, "
-                "queues or retained messages, or raise the server's max_file_store or the account's max_file",
+                "%s (%d of %d bytes, apart from the log), so new stored data is refused; delete sessions "
+                "or retained messages, trim queues, or raise max_file_store or the account's max_file",
                 FULL,
                 used,
                 used + self._space.free_bytes,

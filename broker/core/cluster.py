@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from broker.core.service import Service
 from broker.packet.message import Message
 from broker.session.session import Session
+from broker.store.budget import Shortage
 from broker.topic.subscription import Subscriber, Subscription
 
 CommandHandler = Callable[[bytes], Awaitable[bytes]]
@@ -43,6 +44,11 @@ class ClusterNode(Service, ABC):
     @abstractmethod
     def maximum_packet_size(self) -> int:
         """The size of the largest PUBLISH that the cluster can store."""
+
+    @property
+    @abstractmethod
+    def disk_shortage(self) -> Shortage | None:
+        """The room for stored data in the cluster, or None if its limit is unknown."""
 
     @abstractmethod
     def problem(self) -> str | None:

@@ -75,3 +75,10 @@ class Core:
     def cluster(self) -> ClusterNode | None:
         """This broker's node, or None with the local engine and until the services have been built."""
         return next((service for service in self.services if isinstance(service, ClusterNode)), None)
+
+    @property
+    def disk_shortage(self) -> Shortage | None:
+        """The room that operators see as the disk: that of the store file, or of a cluster's store."""
+        if (node := self.cluster) is not None:
+            return node.disk_shortage
+        return None if self.shortage.disk is None else self.shortage

@@ -216,10 +216,13 @@ class QueueClients:
         """
         while self._trimmable:
             for cursor in self.cursors_on([self._trimmable.pop()])[:1]:
-                log = cursor.log
-                unread = self.first_unread(log)
-                if unread is not None and (log.retention.maximum_bytes or log.retention.maximum_messages):
-                    log.trim_finished(unread.offset)
+                cursor.log.trim_finished(self.first_unfinished(cursor.log))
+
+    def first_unfinished(self, log: Log) -> int:
+        """Return the offset below which `trim_finished` may delete, or 0."""
+        unread = self.first_unread(log)
+        has_size_limit = log.retention.maximum_bytes or log.retention.maximum_messages
+        return unread.offset if unread is not None and has_size_limit else 0
 
     # ---- the store
 

@@ -178,7 +178,7 @@ class StreamHistory:
         else:
             limit = f"capacity.maximum_bytes = {self._storage.budget.maximum}"
         if self._record_bytes:
-            log = next(iter(next(filter(None, reversed(self._by_size)))))
+            log = self._large_log()
             wanted = self._wanted_bytes * log.size // log.history_bytes
             await self._cut(log, max(excess, wanted, log.size // MIN_EVICTED_DIVISOR, 1), limit)
         elif self._wanted_bytes > 0 and (idle := self.oldest_idle):
@@ -188,17 +188,29 @@ class StreamHistory:
             return False
         return True
 
+    def _large_log(self) -> Log:
+        """Return a stream with at least half the size of the largest. One must have records."""
+        return next(iter(next(filter(None, reversed(self._by_size)))))
+
+    async def cut_largest(self, size: int, limit: str) -> tuple[Log, int] | None:
+        """Evict about *size* bytes from a large stream. Return it and the bytes, or None if all are empty."""
+        if not self._record_bytes:
+            return None
+        log = self._large_log()
+        return log, await self._cut(log, max(size, log.size // MIN_EVICTED_DIVISOR), limit)
+
     def _count_freed(self, size: int) -> None:
         if self._wanted_bytes > 0:
             self._wanted_bytes -= size
             self._unmeasured_bytes += size
 
-    async def _cut(self, log: Log, size: int, limit: str) -> None:
+    async def _cut(self, log: Log, size: int, limit: str) -> int:
         records, size = await log.evict(size)
         if not records:
             await sleep(0)  # its readers are about to take them
-            return
+            return 0
         self._count_freed(size + records * self._record_overhead)
         self.evicted_messages += records
         text = "evicted %d old messages from the stream %s to make room (%s)"
         self._warnings.log(logging.WARNING, "messages", None, text, records, quote(log.name), limit)
+        return size

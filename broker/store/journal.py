@@ -197,8 +197,6 @@ class Journal:
             "store/rows": self.rows,
             "store/failures": self.failures,
             "store/waiting": len(self._waiting),
-            "store/disk/used_bytes": self.disk.used_bytes,
-            "store/disk/free_bytes": self.disk.free_bytes,
             "store/disk/file_bytes": self.disk.file_bytes,
         }
 

@@ -1,10 +1,12 @@
 """Stored data stops short of each kind of limit in NATS. tests/faults/test_shortages.py has more cases."""
 
 import os
+from functools import partial
 
 import pytest
 
 from tests.cluster.harness import KEPT
+from tests.cluster.test_admin import Admin
 from tests.cluster.test_operations import gauge
 from tests.cluster.test_sessions import WAIT_SECONDS, resume, stream_state, subscriber
 from tests.conformance import wire
@@ -82,6 +84,39 @@ def test_backlog_stops_growing_while_live_traffic_continues(make_cluster, versio
         quota = first.broker._core.cluster.quota
         wait_for(lambda: quota.backlog_limit(False, 0) > 4 * 8 * MIB, "the room to return")
     check_undisturbed(cluster, nodes, caplog)
+
+
+@pytest.mark.parametrize("topic_name", ["$queue/jobs", "history"])
+def test_finished_jobs_and_history_give_way(make_cluster, topic_name, caplog):
+    cluster = make_cluster(max_store="6MB")
+    cluster.settings |= {
+        "cluster.log_bytes": "2MiB",
+        "streams.topics": "history",
+        "streams.maximum_messages": "1000",
+    }
+    admin = Admin(cluster)
+    nodes = admin.node, cluster.node()
+    worker = nodes[1].connect("worker")
+    worker.subscribe("history" if topic_name == "history" else "$share/g/$queue/jobs", qos=1)
+    publisher = admin.node.connect("publisher")
+
+    def is_accepted(payload):  # a burst is refused until the nodes have measured the store again
+        return publisher.publish(topic_name, payload, 1, reason=ANY).reason_code != QUOTA_EXCEEDED
+
+    def is_below_the_alert():
+        metrics = admin.metrics()
+        return MIB < metrics["disk_used_bytes"] < 0.77 * metrics["disk_stored_limit_bytes"]
+
+    for number in range(50):  # more than the store holds
+        payload = os.urandom(100_000)
+        wait_for(partial(is_accepted, payload), "room for a job")
+        worker.ack(worker.expect("PUBLISH", payload=payload, timeout=WAIT_SECONDS))
+        if number == 12:
+            wait_for(is_below_the_alert, "the disk metrics")
+        wait_for(lambda: stream_state(cluster, "MQ_STREAMS")["bytes"] < 2.8 * MIB, "a deletion")
+    assert 3 * MIB < admin.get("capacity")["disk"]["limit_bytes"] < 4 * MIB
+    check_undisturbed(cluster, nodes, caplog)
+    assert "[queue_trimmed]" not in caplog.text
 
 
 @pytest.mark.parametrize("size", [case(15_000, quick=True), case(100_000, quick=False)])

@@ -35,6 +35,7 @@ logger = logging.getLogger("broker.cluster")
 
 EXPIRED_COMMAND = "logs-expired"
 IDLE_COMMAND = "logs-idle"
+FILLING_UP = "the store of NATS is filling up"
 PURGE_BYTES = 256 << 10  # less than this waits for the periodic retention
 TOMBSTONE_SECONDS = 600.0
 STOP_SECONDS = 2.0
@@ -66,6 +67,8 @@ class SharedLogs(Logs):
         self._compacting: set[SharedLog] = set()
         self._deleting_idle: asyncio.Task[None] | None = None
         self._tombstones: dict[str, tuple[int, float]] = {}  # by subject: its sequence, and when to purge it
+        self._giving_way: asyncio.Task[None] | None = None
+        node.quota.on_excess = self._start_giving_way
         node.on_rejoin.append(self.start)
         node.on_sync.append(self._catch_up_if_serving)
         node.on_command(EXPIRED_COMMAND, self._answer_expired)
@@ -311,6 +314,26 @@ class SharedLogs(Logs):
         if has_expired and await self._all_agree(EXPIRED_COMMAND, log):
             await self._delete_if(log, lambda: self._has_expired(log))
         await self._compact(log)
+
+    def _start_giving_way(self, size: int) -> None:
+        is_busy = self._giving_way is not None and not self._giving_way.done()
+        if self._node.is_available and self._node.members.is_first() and not is_busy:
+            self._giving_way = self._node.spawn(self._give_way(size))
+
+    async def _give_way(self, size: int) -> None:
+        """Free about *size* bytes in NATS, by deleting finished jobs and then the history of streams."""
+        with suppress(StoreUnavailable), store_errors():
+            for number, log in enumerate(tuple(self.under(QUEUE).values()), 1):
+                if size > 0 and not cast(SharedLog, log).has_diverged:
+                    before = log.size
+                    if (unfinished := self.clients.first_unfinished(log)) > log.oldest:
+                        await log.trim(unfinished)
+                    size -= max(0, before - log.size)
+                if number % LOGS_PER_STEP == 0:
+                    await sleep(0)
+            while size > 0 and (cut := await self.history.cut_largest(size, FILLING_UP)) and cut[1]:
+                await self._compact(cast(SharedLog, cut[0]))
+                size -= cut[1]
 
     async def _answer_expired(self, name: bytes) -> bytes:
         log = self.get(name.decode())
