@@ -1,6 +1,7 @@
 """Options and fixtures for the whole suite. See docs/testing.md."""
 
 import gc
+import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -75,6 +76,18 @@ def data_folder(tmp_path_factory: pytest.TempPathFactory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("STATE_DIRECTORY", str(tmp_path_factory.mktemp("state")))
         yield
+
+
+@pytest.fixture(autouse=True)
+def root_logger() -> Iterator[None]:
+    """Undo the logging set-up of a command that ran in this process, which later tests would inherit."""
+    root = logging.getLogger()
+    level, handlers = root.level, set(root.handlers)
+    yield
+    root.setLevel(level)
+    for handler in set(root.handlers) - handlers:
+        if type(handler) is logging.StreamHandler:
+            root.removeHandler(handler)
 
 
 @pytest.fixture

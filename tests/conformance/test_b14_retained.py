@@ -299,6 +299,7 @@ def test_b14__many_arrive_once_and_in_time(server: Server, version: int) -> None
 def test_b14__many_are_sent_in_slices(server: Server) -> None:
     """The next packet is answered before all of them have been sent."""
     fill(server, 1000)
+    server.settle()  # in a cluster, the messages would otherwise race with the subscription
     client = server.connect("s")
     client.send(wire.subscribe(1, "t/#"), wire.pingreq())
     client.expect("SUBACK")
