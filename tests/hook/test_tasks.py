@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 from broker import Broker, HookBase, NotAuthorized
+from broker.hook.eager import ResumedCoroutine
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connect, Publish
@@ -117,6 +118,18 @@ async def test_hooks_of_several_clients_can_await_one_future(properties):
                     client.send(Publish(topic, b"", 1, packet_id=1, properties=properties))
                 assert [await client.answer() for client in clients] == [0x87] * 3
             assert len(set(waiting)) == 3
+
+
+@run_async
+async def test_two_coroutines_can_suspend_on_one_future_before_they_have_tasks():
+    future = asyncio.get_running_loop().create_future()
+
+    async def wait():
+        return await future
+
+    tasks = [asyncio.create_task(ResumedCoroutine(each, each.send(None))) for each in (wait(), wait())]
+    future.set_result(True)
+    assert await asyncio.gather(*tasks) == [True, True]
 
 
 @run_async

@@ -299,6 +299,17 @@ async def test_only_the_poison_job_becomes_a_dead_letter(tmp_path, limit, crashe
 
 
 @run_async
+async def test_dead_letter_is_listed_as_soon_as_its_job_is_rejected(tmp_path):
+    async with Machine(tmp_path, settings()) as machine:
+        queues = machine.broker.queues
+        await fill(machine.broker, "q", 1)
+        async with queues.subscribe("w", "q", group="g") as session:
+            job = await anext(aiter(session))
+            assert await job.reject(requeue=False)
+            assert [letter.index for letter in await queues.dead_letters("q")] == [1]
+
+
+@run_async
 async def test_worker_that_loses_its_last_answers_buries_no_good_job(tmp_path):
     async with Machine(tmp_path, settings(in_flight=100)) as machine:
         await fill(machine.broker, "q", 9)
