@@ -47,8 +47,11 @@ class PermissionCache:
     def check(self, client: ClientInfo, topic_name: str) -> None:
         """Raise MqttError unless the client may publish to the topic. Call the hooks on a cache miss."""
         topic = ENCODED_TOPICS[topic_name]
-        if topic in self._allowed.get(client, NO_TOPICS):
-            return
+        if topic not in self._allowed.get(client, NO_TOPICS):
+            self.load(client, topic, topic_name)
+
+    def load(self, client: ClientInfo, topic: bytes, topic_name: str) -> None:
+        """Like `check`, for an encoded *topic* that is not cached."""
         before = self._invalidations
         self.check_uncached(client, topic_name)
         # If a hook called ask_again, the answers of earlier hooks may be out of date.

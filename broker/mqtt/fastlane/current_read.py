@@ -38,13 +38,17 @@ class CurrentRead:
         """
         permissions = self._permissions
         assert permissions is not None
-        if not self._route_cache.can_bypass(topic):
+        topic_name = self._route_cache.name_if_eligible(topic)
+        if not topic_name:
             return False
+        info = client.info
         try:
-            permissions.check(client.info, self._route_cache.decode_topic(topic))
+            if topic not in permissions.allowed_topics(info):
+                permissions.load(info, topic, topic_name)
         except MqttError:
             return False
         # The hook may have changed permissions or subscriptions, or closed the connection.
-        self.load_permissions(client)
+        self.allowed_topics = permissions.allowed_topics(info)
+        self.unchecked_topic = b""
         self._route_cache.clear_if_stale()
-        return not client.is_closing and topic in permissions.allowed_topics(client.info)
+        return topic in self.allowed_topics and not client.is_closing

@@ -24,7 +24,7 @@ from broker.mqtt.client_state import HookResult
 from broker.mqtt.fastlane.current_read import CurrentRead
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import MQTT_5, PUBLISH_0, PUBLISH_1, TYPE_MASK
-from broker.mqtt.fastlane.uniform import UniformPath
+from broker.mqtt.fastlane.uniform import NOT_AUTHORIZED, UniformPath
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Publish
@@ -198,10 +198,10 @@ class HookPrecheck:
 
             topic = data[topic_start:topic_end]
             if topic != previous_topic:
-                if not self._may_forward(topic, is_v5, qos):
+                topic_name = self._name_if_eligible(topic, is_v5, qos)
+                if not topic_name:
                     break
                 previous_topic = topic
-                topic_name = self._names[topic[2:]]
             # Check every message, because the previous hook call may have withdrawn the permission.
             if allowed_topics is not None and topic not in allowed_topics:
                 self._unchecked_topic = topic
@@ -221,13 +221,13 @@ class HookPrecheck:
             offset = end
         return None
 
-    def _may_forward(self, topic: bytes, is_v5: bool, qos: int) -> bool:
-        """Return False if the encoded topic is already known to need the handlers."""
+    def _name_if_eligible(self, topic: bytes, is_v5: bool, qos: int) -> str:
+        """Return the Topic Name in an encoded topic, or "" if it is already known to need the handlers."""
         cache = self._route_cache
         routes = cache.qos_1[is_v5] if qos else cache.qos_0[is_v5]
         if topic in routes:
-            return routes[topic] is not None
-        return cache.can_bypass(topic)
+            return "" if routes[topic] is None else self._names[topic[2:]]
+        return cache.name_if_eligible(topic)
 
     def _forward_approved(self, client: Client) -> None:
         """Forward the approved packets. Any that the lane cannot take are left to the handler."""
@@ -238,7 +238,9 @@ class HookPrecheck:
         packets = self._data[self._approved_start : self._approved_end]
         self._route_cache.clear_if_stale()
         end = self._uniform.consume(client, packets)
-        if end < len(packets):
+        if end == NOT_AUTHORIZED:
+            end = 0
+        elif end < len(packets):
             end = self._consume_packets(client, packets, end, False, False)
         self._approved_start += end
         forwarded_count = len(messages)

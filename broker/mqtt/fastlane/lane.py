@@ -50,7 +50,7 @@ from broker.mqtt.fastlane.runs import (
     TYPE_MASK,
     is_partial_packet,
 )
-from broker.mqtt.fastlane.uniform import UniformPath
+from broker.mqtt.fastlane.uniform import NOT_AUTHORIZED, UniformPath
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.mqtt.state import MqttState
 from broker.packet.wire import TopicNames
@@ -83,7 +83,7 @@ class FastLane:
         self._qos1 = Qos1Path(core, self.route_cache, self._read, self._blocks)
         self._qos2 = Qos2Path(core, self.route_cache, self._read)
         self._retained = RetainedPath(core, self.route_cache, self._read, self._qos0)
-        self._uniform = UniformPath(core, self.route_cache, self._qos1, self._blocks)
+        self._uniform = UniformPath(core, self.route_cache, self._read, self._qos1, self._blocks)
         self._appends = AppendPath(core, self.route_cache)
         self._acks = AckPath(core, self._read)
         self._run_notifier = RunNotifier(core)
@@ -140,6 +140,8 @@ class FastLane:
         offset = 0
         if not pubacks_only and data[0] in self._uniform_first_bytes:
             offset = self._uniform.consume(client, data)
+            if offset == NOT_AUTHORIZED:
+                return data
         elif data[0] == PUBACK:
             offset = self._acks.consume_run_pubacks(client, client.session, data, 0)
         if offset < len(data) and data[offset] != SUBSCRIBE:

@@ -118,9 +118,10 @@ class RouteCache:
             return ""
         return "" if "+" in name or "#" in name else name
 
-    def can_bypass(self, topic: bytes) -> bool:
-        """Return True if messages on an encoded topic may skip the pipeline, whoever receives them."""
-        return self._bypass.allows(self.decode_topic(topic))
+    def name_if_eligible(self, topic: bytes) -> str:
+        """Return the Topic Name in an encoded topic, or "" if it needs the pipeline whoever receives it."""
+        topic_name = self.decode_topic(topic)
+        return topic_name if self._bypass.allows(topic_name) else ""
 
     def find_qos0(self, topic: bytes, is_v5: bool) -> Qos0Entry:
         """Return the recipients of a QoS 0 message, or None if it needs the handlers."""

@@ -1,14 +1,17 @@
 """A shortcut for a read that has one PUBLISH, or starts with many of the same topic and size.
 
 Most reads have a single packet. The general paths could handle these too, but with only one topic there is
-nothing to collect, and one parsed header describes every packet. The topic's permission must be cached, and
-a packet with properties, or with QoS 1 for a shared group, must be alone in its read.
+nothing to collect, and one parsed header describes every packet. A packet with properties, or with QoS 1
+for a shared group, must be alone in its read.
 """
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker.core.state import Core
 from broker.mqtt.client import Client
+from broker.mqtt.fastlane.current_read import CurrentRead
 from broker.mqtt.fastlane.properties import PropertyBlockCache
 from broker.mqtt.fastlane.qos1 import PUBACK_HEADER, Qos1Path
 from broker.mqtt.fastlane.recipients import AckedRecipients, Qos0Recipients
@@ -17,23 +20,31 @@ from broker.mqtt.fastlane.runs import MQTT_5, PUBACK, PUBLISH_0, UniformRun, cou
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.packet.raw import convert_publishes
 
+NOT_AUTHORIZED: Final = -1  # the first packet needs the handlers, so no other path may ask the hooks again
+
 
 class UniformPath:
     """Forwards QoS 0 and 1 packets with identical headers. Shared by all clients."""
 
     def __init__(
-        self, core: Core, route_cache: RouteCache, qos1: Qos1Path, blocks: PropertyBlockCache
+        self,
+        core: Core,
+        route_cache: RouteCache,
+        read: CurrentRead,
+        qos1: Qos1Path,
+        blocks: PropertyBlockCache,
     ) -> None:
         self._tree = core.tree
         self._session_context = core.sessions.context
         self._stats = core.stats
         self._permissions = core.access.permissions
         self._route_cache = route_cache
+        self._read = read
         self._blocks = blocks
         self.qos1 = qos1
 
     def consume(self, client: Client, data: bytes) -> int:
-        """Return the number of bytes handled. *data* must start with a QoS 0 or QoS 1 PUBLISH."""
+        """Return the number of bytes handled, or NOT_AUTHORIZED. *data* starts with a QoS 0 or 1 PUBLISH."""
         size = len(data)
         if (
             size < 6
@@ -64,8 +75,12 @@ class UniformPath:
             if packet_size < size or payload_start > size or self._blocks[block] != block:
                 return 0
         topic = data[topic_start:topic_end]
-        if self._permissions is not None and topic not in self._permissions.allowed_topics(client.info):
-            return 0
+        if (
+            self._permissions is not None
+            and topic not in self._permissions.allowed_topics(client.info)
+            and not self._read.authorize(client, topic)
+        ):
+            return NOT_AUTHORIZED
         if is_qos0:
             return self._forward_qos0(data, topic, topic_end, packet_size, is_v5)
         return self._forward_qos1(client, data, topic, topic_end, packet_size, is_v5)
