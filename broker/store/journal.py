@@ -26,7 +26,7 @@ from broker.store.base import (
     full_error,
 )
 from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
-from broker.store.pacing import DELIVERY_TABLES, PACED_TABLES, CommitPacer
+from broker.store.pacing import DELIVERY_TABLES, FLEET_WINDOW_SECONDS, PACED_TABLES, CommitPacer
 from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread
 from broker.timing import monotonic, sleep
@@ -46,6 +46,8 @@ DEDUPLICATING_TABLES = frozenset({Table.HELD, Table.NOTE})
 MESSAGE = Table.MESSAGE  # avoids a slow enum lookup on the hot path
 DELIVERY = Table.DELIVERY
 PART = Table.PART
+RETAINED = Table.RETAINED
+BACKLOG = Table.BACKLOG
 TABLES = tuple(Table)
 
 T = TypeVar("T")
@@ -368,9 +370,14 @@ class Journal:
     def _may_stay_open(self) -> bool:
         if self._is_urgent or not self._pacer.is_sustained:
             return False
-        if not self._waiting or self._pacer.serves_fleet:
+        if not self._waiting:
             return True
-        return self._pacer.subscribers_are_faster and bool(self._unwritten[PART] or self._unwritten[DELIVERY])
+        has_new_deliveries = bool(self._unwritten[PART] or self._unwritten[DELIVERY])
+        if not self._pacer.serves_fleet:
+            return has_new_deliveries and self._pacer.subscribers_are_faster
+        if has_new_deliveries or self._open[RETAINED] or self._open[BACKLOG] or not self._close_at:
+            return True
+        return self._close_at - monotonic() > FLEET_WINDOW_SECONDS
 
     def _on_close_timer(self) -> None:
         """Close a batch that has waited long enough. Most close earlier, so they share one timer."""
@@ -405,6 +412,8 @@ class Journal:
     def _hand_over(self) -> None:
         """Close the open batch and pass it to the writer."""
         self._hand_over_scheduled = False
+        if self._pacer.serves_fleet and monotonic() < self._close_at and self._may_stay_open():
+            return  # another message has arrived since this call was scheduled
         self._close_at = 0.0
         if self._busy or self._writer is None:
             return

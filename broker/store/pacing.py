@@ -7,7 +7,8 @@ trickle of messages would keep the writer busy all the time. Under sustained loa
 - Subscribers have been acknowledging messages sooner than the disk stored them. A message that is
   acknowledged while its batch is open is never written, so its publisher usually gets PUBACK earlier.
 - Many clients publish, each only now and then. The disk is not what limits their rate, so a slightly
-  later PUBACK costs them little.
+  later PUBACK costs them little. Near the end of this delay, the batch closes as soon as subscribers have
+  acknowledged all of its messages. While they keep up, there is then nothing to write.
 
 Pacing changes only when a batch closes. Nothing is acknowledged before its batch has committed.
 """
@@ -19,6 +20,7 @@ from broker.store.base import Table
 UNAWAITED_DELAY_SECONDS = 0.025
 SUBSCRIBER_DELAY_SECONDS = 0.002
 FLEET_DELAY_SECONDS = 0.005
+FLEET_WINDOW_SECONDS = 0.002  # the last part of that delay, in which the batch may close early
 SUSTAINED_BATCHES = 16  # this many in a row establish a pattern
 IDLE_SECONDS = 2 * UNAWAITED_DELAY_SECONDS  # a writer that rests this long ends the pattern
 

@@ -301,3 +301,37 @@ async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait
             packet = await subscriber.expect(Publish)
             subscriber.send(Puback(packet.packet_id))
             assert packet.payload == payload
+
+
+@pytest.mark.parametrize("ending", ["acknowledged", "next message", "retained", "too early"])
+@run_async
+async def test_a_fleets_batch_closes_without_a_commit_once_its_messages_are_delivered(
+    tmp_path, monkeypatch, ending
+):
+    for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS", "FLEET_DELAY_SECONDS"):
+        monkeypatch.setattr(pacing, constant, 3600)
+    if ending != "too early":
+        monkeypatch.setattr("broker.store.journal.FLEET_WINDOW_SECONDS", 3600)
+    async with Machine(tmp_path, by_hand()) as machine:
+        broker = machine.broker
+        await leave_session(broker, "offline", "warm-up")
+        subscriber = await connected(broker, "s", "t", **PERSISTENT)
+        devices = [await connected(broker, f"p{number}") for number in range(pacing.MIN_FLEET_WAITERS)]
+        for device in devices:
+            await device.publish("warm-up", b"", 1)
+        monkeypatch.setattr(pacing, "SAMPLE_SECONDS", 0)
+        await devices[0].publish("warm-up", b"", 1)
+
+        commits = journal_of(broker).commits
+        devices[0].send(Publish("t", b"first", 1, retain=ending == "retained", packet_id=1))
+        puback = encode(Puback((await subscriber.expect(Publish)).packet_id), V5)
+        await devices[0].expect_nothing()
+        assert take(broker, "s", puback) == b""
+        if ending == "next message":  # in the same iteration of the loop
+            assert take(broker, "p1", publishes("t", qos=1)) == b""
+        if ending == "acknowledged":
+            await devices[0].expect(Puback)
+        else:
+            await turns(20)
+            await devices[0].expect_nothing()
+        assert journal_of(broker).commits == commits
