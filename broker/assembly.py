@@ -55,7 +55,8 @@ from broker.sys_topics import SysTopics
 from broker.threads import acquire_in_thread
 from broker.timing import sleep
 from broker.topic.tree import SubscriptionTree
-from broker.transport.base import BusyPoller, LoopIteration
+from broker.transport.busy_poller import BusyPoller
+from broker.transport.iteration import LoopIteration
 
 UNLIMITED_MESSAGES = 1_000_000_000
 OBJECT_OVERHEAD_BYTES = 300  # estimated size of the Python objects of a message or a subscription

@@ -28,7 +28,7 @@ from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
 from broker.topic.tree import SubscriptionTree
-from broker.transport.base import LoopIteration
+from broker.transport.iteration import LoopIteration
 
 if TYPE_CHECKING:
     from broker.session.pager import Pager

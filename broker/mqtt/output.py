@@ -33,7 +33,8 @@ from broker.stats import Stats
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from broker.timing import sleep
-from broker.transport.base import Connection, LoopIteration, Octets
+from broker.transport.base import Connection, Octets
+from broker.transport.iteration import LoopIteration
 
 FLUSH_THRESHOLD_BYTES: Final = 256 * 1024  # a larger burst is written before the loop iteration ends
 

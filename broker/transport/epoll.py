@@ -1,35 +1,22 @@
 """TCP and Unix sockets on epoll. A connection is one small object, with no task, timer or future.
 
-The event loop watches only the epoll descriptor. This takes less time and memory per connection than
-asyncio's transports. The behaviour must match tcp.py.
+This takes less time and memory per connection than asyncio's transports. The behaviour must match tcp.py.
+poller.py decides when the connections are read.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
-import select
 import socket
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
-from broker.timing import monotonic
-from broker.transport.base import (
-    READ_BYTES,
-    LoopIteration,
-    Octets,
-    Peer,
-    PeerCache,
-    Reader,
-    raise_malloc_threshold,
-)
-from broker.transport.descriptors import EngineDescriptors
-from broker.transport.loop import DaemonLoop, DirectSelector
+from broker.transport.base import READ_BYTES, Octets, Peer, PeerCache, Reader, raise_malloc_threshold
+from broker.transport.iteration import LoopIteration
+from broker.transport.poller import READ, acquire_poller
 
 # The bits of a connection's state. READ and WRITE are EPOLLIN and EPOLLOUT, which exist only on Linux.
-READ: Final = 0x1
 WRITE: Final = 0x4
 EVENTS: Final = READ | WRITE  # the bits that are registered with epoll
 EOF: Final = 0x10  # the peer has stopped writing
@@ -39,27 +26,12 @@ LONG_READS: Final = 0x80  # the reader keeps up with full reads, so it gets LONG
 
 LONG_READ_BYTES: Final = 512 * 1024  # with less, a fast publisher blocks and must be woken after each read
 MAX_LONG_READERS = 16  # connections of one listener that get long reads or still hold the data of one
-MAX_EVENTS: Final = 256  # from one poll; the next poll begins with the other connections
-# Reading a batch of connections before writing combines the replies into few writes. Without a limit, the
-# broker and its clients would alternate instead of working in parallel.
-BATCH_CONNECTIONS = 64
-BATCH_BYTES = READ_BYTES
-SAMPLED_WAKEUPS: Final = 512
-RECENT_WAKEUPS: Final = 64  # the load is classified this often
-# Polling for replies pays with a few clients that wait for each other. With a crowd it only burns CPU.
-CROWD_CONNECTIONS: Final = 16  # distinct ones among the recent wake-ups
-# Only a fleet is moderated. If fewer clients waited for their replies, moderation would limit their rate.
-FLEET_CONNECTIONS: Final = 128  # distinct ones among the sampled wake-ups
-MIN_READS_PER_INTERVAL: Final = 1.25  # with fewer, moderation would add more wake-ups than it saves
 
-Ready = Sequence[tuple[int, int]]  # descriptors and their events
-
-log = logging.getLogger(__name__)
 read = os.read  # saves an attribute lookup in each read
 
 
 class EpollEngine:
-    """The epoll object of one listener, and its connections. It outlives the listener until they close."""
+    """The settings and state that the connections of one listener share."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, make_peer: Callable[[str], Peer],
@@ -68,27 +40,10 @@ class EpollEngine:
         """*make_peer* builds the Peer of an address. *linger* is in seconds."""
         self.loop = loop
         self.linger = linger
-        self._iteration = iteration
         self._max_long_readers = MAX_LONG_READERS if long_reads else 0
         self._long_readers: list[EpollConnection] = []
         self.peers = PeerCache(make_peer)
-        self._connections: list[EpollConnection | None] = []  # by descriptor, as those are small and dense
-        self.epoll = select.epoll()
-        self._poll: Callable[[], Ready] = partial(self.epoll.poll, 0, MAX_EVENTS)
-        self.task_is_ready = False  # busy polling would delay that task
-        self._wakers: list[int] = [-1] * (SAMPLED_WAKEUPS - RECENT_WAKEUPS)  # a descriptor for each wake-up
-        self._recent_reads = 0
-        self._classified_at = monotonic()
-        self._serves_crowd = False
-        self._serves_fleet = False
-        self._moderator: DirectSelector | None = None  # set while wake-ups are moderated; see loop.py
-        self._count = 0
-        self._is_listening = True
-        if isinstance(loop, DaemonLoop):
-            loop.add_direct_reader(self.epoll.fileno(), self._handle_wakeup)
-        else:
-            loop.add_reader(self.epoll.fileno(), self._handle_wakeup)
-        self._descriptors = EngineDescriptors(self.epoll, self._connections)
+        self.poller = acquire_poller(loop, iteration)
 
     def add(self, descriptor: int, name: str | tuple[Any, ...]) -> EpollConnection:
         """Return a connection that owns *descriptor*. Raise OSError.
@@ -97,16 +52,13 @@ class EpollEngine:
         """
         try:
             os.set_blocking(descriptor, False)
-            self.epoll.register(descriptor, READ)
+            self.poller.epoll.register(descriptor, READ)
         except OSError:
             os.close(descriptor)
             raise
-        connections = self._connections
-        while descriptor >= len(connections):
-            connections.append(None)
         address = name if isinstance(name, str) else self.peers.add(descriptor, name)
-        connection = connections[descriptor] = EpollConnection(self, descriptor, address)
-        self._count += 1
+        connection = EpollConnection(self, descriptor, address)
+        self.poller.add(descriptor, connection)
         return connection
 
     def grant_long_reads(self, connection: EpollConnection) -> bool:
@@ -122,82 +74,14 @@ class EpollEngine:
         self._long_readers.append(connection)
         return True
 
-    def remove(self, descriptor: int) -> None:
-        connection = self._connections[descriptor]
-        if connection is not None and connection in self._long_readers:
+    def remove(self, descriptor: int, connection: EpollConnection) -> None:
+        if connection in self._long_readers:
             self._long_readers.remove(connection)
-        self._connections[descriptor] = None
-        self._count -= 1
-        self._close_if_unused()
+        self.poller.remove(descriptor)
 
     def release(self) -> None:
-        """Close the epoll object after the last connection, because the listener has stopped."""
-        self._is_listening = False
-        self._close_if_unused()
-
-    def _close_if_unused(self) -> None:
-        if not self._count and not self._is_listening and not self.epoll.closed:
-            self.loop.remove_reader(self.epoll.fileno())
-            self.epoll.close()
-
-    def _handle_wakeup(self) -> None:
-        """Read the connections that are ready, then poll briefly if a reply is expected; see BusyPoller."""
-        ready = self._poll()
-        if ready:
-            self._wakers.append(ready[-1][0])
-            self._recent_reads += len(ready)
-            if len(self._wakers) >= SAMPLED_WAKEUPS:
-                self._classify_load()
-        if self._serves_crowd:
-            if self._moderator is not None:
-                self._moderator.delay_next_wakeup()
-            self._serve(ready, 0 if self._serves_fleet else BATCH_CONNECTIONS)
-            return
-        poller = self._iteration.busy_poller
-        poller.record_wakeup()
-        self.task_is_ready = False
-        while ready:
-            self._serve(ready, BATCH_CONNECTIONS)
-            ready = () if self.task_is_ready or self.epoll.closed else poller.poll(self._poll)
-
-    def _classify_load(self) -> None:
-        """Choose how to wait for input, based on the latest wake-ups."""
-        now = monotonic()
-        self._serves_crowd = len(set(self._wakers[-RECENT_WAKEUPS:])) >= CROWD_CONNECTIONS
-        self._serves_fleet = self._serves_crowd and len(set(self._wakers)) >= FLEET_CONNECTIONS
-        self._moderator = None
-        if self._serves_fleet and isinstance(self.loop, DaemonLoop):
-            selector = self.loop.selector
-            elapsed = now - self._classified_at
-            if self._recent_reads * selector.wakeup_interval > MIN_READS_PER_INTERVAL * elapsed:
-                self._moderator = selector
-        del self._wakers[:RECENT_WAKEUPS]
-        self._recent_reads = 0
-        self._classified_at = now
-
-    def _serve(self, ready: Ready, left: int) -> None:
-        """Read the *ready* connections, look for more until *left* have been read, and then write."""
-        connections = self._connections
-        room = BATCH_BYTES
-        self._iteration.begin()
-        try:
-            while ready:
-                left -= len(ready)
-                for descriptor, events in ready:
-                    connection = connections[descriptor]
-                    if connection is None:  # closed earlier in this batch
-                        continue
-                    try:
-                        if events == READ:
-                            room -= connection.receive()
-                        else:
-                            connection.handle_events(events)
-                    except Exception:
-                        log.exception("%s: unexpected error, connection dropped", connection.peer.address)
-                        connection.abort()
-                ready = self._poll() if left > 0 and room > 0 and not self.epoll.closed else ()
-        finally:
-            self._iteration.end()
+        """Record that the listener has stopped. Its connections stay open."""
+        self.poller.release()
 
 
 class OptionalState:
@@ -395,7 +279,7 @@ class EpollConnection:
         if not unread and reader is not None:
             data = reader.take(data)
             if reader.read_state:
-                self._engine.task_is_ready = True
+                self._engine.poller.task_is_ready = True
             if not data or self._state & CLOSING:
                 if size >= READ_BYTES or self._state & LONG_READS:
                     self._adjust_read_size(size)
@@ -407,7 +291,7 @@ class EpollConnection:
             optional.chunks.append(data)
         optional.unread = unread + len(data)
         self._state &= ~LONG_READS
-        self._engine.task_is_ready = True
+        self._engine.poller.task_is_ready = True
         self.wake()
         return size
 
@@ -512,7 +396,7 @@ class EpollConnection:
         events = state & EVENTS
         if old == events:
             return
-        epoll = self._engine.epoll
+        epoll = self._engine.poller.epoll
         try:
             if not old:
                 epoll.register(self.descriptor, events)
@@ -534,11 +418,11 @@ class EpollConnection:
         self.descriptor = -1
         if self._state & EVENTS:  # closing unregisters the socket only if no other process shares it
             try:
-                self._engine.epoll.unregister(descriptor)
+                self._engine.poller.epoll.unregister(descriptor)
             except OSError:
                 pass
         os.close(descriptor)
-        self._engine.remove(descriptor)
+        self._engine.remove(descriptor, self)
         if error is not None and self._optional.error is None:
             self._allocate().error = error.with_traceback(None)  # avoids a reference cycle
         self._state = self._state & ~EVENTS | EOF | DROPS_WRITES

@@ -3,7 +3,8 @@
 When messages arrive one at a time, waking up and running an iteration of the loop cost more than the message.
 Two measures reduce this. Both apply only while the loop has nothing else to run:
 
-- A *direct reader* is called from inside the selector, which then continues to wait.
+- The selector waits on the engine's epoll object, which also watches the selector's own. It passes the events
+  to the engine's *direct reader*, and then continues to wait.
 - *Moderation* keeps wake-ups a minimum interval apart, as network cards do with interrupts. The messages that
   arrive in between share one wake-up, and one write to each subscriber.
 
@@ -13,21 +14,22 @@ An embedded broker runs on its host's loop and uses neither.
 from __future__ import annotations
 
 import asyncio
-import os
 import select
 import selectors
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
 from time import monotonic, sleep
-from typing import Any, Final, TypeVarTuple
+from typing import Final, TypeVarTuple
 
 from broker import system
 
 TIMER_SLACK_SECONDS: Final = 50e-6  # by default, Linux extends every sleep by this much
 MAX_WAIT_SECONDS: Final = 3600.0
+MAX_EVENTS: Final = 256  # from one poll; the next poll begins with the other connections
 
 Args = TypeVarTuple("Args")
+Ready = Sequence[tuple[int, int]]  # descriptors and their events
 
 
 def new_event_loop(wakeup_interval: float) -> asyncio.AbstractEventLoop:
@@ -36,25 +38,49 @@ def new_event_loop(wakeup_interval: float) -> asyncio.AbstractEventLoop:
 
 
 class DirectSelector(selectors.DefaultSelector):
-    """Calls direct readers until the event loop has other work."""
+    """Calls the direct reader until the event loop has other work."""
 
-    def __init__(self, wakeup_interval: float) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, wakeup_interval: float) -> None:
         super().__init__()
-        self._epoll = select.epoll.fromfd(os.dup(self.fileno()))
-        self.direct_readers: dict[int, Callable[[], None]] = {}
+        self._loop: asyncio.AbstractEventLoop | None = loop
+        self._own_event = (self.fileno(), select.EPOLLIN)
+        self._direct: tuple[select.epoll, Callable[[Ready], None]] | None = None
         self.wakeup_interval = wakeup_interval
         self.loop_has_work = False  # the timeout of the current `select` no longer holds
         self._sleep_until = 0.0
+
+    @property
+    def has_direct_reader(self) -> bool:
+        return self._direct is not None
+
+    def set_direct_reader(self, epoll: select.epoll, callback: Callable[[Ready], None]) -> None:
+        """Wait on *epoll* from now on, and pass its events to *callback*.
+
+        If the callback polls again, it must ignore this selector's descriptor and return soon after.
+        """
+        epoll.register(*self._own_event)
+        run: Callable[..., None] = copy_context().run
+        self._direct = (epoll, partial(run, callback))
+        self.loop_has_work = True
+
+    def remove_direct_reader(self) -> None:
+        """Stop waiting on the epoll object, which the caller will close. One more call may be scheduled."""
+        self._direct = None
+        self.loop_has_work = True
 
     def delay_next_wakeup(self) -> None:
         """Do not wait for input until `wakeup_interval` has passed. Callbacks and timers are not delayed."""
         self._sleep_until = monotonic() + self.wakeup_interval - TIMER_SLACK_SECONDS
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        loop = self._loop
+        if self._direct is None or loop is None:
+            return super().select(timeout)
+        epoll, reader = self._direct
         if timeout is None:
             timeout = MAX_WAIT_SECONDS
-        elif timeout <= 0:
-            return super().select(0)
+        if timeout <= 0 or loop.get_debug():  # in debug mode, the loop reports slow callbacks
+            return self._leave_to_loop(loop, reader, epoll.poll(max(timeout, 0), MAX_EVENTS))
         self.loop_has_work = False
         now = monotonic()
         deadline = now + timeout
@@ -62,39 +88,41 @@ class DirectSelector(selectors.DefaultSelector):
             if now < self._sleep_until < deadline:
                 sleep(self._sleep_until - now)
                 now = self._sleep_until
-            ready = self._epoll.poll(deadline - now, 2)
-            if len(ready) != 1 or (reader := self.direct_readers.get(ready[0][0])) is None:
-                return super().select(0)
+            ready = epoll.poll(deadline - now, MAX_EVENTS)
+            if self._own_event in ready or not 0 < len(ready) < MAX_EVENTS:
+                return self._leave_to_loop(loop, reader, ready)
             try:
-                reader()
+                reader(ready)
             except (Exception, asyncio.CancelledError) as error:
                 report = {"message": f"Exception in callback {reader!r}", "exception": error}
-                asyncio.get_running_loop().call_exception_handler(report)
+                loop.call_exception_handler(report)
             now = monotonic()
         return []
 
+    def _leave_to_loop(
+        self, loop: asyncio.AbstractEventLoop, reader: Callable[[Ready], None], ready: list[tuple[int, int]]
+    ) -> list[tuple[selectors.SelectorKey, int]]:
+        """Schedule *reader* behind the callbacks that already wait, and return the loop's own events."""
+        may_have_events = len(ready) == MAX_EVENTS
+        if self._own_event in ready:
+            ready.remove(self._own_event)
+            may_have_events = True
+        if ready:
+            loop.call_soon(reader, ready)
+        return super().select(0) if may_have_events else []
+
     def close(self) -> None:
-        self._epoll.close()
+        self._direct = None
+        self._loop = None  # ends a reference cycle
         super().close()
 
 
 class DaemonLoop(asyncio.SelectorEventLoop):
-    """Tells its selector when a direct reader schedules work. Threads and signals wake it by a socket."""
+    """Tells its selector when the direct reader schedules work. Threads and signals wake it by a socket."""
 
     def __init__(self, wakeup_interval: float) -> None:
-        self.selector = DirectSelector(wakeup_interval)
+        self.selector = DirectSelector(self, wakeup_interval)
         super().__init__(self.selector)
-
-    def add_direct_reader(self, descriptor: int, callback: Callable[[], None]) -> None:
-        """Like `add_reader`, but skip the iteration of the loop whenever it would run only *callback*."""
-        reader = partial(copy_context().run, callback)
-        self.add_reader(descriptor, reader)
-        if not self.get_debug():  # in debug mode, the loop reports slow callbacks
-            self.selector.direct_readers[descriptor] = reader
-
-    def remove_reader(self, fd: Any) -> bool:
-        self.selector.direct_readers.pop(fd, None)
-        return super().remove_reader(fd)
 
     def call_soon(
         self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None

@@ -307,7 +307,7 @@ async def test_what_a_turn_brings_is_written_before_the_loop_goes_on() -> None:
                 await until(lambda: f"c{number}" in broker.clients)  # noqa: B023
                 before = broker.stats.bytes_sent
                 writer.write(b"\xc0\0")
-                assert select.select([listener._engine.epoll], [], [], 10)[0]
-                listener._engine._handle_wakeup()  # and nothing else
+                assert select.select([listener._engine.poller.epoll], [], [], 10)[0]
+                listener._engine.poller._on_readable()  # and nothing else
                 assert broker.stats.bytes_sent == before + 2
                 writer.close()

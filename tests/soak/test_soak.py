@@ -31,7 +31,7 @@ from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
 from broker.topic.subscription import MAX_CACHED_OPTIONS
 from broker.topic.tree import MAX_CACHED_ROUTES, MAX_COMMON_ROUTES
 from broker.transport.base import MAX_CACHED_PEERS, Peer
-from broker.transport.epoll import SAMPLED_WAKEUPS
+from broker.transport.poller import SAMPLED_WAKEUPS
 from tests.soak.census import census
 from tests.soak.churn import churn
 
@@ -65,8 +65,8 @@ BOUNDED: dict[str, int] = {
     "all Options": MAX_CACHED_OPTIONS,
     **dict.fromkeys(("PeerCache._recent", "all Peer"), 3 * MAX_CACHED_PEERS),  # listeners
     "Peer": 3 * MAX_CACHED_PEERS * len(Peer._fields),  # as tuples they are tables
-    "EpollEngine._connections": 20_000,  # the highest descriptor that there was
-    "EpollEngine._wakers": 2 * SAMPLED_WAKEUPS,  # for each of the two listeners
+    "EpollPoller._connections": 20_000,  # the highest descriptor that there was
+    "EpollPoller._wakers": SAMPLED_WAKEUPS,
     "CommitPacer.waits": 1000,  # the waiters of the last tenth of a second
     "SubscriptionTree._common_routes": MAX_COMMON_ROUTES,
     "rows of meta": 10,

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker import Broker, Capacity, Config
-from broker.transport.base import (
+from broker.transport.busy_poller import (
     MAX_CREDIT,
     MAX_POLLING_SECONDS,
     MAX_TRIAL_GAP,

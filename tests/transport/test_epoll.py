@@ -17,10 +17,14 @@ from typing import Any, TypeVar
 import pytest
 
 from broker.errors import ConfigError
-from broker.transport import epoll, tcp
-from broker.transport.base import READ_BYTES, BusyPoller, Connection, LoopIteration, TransportOptions
-from broker.transport.epoll import EVENTS, LONG_READ_BYTES, MAX_EVENTS, READ, EpollConnection, EpollEngine
+from broker.transport import epoll, poller, tcp
+from broker.transport.base import READ_BYTES, Connection, TransportOptions
+from broker.transport.busy_poller import BusyPoller
+from broker.transport.epoll import EVENTS, LONG_READ_BYTES, EpollConnection, EpollEngine
+from broker.transport.iteration import LoopIteration
 from broker.transport.listen import SocketListener, listen
+from broker.transport.loop import MAX_EVENTS
+from broker.transport.poller import READ
 from broker.transport.tcp import TcpConnection
 from tests.support.peer import run_async
 from tests.transport.sockets import FOREVER, read_size, receive, run, send, serving, turns
@@ -154,7 +158,7 @@ async def test_no_connection_takes_more_of_a_turn_than_one_full_read() -> None:
 async def test_who_is_ready_by_then_is_read_in_the_same_turn(
     name: str, most: int, expected: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(epoll, name, most)
+    monkeypatch.setattr(poller, name, most)
     turn, happened = LoopIteration(), list[str]()
 
     async with serving(engine="epoll", loop_iteration=turn) as server:
@@ -275,7 +279,7 @@ async def test_a_turn_ends_though_a_poll_fails(monkeypatch: pytest.MonkeyPatch) 
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
     async with serving(engine="epoll", loop_iteration=turn) as server:
         connection, sock = await server.pair()
-        monkeypatch.setattr(epoll, "log", None)  # so that not even that is told
+        monkeypatch.setattr(poller, "log", None)  # so that not even that is told
 
         def fail(connection: Connection, data: bytes) -> None:
             raise ValueError
@@ -644,7 +648,7 @@ async def test_a_socket_that_another_process_has_too_is_not_watched_after_its_en
     async with serving(engine="epoll") as server:
         connection, sock = await server.pair()
         made: Any = connection
-        poll, inherited = made._engine, os.dup(made.descriptor)  # as a child of fork() has it
+        poll, inherited = made._engine.poller, os.dup(made.descriptor)  # as a child of fork() has it
         connection.abort()
         with sock:
             await send(sock, b"x")

@@ -1,6 +1,8 @@
-"""The daemon's loop: direct readers delay no other work, and only a busy fleet is moderated."""
+"""The daemon's loop: the direct reader delays no other work, and only a busy fleet is moderated."""
 
 import asyncio
+import os
+import select
 import socket
 import threading
 from functools import partial
@@ -8,8 +10,9 @@ from functools import partial
 import pytest
 
 from broker import system
-from broker.transport import epoll
 from broker.transport import loop as daemon_loop
+from broker.transport import poller
+from broker.transport.iteration import LoopIteration
 from tests.transport.sockets import PATIENCE, serving
 from tests.transport.test_epoll import Eager
 
@@ -26,11 +29,12 @@ def loop():
 
 @pytest.fixture
 def readable():
-    """A descriptor that always has input."""
+    """An epoll object that always has an event."""
     near, far = socket.socketpair()
-    with near, far:
+    with near, far, select.epoll() as epoll:
         far.send(b"x")
-        yield near.fileno()
+        epoll.register(near, select.EPOLLIN)
+        yield epoll
 
 
 @pytest.fixture
@@ -72,31 +76,67 @@ def test_work_from_a_direct_reader_runs_before_its_next_call(loop, readable, sch
     calls = []
 
     def finish():
-        loop.remove_reader(readable)
+        calls.append("work")
+        loop.selector.remove_direct_reader()
         loop.stop()
 
-    def reader():
+    def reader(ready):
         calls.append(None)
         if len(calls) == 3:
             schedule(loop, finish)
         elif len(calls) == MAX_CALLS:
             finish()
 
-    loop.add_direct_reader(readable, reader)
+    loop.selector.set_direct_reader(readable, reader)
     loop.run_forever()
-    assert len(calls) == 3
+    assert calls.index("work") == 3
 
 
-def test_a_busy_direct_reader_leaves_timers_and_other_sockets_their_turn(loop, readable, sleeps):
+@pytest.mark.parametrize("busy_sockets", [0, daemon_loop.MAX_EVENTS + 2])
+@pytest.mark.parametrize("debug", [False, True])
+def test_a_busy_direct_reader_leaves_timers_and_other_sockets_their_turn(
+    loop, readable, sleeps, request, busy_sockets, debug
+):
+    for _ in range(busy_sockets):
+        descriptor = os.eventfd(1)
+        request.addfinalizer(partial(os.close, descriptor))
+        readable.register(descriptor, select.EPOLLIN)
+    loop.set_debug(debug)
     loop.selector.wakeup_interval = 10 * PATIENCE
-    loop.add_direct_reader(readable, loop.selector.delay_next_wakeup)
+    loop.selector.set_direct_reader(readable, lambda ready: loop.selector.delay_next_wakeup())
     near, far = socket.socketpair()
     with near, far:
         near.setblocking(False)
         loop.call_later(0.01, far.send, b"x")
         assert loop.run_until_complete(asyncio.wait_for(loop.sock_recv(near, 1), PATIENCE)) == b"x"
-    loop.remove_reader(readable)
+    loop.selector.remove_direct_reader()
     assert not sleeps, "a timer was due sooner"
+
+
+def test_listeners_are_served_while_others_start_and_stop(loop):
+    async def echo(server):
+        connection, sock = await server.pair()
+        with sock:
+            sock.send(b"x")
+            assert await connection.read() == b"x"
+
+    async def overlap():
+        iteration = LoopIteration()
+        async with serving(engine="epoll", loop_iteration=LoopIteration(is_main=False)) as admin:
+            for _ in range(2):
+                assert not loop.selector.has_direct_reader
+                async with serving(engine="epoll", loop_iteration=iteration) as first:
+                    async with (
+                        serving(engine="epoll", loop_iteration=iteration) as second,
+                        serving(engine="epoll") as unrelated,
+                    ):
+                        for server in (admin, first, second, unrelated):
+                            await echo(server)
+                    assert loop.selector.has_direct_reader
+                    await echo(first)
+                await echo(admin)
+
+    loop.run_until_complete(asyncio.wait_for(overlap(), PATIENCE))
 
 
 @pytest.mark.parametrize(
@@ -111,7 +151,7 @@ def test_a_busy_direct_reader_leaves_timers_and_other_sockets_their_turn(loop, r
 )
 def test_only_a_busy_fleet_is_moderated(loop, sleeps, monkeypatch, senders, gap, interval, is_moderated):
     received = []
-    for module in (epoll, daemon_loop):
+    for module in (poller, daemon_loop):
         monkeypatch.setattr(module, "monotonic", lambda: gap * len(received))
     loop.selector.wakeup_interval = interval
 

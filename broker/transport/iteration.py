@@ -1,0 +1,47 @@
+"""Combines the writes that result from one round of reads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from broker.transport.busy_poller import BusyPoller
+
+if TYPE_CHECKING:
+    from broker.transport.poller import EpollPoller
+
+
+class LoopIteration:
+    """Defers writes until the epoll engine has read all ready connections. Shared by a broker's listeners.
+
+    Each connection then gets one write. `call_soon` would achieve that too, but at the cost of another poll.
+    """
+
+    __slots__ = ("_callbacks", "_reading", "busy_poller", "is_main", "poller")
+
+    def __init__(self, busy_poller: BusyPoller | None = None, is_main: bool = True) -> None:
+        """The daemon's loop serves the *main* listeners with less overhead than others; see loop.py."""
+        self.busy_poller = busy_poller or BusyPoller(0)
+        self.is_main = is_main
+        self.poller: EpollPoller | None = None  # while any of the listeners has an epoll engine
+        self._callbacks: list[Callable[[], None]] = []
+        self._reading = False
+
+    def begin(self) -> None:
+        self._reading = True
+
+    def end(self) -> None:
+        """Run the deferred callbacks, which must not raise."""
+        self._reading = False
+        callbacks = self._callbacks
+        self._callbacks = []
+        for callback in callbacks:
+            callback()
+
+    def at_end(self, callback: Callable[[], None]) -> None:
+        """Run *callback* after the current reads, or in the loop's next iteration if there are none."""
+        if self._reading:
+            self._callbacks.append(callback)
+        else:
+            asyncio.get_running_loop().call_soon(callback)
