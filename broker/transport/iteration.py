@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from broker.transport.busy_poller import BusyPoller
-
-if TYPE_CHECKING:
-    from broker.transport.poller import EpollPoller
 
 
 class LoopIteration:
@@ -24,7 +20,7 @@ class LoopIteration:
         """The daemon's loop serves the *main* listeners with less overhead than others; see loop.py."""
         self.busy_poller = busy_poller or BusyPoller(0)
         self.is_main = is_main
-        self.poller: EpollPoller | None = None  # while any of the listeners has an epoll engine
+        self.poller: object = None  # owned by `poller.acquire_poller`
         self._callbacks: list[Callable[[], None]] = []
         self._reading = False
 

@@ -10,16 +10,13 @@ import logging
 import select
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from broker.timing import monotonic
-from broker.transport.base import READ_BYTES
+from broker.transport.base import READ_BYTES, Peer
 from broker.transport.descriptors import EngineDescriptors
 from broker.transport.iteration import LoopIteration
 from broker.transport.loop import MAX_EVENTS, DaemonLoop, DirectSelector, Ready
-
-if TYPE_CHECKING:
-    from broker.transport.epoll import EpollConnection
 
 READ: Final = 0x1  # EPOLLIN, which exists only on Linux
 
@@ -38,10 +35,23 @@ MIN_READS_PER_INTERVAL: Final = 1.25  # with fewer, moderation would add more wa
 log = logging.getLogger(__name__)
 
 
+class PolledConnection(Protocol):
+    """The part of `EpollConnection` that the poller uses."""
+
+    @property
+    def peer(self) -> Peer: ...
+
+    def receive(self) -> int: ...
+
+    def handle_events(self, events: int) -> None: ...
+
+    def abort(self) -> None: ...
+
+
 def acquire_poller(loop: asyncio.AbstractEventLoop, iteration: LoopIteration) -> EpollPoller:
     """Return the poller of the listeners that share *iteration*. The caller must `release` it."""
     poller = iteration.poller
-    if poller is None or poller.loop is not loop:
+    if not isinstance(poller, EpollPoller) or poller.loop is not loop:
         poller = iteration.poller = EpollPoller(loop, iteration)
     poller.user_count += 1
     return poller
@@ -53,7 +63,7 @@ class EpollPoller:
     def __init__(self, loop: asyncio.AbstractEventLoop, iteration: LoopIteration) -> None:
         self.loop = loop
         self._iteration = iteration
-        self._connections: list[EpollConnection | None] = []  # by descriptor, as those are small and dense
+        self._connections: list[PolledConnection | None] = []  # by descriptor, as those are small and dense
         self.user_count = 0  # listeners and connections
         self.epoll = select.epoll()
         self._poll: Callable[[], Ready] = partial(self.epoll.poll, 0, MAX_EVENTS)
@@ -73,7 +83,7 @@ class EpollPoller:
             loop.add_reader(self.epoll.fileno(), self._on_readable)
         self._descriptors = EngineDescriptors(self.epoll, self._connections)
 
-    def add(self, descriptor: int, connection: EpollConnection) -> None:
+    def add(self, descriptor: int, connection: PolledConnection) -> None:
         """Serve a connection that the caller has registered with `epoll`."""
         self._extend_table(descriptor)
         self._connections[descriptor] = connection
