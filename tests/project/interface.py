@@ -1,6 +1,7 @@
 """Describe the public interface of the `broker` package on the import path.
 
-To record a release, run this file with that release on PYTHONPATH and save the output in releases/.
+To record a release, run this file with that release on PYTHONPATH, and pass a new file in releases/. The file
+gets the entries that earlier releases do not have.
 """
 
 import contextlib
@@ -12,7 +13,9 @@ import io
 import json
 import pkgutil
 import re
+import sys
 from operator import attrgetter
+from pathlib import Path
 
 import broker
 from broker.__main__ import main
@@ -26,6 +29,10 @@ def public_names():
     yield "broker.__main__:main"
     yield "broker.client:Client"
     yield from (f"broker:{name}" for name in broker.__all__)
+    reference = Path(broker.__file__).parents[1] / "docs" / "api.md"
+    for path in re.findall(r"^::: (\S+)", reference.read_text(), re.MULTILINE):
+        if path.count(".") > 1:
+            yield ":".join(path.rsplit(".", 1))
     for info in pkgutil.walk_packages(broker.__path__, "broker."):
         if not MODULES.fullmatch(info.name):
             continue
@@ -100,16 +107,28 @@ def settings():
     return found
 
 
-def flags(command):
+def help_text(command):
     with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.suppress(SystemExit):
         main([*command.split(), "--help"])
-    option_lines = re.findall(r"^  (-.*?)(?:  |$)", output.getvalue(), re.MULTILINE)
+    return output.getvalue()
+
+
+def commands(parent=""):
+    yield parent
+    listing = re.search(r"^  [\w|]+\n((?:    .*\n)+)", help_text(parent), re.MULTILINE)
+    for name in re.findall(r"^    ([a-z][a-z-]*)", listing[1] if listing else "", re.MULTILINE):
+        yield from commands(f"{parent} {name}".strip())
+
+
+def flags(command):
+    option_lines = re.findall(r"^  (-.*?)(?:  |$)", help_text(command), re.MULTILINE)
     return sorted(re.findall(r"(?<!\S)--?[a-z][a-z-]*", " ".join(option_lines)))
 
 
 if __name__ == "__main__":
-    commands = ["", "serve", "check", "store", "store verify", "store dump", "store compact", "store salvage"]
-    parts = {"name": names(), "setting": settings(), "command": {each: flags(each) for each in commands}}
-    for kind, entries in parts.items():
-        for entry in entries.items():
-            print(json.dumps([kind, *entry]))
+    target = Path(sys.argv[1])
+    earlier = [file for file in target.parent.glob("*.jsonl") if file != target]
+    known = {line for file in earlier for line in file.read_text().splitlines()}
+    parts = {"name": names(), "setting": settings(), "command": {each: flags(each) for each in commands()}}
+    lines = [json.dumps([kind, *entry]) for kind, entries in parts.items() for entry in entries.items()]
+    target.write_text("".join(f"{line}\n" for line in lines if line not in known))

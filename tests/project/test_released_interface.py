@@ -10,12 +10,14 @@ import pytest
 from broker.config import every_setting
 from tests.project import interface
 
-# Defaults that were changed on purpose. CHANGELOG.md explains each.
+# Defaults that were changed on purpose. docs/upgrading.md explains each.
 CHANGED_DEFAULTS = {
     "limits.maximum_packet_size",
     "limits.maximum_outbound_packets",
     "limits.maximum_queued_messages",
     "limits.queue_full",
+    "queues.maximum_deliveries",
+    "queues.overflow",
 }
 
 
