@@ -370,14 +370,22 @@ class Journal:
     def _may_stay_open(self) -> bool:
         if self._is_urgent or not self._pacer.is_sustained:
             return False
-        if not self._waiting:
+        if not self._waiting or self._pacer.serves_fleet:
             return True
-        has_new_deliveries = bool(self._unwritten[PART] or self._unwritten[DELIVERY])
-        if not self._pacer.serves_fleet:
-            return has_new_deliveries and self._pacer.subscribers_are_faster
-        if has_new_deliveries or self._open[RETAINED] or self._open[BACKLOG] or not self._close_at:
-            return True
-        return self._close_at - monotonic() > FLEET_WINDOW_SECONDS
+        return self._pacer.subscribers_are_faster and bool(self._unwritten[PART] or self._unwritten[DELIVERY])
+
+    def close_if_delivered(self) -> None:
+        """Close a fleet's batch if it is nearly due and subscribers have acknowledged all of its messages.
+
+        Call this after handling a PUBACK completely, because it may notify the waiters. By the next
+        iteration of the loop, the batch would usually hold another message.
+        """
+        if not self._close_at or self._unwritten[PART] or self._unwritten[DELIVERY]:
+            return
+        if self._hand_over_scheduled or self._open[RETAINED] or self._open[BACKLOG] or not self._waiting:
+            return
+        if self._pacer.serves_fleet and self._close_at - monotonic() <= FLEET_WINDOW_SECONDS:
+            self._hand_over()
 
     def _on_close_timer(self) -> None:
         """Close a batch that has waited long enough. Most close earlier, so they share one timer."""
@@ -412,8 +420,6 @@ class Journal:
     def _hand_over(self) -> None:
         """Close the open batch and pass it to the writer."""
         self._hand_over_scheduled = False
-        if self._pacer.serves_fleet and monotonic() < self._close_at and self._may_stay_open():
-            return  # another message has arrived since this call was scheduled
         self._close_at = 0.0
         if self._busy or self._writer is None:
             return

@@ -303,14 +303,16 @@ async def test_occasional_publishers_share_a_commit_and_a_busy_one_does_not_wait
             assert packet.payload == payload
 
 
-@pytest.mark.parametrize("ending", ["acknowledged", "next message", "retained", "too early"])
+@pytest.mark.parametrize(
+    "case", ["delivered", "properties", "reason code", "one unanswered", "retained", "early"]
+)
 @run_async
 async def test_a_fleets_batch_closes_without_a_commit_once_its_messages_are_delivered(
-    tmp_path, monkeypatch, ending
+    tmp_path, monkeypatch, case
 ):
     for constant in ("IDLE_SECONDS", "SAMPLE_SECONDS", "FLEET_DELAY_SECONDS"):
         monkeypatch.setattr(pacing, constant, 3600)
-    if ending != "too early":
+    if case != "early":
         monkeypatch.setattr("broker.store.journal.FLEET_WINDOW_SECONDS", 3600)
     async with Machine(tmp_path, by_hand()) as machine:
         broker = machine.broker
@@ -323,15 +325,19 @@ async def test_a_fleets_batch_closes_without_a_commit_once_its_messages_are_deli
         await devices[0].publish("warm-up", b"", 1)
 
         commits = journal_of(broker).commits
-        devices[0].send(Publish("t", b"first", 1, retain=ending == "retained", packet_id=1))
-        puback = encode(Puback((await subscriber.expect(Publish)).packet_id), V5)
+        properties = {"content_type": "text"} if case == "properties" else {}
+        devices[0].send(
+            Publish("t", b"first", 1, retain=case == "retained", packet_id=1, properties=properties)
+        )
+        first = await subscriber.expect(Publish)
+        if case == "one unanswered":
+            devices[1].send(Publish("t", b"second", 1, packet_id=1))
+            await subscriber.expect(Publish)
         await devices[0].expect_nothing()
-        assert take(broker, "s", puback) == b""
-        if ending == "next message":  # in the same iteration of the loop
-            assert take(broker, "p1", publishes("t", qos=1)) == b""
-        if ending == "acknowledged":
+        subscriber.send(Puback(first.packet_id, 0x10 if case == "reason code" else 0))
+        await subscriber.expect_nothing()
+        if case in ("delivered", "properties", "reason code"):
             await devices[0].expect(Puback)
-        else:
-            await turns(20)
-            await devices[0].expect_nothing()
+        await turns(20)
+        await devices[0].expect_nothing()
         assert journal_of(broker).commits == commits

@@ -43,6 +43,7 @@ class AckPath:
 
     def __init__(self, core: Core, read: CurrentRead) -> None:
         self._stats = core.stats
+        self._journal = core.journal
         self._read = read
 
     def consume_pubacks(self, client: Client, data: bytes, offset: int) -> int:
@@ -122,6 +123,8 @@ class AckPath:
             session.release_empty_inflight()
         session.send_pending()
         client.output.resume_retained_feeds()
+        if session.state_recorder is not None:
+            self._journal.close_if_delivered()
 
     def _consume_individual(
         self, client: Client, session: Session, data: bytes, offset: int, first_byte: int
@@ -157,6 +160,7 @@ class AckPath:
         elif offset > start:
             self._stats.messages_received += (offset - start) // ACK_BYTES
             client.output.resume_retained_feeds()
+            self._journal.close_if_delivered()
         return offset
 
 

@@ -26,14 +26,14 @@ def handle_puback(core: MqttState, client: Client, packet: Puback) -> None:
     if run is not None and run.first_packet_id == packet.packet_id:  # in order, so no run has to be expanded
         client.session.complete_qos1_run(1)
         client.session.send_pending()
-        client.output.resume_retained_feeds()
-        return
-    delivery = client.session.acknowledge(
-        packet.packet_id, PacketType.PUBACK, packet.reason_code, packet.properties
-    )
-    if delivery is not None and core.hooks.on_acknowledged.is_handled:
-        core.hooks.on_acknowledged(client.client_id, delivery.message, 1, packet.reason_code)
+    else:
+        delivery = client.session.acknowledge(
+            packet.packet_id, PacketType.PUBACK, packet.reason_code, packet.properties
+        )
+        if delivery is not None and core.hooks.on_acknowledged.is_handled:
+            core.hooks.on_acknowledged(client.client_id, delivery.message, 1, packet.reason_code)
     client.output.resume_retained_feeds()
+    core.journal.close_if_delivered()
 
 
 def handle_pubrec(core: MqttState, client: Client, packet: Pubrec) -> None:
