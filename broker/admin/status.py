@@ -130,7 +130,7 @@ class StatusRoutes:
         """Return a description if the broker is starting or stopping."""
         if not self._mqtt_server.accepting:
             return "the broker is stopping"
-        if self._core.config.addresses and not self._broker.addresses:
+        if len(self._broker.addresses) < len(self._core.config.addresses):
             return "the broker is starting"
         return None
 

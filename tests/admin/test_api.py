@@ -1,11 +1,14 @@
 import asyncio
+import contextlib
+import http.client
 import socket
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import pytest
 
 from broker import HookBase, Message
 from broker.packet.packets import Disconnect, Puback, Publish
+from broker.transport.listen import SocketListener
 from broker.web.client import ClientSocket
 from tests.admin.support import TOKEN
 from tests.end_to_end.paho import connected
@@ -165,6 +168,27 @@ def test_readiness_follows_the_store(start, tmp_path):
     site.run(recovered(site.broker))
     assert site.get("/ready") == {"status": "ready"}
     assert "no room" in site.log.lines.pop()
+
+
+def test_not_ready_until_every_listener_accepts(start, monkeypatch):
+    statuses = []
+    start_listener = SocketListener.start
+
+    async def probe_and_start(listener):
+        if site.broker.http_address is not None and not listener.url.startswith("http"):
+            statuses.append(await asyncio.to_thread(status_of, site.broker.http_address))
+        await start_listener(listener)
+
+    def status_of(url):
+        with contextlib.closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=30)) as connection:
+            connection.request("GET", "/ready")
+            return connection.getresponse().status
+
+    site = start("listen=tcp://127.0.0.1:0,ws://127.0.0.1:0")
+    site.run(site.broker.stop())
+    monkeypatch.setattr(SocketListener, "start", probe_and_start)
+    site.run(site.broker.start())
+    assert [*statuses, status_of(site.broker.http_address)] == [503, 503, 200]
 
 
 def test_not_ready_while_stopping(start):
