@@ -76,6 +76,8 @@ class LoginThrottle:
         line = self._lines.get(source) or Line(source)
         share = 2 if is_repeat else 1  # repeats leave half of the places to other logins
         if share * self._total_waiting >= MAX_WAITING or share * line.size >= MAX_WAITING_PER_ADDRESS:
+            text = "logins are refused as busy (0x89): %d are waiting, %d of them from %s"
+            self._warnings.log(logging.WARNING, "busy", "", text, self._total_waiting, line.size, source)
             raise MqttError("too many logins are waiting", ReasonCode.SERVER_BUSY)
         self._lines[source] = line
         line.size += 1

@@ -149,3 +149,12 @@ async def test_fast_websocket_client_is_slowed_and_loses_nothing(limit):
         assert [json.loads(await client.receive())["replyTo"] for _ in range(140)] == list(range(140))
         assert time.monotonic() - started > 0.35
         client.abort()
+
+
+@run_async
+async def test_logins_that_are_refused_as_busy_get_one_warning(monkeypatch, caplog):
+    monkeypatch.setattr("broker.auth.throttle.MAX_WAITING", 0)
+    async with make_broker(PASSWORDS) as broker:
+        assert [await login(broker, "ann", "ann-secret") for _ in range(3)] == [BUSY] * 3
+    warnings = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    assert sum("logins are refused as busy" in each for each in warnings) == 1
