@@ -126,7 +126,8 @@ def _user_warnings(broker: Broker) -> Iterator[str]:
         yield "nothing verifies user names, so a client can claim any in acl.file; set auth.password_file"
     http = broker.config.http
     if http.listen and http.trust_loopback and (core.access.has_logins or http.token):
-        yield "local users need no login for the admin API; set http.token and http.trust_loopback = false"
+        missing = "" if http.token else "http.token and "
+        yield f"local users need no login for the admin API; set {missing}http.trust_loopback = false"
     users: frozenset[str] = frozenset()
     for auth, authenticator in broker._service(Listeners).authenticators.items():
         users |= authenticator.user_names
