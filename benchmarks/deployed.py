@@ -261,7 +261,14 @@ def write_document(results: dict[Setup, list[Round]], machine: str) -> None:
             latencies = [median_p99(rounds, name) for name in (MOSQUITTO, SOURCE, COMPILED)]
             device_rows.append([setup.title, *map(short, devices + latencies)])
     cpu_head = ["Load", MOSQUITTO, SOURCE, "ratio", "[compiled](#the-compiled-build)", "ratio"]
-    device_head = ["Fleet", "Devices", "compiled", f"p99 in µs: {MOSQUITTO}", SOURCE, COMPILED]
+    device_head = [
+        "Fleet",
+        "Devices",
+        "Devices, compiled",
+        f"p99 µs, {MOSQUITTO}",
+        "p99 µs",
+        "p99 µs, compiled",
+    ]
     text = between(
         DOCUMENT.read_text(encoding="utf-8"), "cpu", f"{markdown(cpu_head, cpu_rows)}\n\n{machine}"
     )

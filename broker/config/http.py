@@ -41,7 +41,8 @@ class Http(Section):
     """A port on loopback, `HOST:PORT`, or an `http://` or `https://` URL. Empty disables the listener. The
     flag `--http` sets this."""
     token: Token = field(default="", repr=False)
-    """The bearer token that grants full access. Without one, only direct loopback requests are served."""
+    """The bearer token that grants full access. Direct loopback requests need none, unless
+    `http.trust_loopback` is false."""
     read_token: Token = field(default="", repr=False)
     """A bearer token for monitoring. It can read everything, including payloads, and change nothing."""
     trust_loopback: bool = True

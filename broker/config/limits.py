@@ -58,7 +58,8 @@ class Limits(Section):
     shared_subscription_available: bool = True
     """Allow `$share/` filters."""
     session_expiry_interval: Annotated[UInt32, SECONDS] = 7 * DAY
-    """Longest time that an offline session is kept. 4294967295 means no limit."""
+    """Longest time that an offline session is kept. 4294967295 means no limit. To keep MQTT 3 sessions
+    longer, also raise `limits.session_expiry_interval_3x`."""
     session_expiry_interval_3x: Annotated[UInt32, SECONDS] = 7 * DAY
     """How long an offline MQTT 3 session is kept, up to `session_expiry_interval`."""
     server_keep_alive: Annotated[UInt16, SECONDS] = 0
@@ -108,7 +109,8 @@ class Limits(Section):
     without slowing publishers. 0 means no limit."""
     maximum_queued_bytes: Size = DEFAULT_QUEUED_BYTES
     """Size at which a session's queue is full. Unless you set this, a persistent session in a store holds
-    1 GiB. Each queued or unacknowledged message counts as its size plus 300 bytes."""
+    1 GiB; setting it, even to the default shown here, applies to those too. Each queued or unacknowledged
+    message counts as its size plus 300 bytes."""
     queue_full: QueuePolicy = "slow_publishers"
     """What happens when a session's queue is full. See [overload.md](overload.md#full-queues)."""
     stall_timeout: Timeout = 30.0

@@ -12,7 +12,8 @@ class MessageLog(Section):
 
     NAME: ClassVar[str] = "message_log"
     path: FilePath = ""
-    """Folder of the log. Empty disables the log."""
+    """Folder of the log. Empty disables the log. It grows until you set `message_log.retention_seconds` or
+    `message_log.retention_bytes`."""
     node: Annotated[str, Like("[A-Za-z0-9_-]{1,64}", "1 to 64 letters, digits, underscores or hyphens")] = (
         "broker"
     )

@@ -66,7 +66,8 @@ class Tls(Section):
     key: FilePath = ""
     """PEM file with the private key. If empty, the key is read from the certificate file."""
     client_ca: FilePath = ""
-    """PEM file with the authorities that sign client certificates, or a folder made by `openssl rehash`."""
+    """PEM file with the authorities that sign client certificates, or a folder made by `openssl rehash`.
+    It requires `tls.client_certificates`."""
     crl: FilePath = ""
     """PEM file with a current revocation list of each authority that signs client certificates."""
     client_certificates: Literal["none", "optional", "required"] = "none"

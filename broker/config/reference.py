@@ -28,8 +28,8 @@ COMMON_SETTINGS = (
     "acl.file",
     "tls.certificate",
     "tls.key",
-    "tls.client_ca",
     "store.path",
+    "store.fsync",
     "http.listen",
     "http.token",
     "log.level",
@@ -39,7 +39,7 @@ COMMON_SETTINGS = (
     "limits.session_expiry_interval",
     "limits.maximum_queued_bytes",
     "limits.queue_full",
-    "capacity.maximum_connections",
+    "limits.queue_qos_0",
     "capacity.maximum_bytes",
 )
 
