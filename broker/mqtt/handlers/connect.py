@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable
 from contextlib import nullcontext
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 from broker.config import Limits
 from broker.core.access import check_assigned_client_id
@@ -54,8 +54,8 @@ from broker.topic.name import check_topic_name
 
 log = logging.getLogger("broker.client")
 
-MAX_ANNOUNCED_PACKET_BYTES = 268_435_455  # paho-mqtt rejects a CONNACK with a larger value
-UNUSUAL_PROPERTIES = frozenset(
+MAX_ANNOUNCED_PACKET_BYTES: Final = 268_435_455  # paho-mqtt rejects a CONNACK with a larger value
+UNUSUAL_PROPERTIES: Final = frozenset(
     {"assigned_client_identifier", "authentication_data", "response_information", "user_property"}
 )
 

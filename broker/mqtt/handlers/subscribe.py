@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from broker.core.subscriptions import Prepared
 from broker.diagnostics import quote
@@ -33,8 +33,8 @@ from broker.topic.subscription import Subscription
 
 log = logging.getLogger("broker.client")
 
-SUBACK_FAILURE_CODES = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA2})
-UNSUBACK_FAILURE_CODES = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91})
+SUBACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA2})
+UNSUBACK_FAILURE_CODES: Final = frozenset({0x80, 0x83, 0x87, 0x8F, 0x91})
 
 
 @dataclass(slots=True)
