@@ -309,10 +309,12 @@ class Sender:
         sent_at = None
         for packet in packets:
             flight = flights.get(packet.packet_id)
+            if type(packet) is Pubcomp and (flight is None or flight.stage is not Stage.RELEASED):
+                # It answers a PUBREL that only freed the identifier, which may be in use again by now.
+                self._progress.abandoned_ids.discard(packet.packet_id)
+                self._released_ids.discard(packet.packet_id)
+                continue
             if flight is None or flight.sent_at is None:
-                if type(packet) is Pubcomp:
-                    self._progress.abandoned_ids.discard(packet.packet_id)
-                    self._released_ids.discard(packet.packet_id)
                 continue
             sent_at = flight.sent_at
             is_refusal = packet.reason_code >= FIRST_FAILURE_CODE and type(packet) is not Pubcomp

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from broker.config import Capacity
-from broker.packet.packets import Disconnect, Publish, Pubrel
+from broker.packet.packets import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.bridge.conftest import full, gauge, topic, wait_until
 
 TEN = [b"%d" % number for number in range(10)]
@@ -132,6 +132,22 @@ def test_sent_messages_behind_a_quota_do_not_keep_the_backlog_full(site):
     publish_all(edge, "other", [bytes(1000)] * 8)
     hurry(edge, lambda: gauge(edge, "queued_bytes") == 0, step=0.5)
     assert gauge(edge, "set_aside") == 1
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+def test_a_late_pubcomp_for_a_used_identifier_does_not_acknowledge_the_retry(site, qos):
+    verdicts = [0x91, "ignore"]
+    remote = site.scripted(lambda packet: verdicts.pop(0) if verdicts else 0)
+    remote.ignored_types = (Pubrel,)
+    edge = site.bridged(remote.port, topic("#", qos=2))
+    edge.publish("a", "x", qos=qos)
+    hurry(edge, lambda: not verdicts, step=0.1)
+    packet_id = remote.of_type(Publish)[0].packet_id
+    remote.ignored_types = ()
+    refusal = (Puback if qos == 1 else Pubrec)(packet_id, 0x80)
+    site.thread.run(remote.send(Pubcomp(packet_id), refusal), 30)
+    hurry(edge, lambda: gauge(edge, "queued") == 0)
+    assert remote.accepted == [b"x"]
 
 
 def test_an_abandoned_qos_2_identifier_is_released(site):
