@@ -21,12 +21,13 @@ import pytest
 from broker.core.rate_limits import MAX_TRACKED_CLIENT_IDS
 from broker.core.sink import MAX_CACHED_TOPICS
 from broker.diagnostics import MAX_LINES_PER_INTERVAL
+from broker.errors import ReasonCode
 from broker.mqtt.client_state import MAX_INTERNED_OPTIONS
 from broker.mqtt.fastlane.properties import MAX_CACHED_PROPERTY_BLOCKS
 from broker.packet.properties import PropertyBlocks
 from broker.packet.reader import SPARE
 from broker.packet.wire import TopicNames
-from broker.refusals import MAX_RECENT, Refusal
+from broker.refusals import MAX_CLIENTS, MAX_RECENT, Refusal
 from broker.session.inflight import MAX_SHARED_EMPTY_TABLES
 from broker.topic.subscription import MAX_CACHED_OPTIONS
 from broker.topic.tree import MAX_CACHED_ROUTES, MAX_COMMON_ROUTES
@@ -48,12 +49,17 @@ BOUNDED: dict[str, int] = {
     "Router._unrestricted_routes": MAX_CACHED_ROUTES,  # another name for `SubscriptionTree.routes`
     **dict.fromkeys(("Refusals.counts", "Refusals.last_at"), 20),  # causes
     "Refusals.recent": MAX_RECENT,
-    "Refusal": MAX_RECENT * len(Refusal._fields),
+    "Refusals._by_client": MAX_CLIENTS,
+    "Refusal": (MAX_RECENT + MAX_CLIENTS) * len(Refusal._fields),
     **dict.fromkeys(
         ("TakeoverLimiter._histories", "TakeoverHistory", "all TakeoverHistory"), MAX_TRACKED_CLIENT_IDS
     ),
     **dict.fromkeys(("Stats.dropped", "LogLimiter._intervals", "_Interval", "all _Interval"), 20),  # reasons
     "_Interval.subjects": 20 * MAX_LINES_PER_INTERVAL,
+    # A cause or a subject can be a pair.
+    "LogLimiter._intervals[]": 2 * 20,
+    "_Interval.subjects[]": 2 * 20 * MAX_LINES_PER_INTERVAL,
+    "ReasonCode": len(ReasonCode),
     "SinkRegistry._by_topic": MAX_CACHED_TOPICS,
     "PropertyBlockCache": MAX_CACHED_PROPERTY_BLOCKS,
     **dict.fromkeys(("PropertyBlocks", "all PropertyBlock"), 2 * PropertyBlocks.MAXIMUM),
