@@ -27,7 +27,7 @@ from broker.session.runs import QueuedRun
 from broker.store.base import Table
 from broker.store.repair import verify
 from tests.mqtt.fastlane.test_offline import VERSIONS
-from tests.mqtt.fastlane.twins import TURNS, Conversation, One, Side, of_queued
+from tests.mqtt.fastlane.twins import TURNS, Conversation, One, Side
 from tests.support.durable import Machine, broken_disk, committed, journal_of, recovered, until
 from tests.support.effort import examples
 from tests.support.peer import Clock, run_async
@@ -70,13 +70,13 @@ class DurableSide(Side):
 
     @staticmethod
     def kept(session: Any) -> list[Any]:
-        """All that it has to deliver, in order; but for identifiers, and for what runs cost in flight."""
+        """Return the session's messages that are in memory, in order."""
         runs = chain.from_iterable(run.deliveries() for run in session.inflight.qos1_runs or ())
         sent = sorted((*session.inflight.entries.values(), *runs), key=attrgetter("sequence"))
         found = [of_delivery(each) for each in sent]
         for queued in session.queue:
             found += map(of_delivery, queued.deliveries() if isinstance(queued, QueuedRun) else (queued,))
-        return [*found, sum(of_queued(each, session.context.overhead) for each in session.queue)]
+        return found
 
 
 def of_delivery(delivery: Delivery) -> tuple[Any, ...]:
@@ -145,6 +145,12 @@ async def compare(happening: list[dict[str, Any]], limits: dict[str, Any], folde
             for side in sides:
                 await side.quiet()
             fast, readable = (side.image() for side in sides)
+            for session in chain.from_iterable(side.broker._core.sessions for side in sides):
+                if session.optional.disk_queue is not None:  # a run moves to the disk as a whole
+                    lists = [image["kept"][session.client_id] for image in (fast, readable)]
+                    in_both = min(map(len, lists))
+                    for each in lists:
+                        del each[in_both:]
             assert fast == readable, event
 
         publisher = {"do": "connect", "who": PUBLISHER, "clean": True, "window": 65535}
@@ -247,6 +253,10 @@ STORIES: dict[str, list[dict[str, Any]]] = {
     "new rows after a restart": [
         *(burst(30), KILL, burst(9, content_type="x"), back(65535, who=OTHER), acks(3, "skipped", OTHER)),
         *(KILL, back(65535, who=OTHER), back(65535)),
+    ],
+    "beyond the memory": [
+        *(burst(100, 300), burst(100, 300), burst(9), back(40), acks(20), KILL, burst(30), back(65535)),
+        *(acks(1000), acks(1000)),
     ],
     "no room": [burst(160), burst(9), KILL, back(40), acks(20), DROP, burst(30), STOP, back(65535)],
 }

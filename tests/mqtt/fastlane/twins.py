@@ -283,6 +283,8 @@ class Side:
         inflight = session.inflight
         in_flight = len(inflight.entries) + sum(run.count for run in inflight.all_runs())
         queued = sum(of_queued(each, session.context.overhead) for each in session.queue)
+        if session.optional.disk_queue is not None:
+            queued += session.optional.disk_queue.cost
         flow = (session.queued_count, queued, session.queued_qos_0, in_flight, inflight.used_slots)
         return (session.connected, *flow, sorted(held_identifiers(inflight)))
 
