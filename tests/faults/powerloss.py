@@ -75,16 +75,20 @@ def events(notes: list[str]) -> list[Event]:
 
 
 @contextlib.asynccontextmanager
-async def serving(folder: Path, fsync: str) -> AsyncIterator[int]:
-    """A broker with its store in *folder*; gives its port. *fsync* is a level, or `level,filter=level`."""
+async def serving(folder: Path, fsync: str) -> AsyncIterator[Broker]:
+    """A broker with its store in *folder*. *fsync* is a level, or `level,filter=level`."""
     level, _, by_filter = fsync.partition(",")
     sets = [f"store.path={folder / STORE}", f"store.fsync={level}", f"store.fsync_for={by_filter}"]
     broker = Broker(load(environ={}, sets=sets, listen=["tcp://127.0.0.1:0"]))
     await broker.start()
     try:
-        yield urlsplit(broker.addresses[0]).port or 0
+        yield broker
     finally:
         await broker.stop()
+
+
+def port_of(broker: Broker) -> int:
+    return urlsplit(broker.addresses[0]).port or 0
 
 
 # ---- the work
@@ -239,8 +243,8 @@ async def main(folder: Path, fsync: str, seed: int) -> None:
     """The first half, up to the moment at which everything ends at once."""
     journal.RETRY_SECONDS = RETRY
     history = Noted(folder / CLIENTS)
-    async with serving(folder, fsync) as port:
-        await work(Cast(history, port), random.Random(seed))
+    async with serving(folder, fsync) as broker:
+        await work(Cast(history, port_of(broker)), random.Random(seed))
         os._exit(0)
 
 
@@ -317,7 +321,14 @@ def open_ends(cast: Cast) -> list[str]:
     return [name for name, peer in cast.peers.items() if peer.unfinished or peer.taken]
 
 
-async def drain(cast: Cast) -> None:
+def is_delivering(broker: Broker) -> bool:
+    """Return True if more packets will come. They may wait for a commit, which PINGRESP does not."""
+    core = broker._core
+    sessions = [session for session in core.sessions if session.connected]
+    return core.journal.pending_batch > 0 or any(s.queued_count or s.inflight.used_slots for s in sessions)
+
+
+async def drain(cast: Cast, broker: Broker) -> None:
     """All connect and finish what is under way, until nothing new comes."""
     for name in WILLS:
         cast.peers.pop(name, None)
@@ -325,7 +336,7 @@ async def drain(cast: Cast) -> None:
         await peer.connect(clean_start=name in cast.unanswered)
     seen = -1
     while seen != len(cast.history):
-        await until(lambda: not open_ends(cast), "every exchange ends")
+        await until(lambda: not (open_ends(cast) or is_delivering(broker)), "every exchange ends")
         for peer in cast.peers.values():
             await peer.ping()
         seen = len(cast.history)
@@ -352,9 +363,9 @@ async def look(cast: Cast) -> None:
 async def aftermath(folder: Path, before: list[Event]) -> list[str]:
     """Every breach of what clients may rely on, when a broker goes on with *folder* after *before*."""
     history = cut_off(before)
-    async with serving(folder, "never") as port:
-        cast = resumed(before, port, history)
-        await drain(cast)
+    async with serving(folder, "never") as broker:
+        cast = resumed(before, port_of(broker), history)
+        await drain(cast, broker)
         await look(cast)
         for peer in cast.peers.values():
             await peer.drop()

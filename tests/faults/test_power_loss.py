@@ -20,7 +20,18 @@ import pytest
 
 from broker.store.repair import verify
 from tests.faults.history import Acknowledged, Arrived, Event, History, Published, Tag
-from tests.faults.powerloss import CLIENTS, STORE, WILLS, aftermath, cut_off, drain, events, resumed, serving
+from tests.faults.powerloss import (
+    CLIENTS,
+    STORE,
+    WILLS,
+    aftermath,
+    cut_off,
+    drain,
+    events,
+    port_of,
+    resumed,
+    serving,
+)
 from tests.faults.recording import Folder, Recording, lay
 from tests.faults.shim import Disk
 from tests.support.effort import quick_first
@@ -179,9 +190,9 @@ def test_topics_can_be_safer_than_others(tmp_path: Path, cuts: int) -> None:
 async def keeps(folder: Path, before: list[Event]) -> set[Tag]:
     """What the session of one that was away all the time has."""
     history = cut_off(before)
-    async with serving(folder, "never") as port:
-        cast = resumed([event for event in before if event.client == "keeper"], port, history)
-        await drain(cast)
+    async with serving(folder, "never") as broker:
+        cast = resumed([event for event in before if event.client == "keeper"], port_of(broker), history)
+        await drain(cast, broker)
         for peer in cast.peers.values():
             await peer.drop()
     return {event.tag for event in history if isinstance(event, Arrived) and event.client == "keeper"}
