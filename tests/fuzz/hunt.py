@@ -5,6 +5,7 @@ Only `hunt` needs atheris. Coverage leads it, so the broker must be imported by 
 
 from __future__ import annotations
 
+import resource
 import shutil
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from typing import Any
 from tests.fuzz.target import Target
 
 NAMES = ("packets", "frames", "heads", "topics", "conversations", "files", "lives")
-MEMORY = 1024  # MiB that one process may take
+MEMORY = 1024  # MiB by which one process may grow
 TOO_LONG = 25  # seconds for one input
 OPTIMIZED = 0x1  # a code object of a function; class bodies and modules run at import
 
@@ -51,7 +52,9 @@ def _flags(target: Target, found: Path) -> Iterator[str]:
     words = found / "words"
     words.write_text("".join(f'"{_escaped(word)}"\n' for word in target.words))
     yield f"-artifact_prefix={found}/"
-    yield f"-rss_limit_mb={MEMORY}"
+    # libFuzzer watches the peak, which on Linux starts at the size of the process that started this one.
+    yield f"-rss_limit_mb={MEMORY + resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024}"
+    yield f"-malloc_limit_mb={MEMORY}"
     yield f"-timeout={TOO_LONG}"
     yield f"-max_len={target.longest}"
     if target.words:

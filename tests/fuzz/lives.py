@@ -34,11 +34,12 @@ from tests.fuzz.conversations import (
     move,
     settings,
 )
+from tests.fuzz.memory_store import MemoryStore
 from tests.fuzz.pieces import Draw, split_records
 from tests.fuzz.rogue import TOPICS, Rogue
 from tests.fuzz.target import Target
 from tests.fuzz.witness import Publisher, Subscriber, check
-from tests.store.make import FakeStore, HandWriter
+from tests.store.make import HandWriter
 from tests.support.peer import Clock, memory_broker
 from tests.support.wire import turns
 
@@ -88,7 +89,7 @@ class Lives:
     def __init__(self, chosen: dict[str, dict[str, Any]]) -> None:
         self._chosen = chosen
         self.clock, self.wall = Clock(), Clock(1e9)
-        self.store = FakeStore()
+        self.store = MemoryStore()
         self.publisher, self.subscriber = Publisher(), Subscriber()
         self.tasks: list[asyncio.Task[None]] = []
 
@@ -169,14 +170,14 @@ class Lives:
 
     async def end_of_life(self, draw: Draw) -> None:
         """A kill, before or after the commit that is on its way, or a stop; and another broker."""
-        how, old, survives = draw.byte() % 4, self.broker, FakeStore()
+        how, old = draw.byte() % 4, self.broker
         batch = self.writer.batch
         if how == 1 and batch is not None and self.store.failure is None:
             self.store.write(batch)
         if how == 3 and self.store.failure is None:
             await self._stop(old)
-        survives.rows = {table: dict(rows) for table, rows in self.store.rows.items()}
-        survives.noted, crashed, self.store = self.store.noted, self.store, survives
+        crashed = self.store
+        self.store = crashed.copy()
         if how != 3 or crashed.failure is not None:
             for witness in (self.publisher, self.subscriber):
                 witness.drop()  # what the old one says from now on nobody hears
@@ -255,7 +256,7 @@ class Lives:
         assert not broker._mqtt_server and (core.tree.count, [*core.sessions]) == (0, []), "something stays"
         assert core.budget.used == 0, f"{core.budget.used} bytes of the budget are lost"
         assert core.journal.pending_batch == 0 and core.journal._waiting == {}
-        left = {table.name: rows for table, rows in self.store.rows.items() if rows}
+        left = self.store.remaining_rows()
         assert left == {}, f"rows that nobody deletes: {left}"
 
 

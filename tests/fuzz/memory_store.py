@@ -1,0 +1,45 @@
+"""A store for fuzzing: the real tables and statements, in memory and with writes that fail on demand."""
+
+import sqlite3
+
+from broker.store.base import Table
+from broker.store.database import read_rows
+from broker.store.schema import create_statements
+from broker.store.statements import batch_statements
+from tests.store.make import FakeStore
+
+
+class MemoryStore(FakeStore):
+    def __init__(self):
+        super().__init__()
+        self._db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        self._db.executescript(";".join(create_statements()))
+
+    def __del__(self):
+        self._db.close()
+
+    def copy(self):
+        """Return a working store with the committed rows."""
+        other = MemoryStore()
+        self._db.backup(other._db)
+        other.noted = self.noted
+        return other
+
+    def read(self, table, condition="1"):
+        return list(read_rows(self._db, table, condition))
+
+    def last_id(self, table):
+        return self.select(f"SELECT max(id) FROM {table.sql_name}", ())[0][0] or 0
+
+    def select(self, sql, parameters):
+        return self._db.execute(sql, parameters).fetchall()
+
+    def write(self, batch):
+        if self.failure is not None:
+            raise self.failure
+        for statement in batch_statements(batch):
+            self._db.execute(statement.sql, statement.cells)
+        self.noted = batch.clock or self.noted
+
+    def remaining_rows(self):
+        return {table.name: rows for table in Table if (rows := self.read(table))}
