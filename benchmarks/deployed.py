@@ -206,11 +206,14 @@ class Round:
 def measure(setup: Setup, builds: dict[str, Build | None], options: argparse.Namespace) -> Round:
     """Start the brokers, warm them up, and return their mean CPU time and their median p99."""
     with contextlib.ExitStack() as stack:
-        brokers = {name: Contender(stack, setup, each, options) for name, each in builds.items()}
+        brokers = {}
+        for name, installed in builds.items():
+            brokers[name] = Contender(stack, setup, installed, options)
+            brokers[name].take_turn()  # logins can time out if all fleets connect at once
         turns = [
             {name: broker.take_turn() for name, broker in brokers.items()}
-            for _ in range(options.warm_turns + options.turns)
-        ][options.warm_turns :]
+            for _ in range(options.warm_turns - 1 + options.turns)
+        ][-options.turns :]
     return Round(
         {name: statistics.fmean(turn[name][0] for turn in turns) for name in builds},
         {name: statistics.median(turn[name][1] for turn in turns) for name in builds},
