@@ -40,7 +40,6 @@ from broker.timing import sleep
 from broker.transport import tls
 from broker.transport.base import RawConnection, TransportOptions
 from broker.transport.http11 import HttpError, response
-from broker.transport.iteration import LoopIteration
 from broker.transport.listen import SocketListener
 from broker.transport.websocket import read_head
 from broker.web.http import HttpCall, Response, json_response
@@ -78,7 +77,6 @@ class AdminService(Service):
         self._listener: SocketListener | None = None
         self._ssl_context: ssl.SSLContext | None = None
         self._options = TransportOptions(
-            loop_iteration=LoopIteration(is_main=False),  # its own poller stays responsive in a flood
             engine="asyncio",
             handshake_timeout=core.config.tls.handshake_timeout,
             maximum_handshakes=MAX_CONNECTIONS,

@@ -14,12 +14,10 @@ class LoopIteration:
     Each connection then gets one write. `call_soon` would achieve that too, but at the cost of another poll.
     """
 
-    __slots__ = ("_callbacks", "_reading", "busy_poller", "is_main", "poller")
+    __slots__ = ("_callbacks", "_reading", "busy_poller", "poller")
 
-    def __init__(self, busy_poller: BusyPoller | None = None, is_main: bool = True) -> None:
-        """The daemon's loop serves the *main* listeners with less overhead than others; see loop.py."""
+    def __init__(self, busy_poller: BusyPoller | None = None) -> None:
         self.busy_poller = busy_poller or BusyPoller(0)
-        self.is_main = is_main
         self.poller: object = None  # owned by `poller.acquire_poller`
         self._callbacks: list[Callable[[], None]] = []
         self._reading = False

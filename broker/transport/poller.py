@@ -75,7 +75,7 @@ class EpollPoller:
         self._serves_fleet = False
         self._selector: DirectSelector | None = None  # set if the loop waits on `epoll` directly
         self._moderator: DirectSelector | None = None  # the same, while wake-ups are moderated
-        if iteration.is_main and isinstance(loop, DaemonLoop) and not loop.selector.has_direct_reader:
+        if isinstance(loop, DaemonLoop) and not loop.selector.has_direct_reader:
             loop.selector.set_direct_reader(self.epoll, self._handle_wakeup)
             self._selector = loop.selector
             self._extend_table(loop.selector.fileno())

@@ -122,7 +122,7 @@ def test_listeners_are_served_while_others_start_and_stop(loop):
 
     async def overlap():
         iteration = LoopIteration()
-        async with serving(engine="epoll", loop_iteration=LoopIteration(is_main=False)) as admin:
+        async with serving(engine="asyncio") as admin:
             for _ in range(2):
                 assert not loop.selector.has_direct_reader
                 async with serving(engine="epoll", loop_iteration=iteration) as first:
