@@ -22,12 +22,6 @@ STORE = "state ë #1/broker.db"
 PAYLOADS = [b"\r\n\x1a\n%d" % number for number in range(50)] + [bytes(range(256)) * 2000]
 SESSION = {"hostname": "127.0.0.1", "client_id": "reader", "clean_session": False, "qos": 1}
 
-# Under Wine, CPython sometimes reports this when Ctrl-C and asyncio write to the wake-up socket together.
-BUSY_WAKEUP_SOCKET = re.compile(
-    r"Exception ignored when trying to send to the signal wakeup fd:\n(?:Traceback.*\n(?:  .*\n)+)?"
-    r"BlockingIOError: \[WinError 10035\].*\n"
-)
-
 
 @pytest.fixture(scope="module", params=["macos", pytest.param("windows", marks=pytest.mark.full)])
 def python(request, tmp_path_factory):
@@ -58,7 +52,6 @@ def interrupt(process):
     """Press Ctrl-C, expect a clean exit, and return what the process wrote."""
     process.send_signal(signal.SIGINT)
     output = "".join(process.communicate(timeout=pythons.TIMEOUT_SECONDS))
-    output = BUSY_WAKEUP_SOCKET.sub("", output)
     assert process.returncode == 0 and "Traceback" not in output and "ERROR" not in output, output
     return output
 

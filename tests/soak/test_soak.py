@@ -50,7 +50,7 @@ BOUNDED: dict[str, int] = {
     **dict.fromkeys(("Refusals.counts", "Refusals.last_at"), 20),  # causes
     "Refusals.recent": MAX_RECENT,
     "Refusals._by_client": MAX_CLIENTS,
-    "Refusal": (MAX_RECENT + MAX_CLIENTS) * len(Refusal._fields),
+    "Refusal": MAX_RECENT * len(Refusal._fields),
     **dict.fromkeys(
         ("TakeoverLimiter._histories", "TakeoverHistory", "all TakeoverHistory"), MAX_TRACKED_CLIENT_IDS
     ),
