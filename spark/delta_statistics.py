@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import math
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -22,36 +23,70 @@ MAX_BOUNDS_CHARACTERS = 256
 
 
 def statistics(file: Location) -> str:
-    """Return the row count of a Parquet file, and null counts and bounds of its simple columns, as JSON."""
-    with file.open("rb") as stream:
-        footer = parquet.read_metadata(stream)
-    found: dict[str, Any] = {"numRecords": footer.num_rows, "minValues": {}, "maxValues": {}, "nullCount": {}}
-    groups = [footer.row_group(number) for number in range(footer.num_row_groups)]
-    for index in range(footer.num_columns):
-        name = footer.schema.column(index).path
-        parts = [group.column(index).statistics for group in groups]
-        # Readers take a column that has bounds but no null count to have no nulls.
-        if "." in name or not parts or not all(part and part.has_null_count for part in parts):
-            continue
-        found["nullCount"][name] = sum(part.null_count for part in parts)
-        if bounds := _bounds(parts):
-            found["minValues"][name], found["maxValues"][name] = bounds
+    """Return the row count of a Parquet file, and null counts and bounds of its simple columns, as JSON.
+
+    A file gets bounds for all its columns or for none. Where only some have them, a filter on another
+    finds no rows if delta-rs reads the table with pyarrow 26 or earlier.
+    """
+    with file.open("rb") as stream, parquet.ParquetFile(stream) as content:
+        columns = _column_statistics(content.metadata)
+        null_counts = {name: sum(part.null_count for part in parts) for name, parts in columns.items()}
+        rows = content.metadata.num_rows
+        found: dict[str, Any] = {"numRecords": rows, "nullCount": null_counts}
+        bounds = {
+            field.name: _bounds(columns.get(field.name, []))
+            for field in content.schema_arrow
+            if _is_ordered(field.type) and null_counts.get(field.name) != rows
+        }
+        known = {name: pair for name, pair in bounds.items() if pair}
+        if known and known == bounds and not _has_nan(content):
+            found["minValues"] = {name: low for name, (low, _) in known.items()}
+            found["maxValues"] = {name: high for name, (_, high) in known.items()}
     return json.dumps(found)
 
 
-def _bounds(parts: list[parquet.Statistics]) -> tuple[int | str, int | str] | None:
-    if not all(part.has_min_max for part in parts):
+def _column_statistics(footer: parquet.FileMetaData) -> dict[str, list[parquet.Statistics]]:
+    """Return the statistics of each row group for the simple columns whose nulls are counted."""
+    groups = [footer.row_group(number) for number in range(footer.num_row_groups)]
+    columns = {}
+    for index in range(footer.num_columns):
+        column = footer.schema.column(index)
+        parts = [group.column(index).statistics for group in groups]
+        # Readers take a column that has bounds but no null count to have no nulls.
+        if column.path == column.name and parts and all(part and part.has_null_count for part in parts):
+            columns[column.name] = parts
+    return columns
+
+
+def _is_ordered(kind: pa.DataType) -> bool:
+    """Return whether readers expect bounds for a column of this type."""
+    is_collection = pa.types.is_nested(kind) and not pa.types.is_struct(kind)
+    return not (is_collection or pa.types.is_binary(kind) or pa.types.is_large_binary(kind))
+
+
+def _has_nan(content: parquet.ParquetFile) -> bool:
+    """Look at the values, because the bounds in the footer leave NaN out."""
+    names = [field.name for field in content.schema_arrow if pa.types.is_floating(field.type)]
+    batches = content.iter_batches(columns=names) if names else ()
+    return any(pc.any(pc.is_nan(column)).as_py() for batch in batches for column in batch.columns)
+
+
+def _bounds(parts: list[parquet.Statistics]) -> tuple[float | str, float | str] | None:
+    parts = [part for part in parts if part.num_values]
+    if not parts or not all(part.has_min_max for part in parts):
         return None
     try:
         low = min(part.min for part in parts)
         high = max(part.max for part in parts)
         if isinstance(low, dt.datetime):  # Delta keeps milliseconds, so round outwards
-            low = _timestamp(low)
-            high = _timestamp(high + dt.timedelta(microseconds=999))
+            return _timestamp(low), _timestamp(high + dt.timedelta(microseconds=999))
     except (OverflowError, ValueError):  # a year that Python cannot represent
         return None
-    is_short = len(f"{low}{high}") <= MAX_BOUNDS_CHARACTERS
-    return (low, high) if type(low) in (int, str) and is_short else None
+    if isinstance(low, dt.date):
+        return low.isoformat(), high.isoformat()
+    is_number = isinstance(low, int | float) and math.isfinite(low) and math.isfinite(high)
+    is_short_text = isinstance(low, str) and len(low) + len(high) <= MAX_BOUNDS_CHARACTERS
+    return (low, high) if is_number or is_short_text else None
 
 
 def _timestamp(moment: dt.datetime) -> str:

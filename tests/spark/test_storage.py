@@ -2,11 +2,15 @@
 
 import datetime as dt
 import json
+import math
 import pickle
+from decimal import Decimal
 from pathlib import Path
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
+from deltalake import DeltaTable
 from pyarrow import parquet
 from pyspark.sql.pandas.types import from_arrow_schema
 
@@ -107,6 +111,45 @@ def test_delta_commits_append_or_replace(root):
     bounds = json.loads(statistics(reader.files()[0]))
     assert bounds["minValues"]["at"] == "2026-01-02T03:04:05.678Z"
     assert bounds["maxValues"]["at"] == "2026-01-02T03:04:05.679Z"
+
+
+ORDINARY = {
+    "n": [1, 2],
+    "number": [1.5, None],
+    "flag": [True, False],
+    "day": [AT.date()] * 2,
+    "text": ["a", "é"],
+}
+
+
+@pytest.mark.parametrize(
+    ("values", "has_bounds"),
+    [
+        (pa.array([None, None], pa.float64()), True),
+        ([b"a", b"b"], True),
+        ([[1], [2]], True),
+        ([1.5, math.nan], False),
+        ([1.5, math.inf], False),
+        (["a", "b" * 300], False),
+        ([Decimal("1.5"), None], False),
+        ([{"x": 1}, None], False),
+    ],
+    ids=["nulls", "binary", "array", "NaN", "infinity", "long text", "decimal", "struct"],
+)
+def test_a_file_has_bounds_for_all_its_columns_or_for_none(tmp_path, values, has_bounds):
+    rows = pa.table(ORDINARY | {"other": values})
+    table = open_table(tmp_path, "t", "delta")
+    table.incoming.mkdir(parents=True)
+    parquet.write_table(rows, table.incoming / "part-0.parquet", row_group_size=1)
+    schema = from_arrow_schema(pa.schema([*rows.schema, SCHEMA.field("date"), SCHEMA.field("hour")]))
+    batch = Batch("query", 0, {})
+    table.commit(table.adopt({("2026-01-02", 3): ["part-0.parquet"]}, batch, schema.json()), batch)
+    found = json.loads(statistics(table.files()[0]))
+    assert list(found.get("minValues", ())) == list(found.get("maxValues", ())) == list(ORDINARY) * has_bounds
+    dataset = DeltaTable(table.path).to_pyarrow_dataset()
+    filters = [pc.field(name) == each[0] for name, each in ORDINARY.items()]
+    for where in (*filters, pc.field("number").is_null(), pc.field("other").is_null()):
+        assert dataset.to_table(filter=where).num_rows == rows.filter(where).num_rows, where
 
 
 def test_a_second_writer_cannot_repeat_a_batch_in_a_bucket(s3_url):
