@@ -73,6 +73,8 @@ def test_qos_2_crosses_exactly_once_despite_cuts_and_kills(site, tmp_path, versi
     flags = (*FREE, "-c", str(tmp_path / "broker.toml"), "--set", f"store.path={tmp_path}/broker.db")
     remote = site.client(port)
     remote.subscribe("up", 2)
+    # paho 2.1 widens its window with each QoS 2 message that it receives, until mosquitto disconnects it.
+    sender = site.client(port)
     with daemon(*flags) as edge:
         reader = site.client(edge.port(), **PERSISTENT)
         reader.subscribe("down", 2)
@@ -88,7 +90,7 @@ def test_qos_2_crosses_exactly_once_despite_cuts_and_kills(site, tmp_path, versi
             local = site.client(edge.port())
             for step in range(3):
                 numbers = range(count, count + 60)
-                ends = ((local, "up"), (remote, "down"))
+                ends = ((local, "up"), (sender, "down"))
                 sent = [end.client.publish(name, number, 2) for number in numbers for end, name in ends]
                 count += len(numbers)
                 time.sleep(0.002 * kill % 0.02)
@@ -102,7 +104,7 @@ def test_qos_2_crosses_exactly_once_despite_cuts_and_kills(site, tmp_path, versi
         edge_port = edge.port()
         reader = site.client(edge_port, **PERSISTENT)
         site.client(edge_port).publish("up", "end", 2)
-        remote.client.publish("down", "end", 2)
+        sender.client.publish("down", "end", 2)
         for client in (remote, reader):
             assert client.payloads(count + 1) == [b"%d" % number for number in range(count)] + [b"end"]
     assert main(["store", "verify", str(tmp_path / "broker.db")]) == 0
