@@ -1,5 +1,6 @@
 """`pybroker cluster backup`, `restore` and `resize`."""
 
+import math
 import os
 import shutil
 
@@ -11,7 +12,7 @@ from tests.cluster import commands
 from tests.cluster.commands import check, leave_subscribed, populate, run, start_node
 from tests.cluster.test_migration import check_state, restore_release
 from tests.cluster.test_sessions import expect_only, resume
-from tests.support.nats import WAIT_SECONDS, find_server, wait_for
+from tests.support.nats import WAIT_SECONDS, NatsProxy, find_server, wait_for
 
 # The permissions that the guide names.
 ACCOUNT = """
@@ -177,6 +178,40 @@ def test_backup_fails_if_a_node_starts_meanwhile(cluster, folder):
         run(cluster, "backup", folder, say=lambda line: line == "saving MQ_STATE" and cluster.node().stop())
     with pytest.raises(BrokerError, match="incomplete"):
         run(cluster, "restore", folder)
+
+
+class LateRoute(NatsProxy):
+    """Finds no responders for the first chunks, like a server that has yet to learn another's subject."""
+
+    def __init__(self, server, misses):
+        self.misses = misses
+        super().__init__(server)
+
+    async def _pump(self, read, writer):
+        async def misdirect():
+            data = await read()
+            if self.misses and b"PUB $JS.SNAPSHOT.RESTORE." in data:
+                self.misses -= 1
+                return data.replace(b"PUB $JS.SNAPSHOT.RESTORE.", b"PUB $JS.SNAPSHOT.NOWHERE.")
+            return data
+
+        await super()._pump(misdirect, writer)
+
+
+@pytest.mark.parametrize("misses", [3, pytest.param(math.inf, marks=pytest.mark.full)])
+def test_restore_waits_for_the_route_to_the_receiving_server(cluster, make_cluster, folder, misses):
+    payloads = leave_backlog(cluster)
+    run(cluster, "backup", folder)
+    target = make_cluster()
+    proxy = LateRoute(target.server, misses)
+    target.cleanup.callback(proxy.close)
+    if misses == math.inf:
+        with pytest.raises(BrokerError, match="cannot restore NATS stream MQ_SHARED: no responders"):
+            run(target, "restore", folder, servers=proxy.url, join_timeout=3)
+    else:
+        run(target, "restore", folder, servers=proxy.url)
+        assert proxy.misses == 0
+        expect_backlog(target.node(), payloads)
 
 
 def kill_at(cluster, pattern, *words, **settings):

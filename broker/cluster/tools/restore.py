@@ -6,7 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from broker.cluster.errors import ClusterError, NoAnswer
+from broker.cluster.connection import RETRY_SECONDS
+from broker.cluster.errors import ClusterError, NoAnswer, NoResponders
 from broker.cluster.streams import Stream
 from broker.cluster.tools import archive
 from broker.cluster.tools.backup import contents
@@ -15,6 +16,7 @@ from broker.cluster.tools.maintenance import Maintenance, refusal
 from broker.cluster.tools.progress import Progress, format_size
 from broker.cluster.tools.resize import MAX_LOG_FILL
 from broker.config.cluster import Cluster
+from broker.timing import monotonic, sleep
 
 CHUNK_BYTES = 128 << 10
 UNPACK_BYTES_PER_SECOND = 1 << 20  # a server answers the last chunk only when it has opened the stream
@@ -78,7 +80,7 @@ async def _send(
 
     async def request(subject: str, data: bytes, seconds: float) -> Any:
         try:
-            answer = json.loads(await cluster.nats.request(subject, data, seconds) or b"{}")
+            answer = json.loads(await _request_when_heard(cluster, subject, data, seconds) or b"{}")
         except NoAnswer as error:
             raise ClusterError(f"cannot restore NATS stream {stream.name}: {error}") from None
         if "error" in answer:
@@ -92,3 +94,18 @@ async def _send(
             await request(subject, chunk, timeout)
             cluster.progress.advance(len(chunk))
     await request(subject, b"", timeout + snapshot.state["bytes"] / UNPACK_BYTES_PER_SECOND)
+
+
+async def _request_when_heard(cluster: Maintenance, subject: str, data: bytes, seconds: float) -> bytes:
+    """Repeat a request for up to `join_timeout` while no server receives it.
+
+    In a NATS cluster, the answer that names the subject for the chunks can overtake the subscription to it.
+    """
+    deadline = monotonic() + cluster.settings.join_timeout
+    while True:
+        try:
+            return await cluster.nats.request(subject, data, seconds)
+        except NoResponders:
+            if monotonic() > deadline:
+                raise
+        await sleep(RETRY_SECONDS)
