@@ -71,6 +71,17 @@ def file_identity(path: str) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
+def create_if_missing(path: str) -> None:
+    """Create an empty file that only its owner can read, and make sure that an empty file stays empty."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        if not os.fstat(descriptor).st_size:  # an earlier start may have emptied it, and then failed to sync
+            os.ftruncate(descriptor, 0)
+            system.sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def sync_folder(path: str) -> None:
     """Make the names in the folder of *path* survive a power loss."""
     system.sync_folder(os.path.dirname(path) or ".")

@@ -30,7 +30,7 @@ from broker.store.database import (
     tables_in,
     translate_errors,
 )
-from broker.store.files import file_identity, sync_folder, take_lock
+from broker.store.files import create_if_missing, file_identity, sync_folder, take_lock
 from broker.store.headroom import Headroom
 from broker.store.schema import FORMAT, MIGRATIONS, RENEW_EPOCHS, create_statements
 from broker.store.statements import TRIM_LOGS, Statement, batch_statements
@@ -96,14 +96,20 @@ class SqliteStore:
 
     def _open(self) -> StoreClock | None:
         self._disconnect()  # from an attempt that ran out of space
-        os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))  # readable by its owner only
+        create_if_missing(self.path)
         self._connect()
-        db = self._connection
+        try:
+            return self._prepare(self._connection)
+        except BaseException:
+            self._needs_wal_rewrite = True
+            raise
+
+    def _prepare(self, db: sqlite3.Connection) -> StoreClock | None:
         if is_empty(db):
             self._create(db)
         else:
             self._check(db, clean=read_meta(db).get("clean") == 1)
-            self._rewrite_wal()  # a sync may have failed in the previous process
+            self._rewrite_wal()
             self._headroom.checkpoint(db)  # so that the following commits reuse the WAL
         self._set_fsync(Fsync.ALWAYS)
         self._migrate(db)
@@ -117,7 +123,6 @@ class SqliteStore:
             vacuum.convert(db, self.path)
         self._surplus = vacuum.Surplus() if vacuum.can_shrink(db) else None
         self._headroom.measure(db)
-        sync_folder(self.path)
         meta = read_meta(db)
         clock = StoreClock(meta.get("time", math.nan), meta.get("wall", math.nan))
         return clock if all(type(value) in (int, float) and math.isfinite(value) for value in clock) else None
@@ -128,6 +133,13 @@ class SqliteStore:
         self._wal_pages = 0
         if not is_empty(db):
             check_format(db, self.path)  # before any change, since it may be another program's file
+        self._identity = file_identity(self.path)
+        self._needs_wal_rewrite = True  # a sync may have failed on the previous connection
+        # SQLite ignores a failed sync of the folder, although a journal or a WAL needs a name that lasts.
+        if not os.path.getsize(self.path):
+            db.execute("BEGIN IMMEDIATE")  # creates the journal for the first page
+            sync_folder(self.path)
+            db.execute("COMMIT")
         if db.execute("PRAGMA journal_mode = WAL").fetchone() != ("wal",):
             raise StoreError(
                 f"{self.path}: this file system does not support WAL mode; choose another with store.path"
@@ -135,7 +147,8 @@ class SqliteStore:
         db.execute("PRAGMA wal_autocheckpoint = 0")  # automatic checkpoints hide their errors
         # Some builds overwrite freed pages, so that a deletion would need its own size in the WAL.
         db.execute("PRAGMA secure_delete = FAST").fetchone()
-        self._identity = file_identity(self.path)
+        db.execute("PRAGMA user_version").fetchone()  # the first read creates the WAL
+        sync_folder(self.path)
         self._folder_changed = self._folder_time()
 
     @property
@@ -479,12 +492,23 @@ class SqliteStore:
             self._close_all()
 
     def _record_clean_stop(self, db: sqlite3.Connection) -> None:
+        self._prepare_last_checkpoint()
+        self._needs_wal_rewrite = True  # unless all of the following syncs succeed
         db.execute("REPLACE INTO meta VALUES ('clean', 1)")
         db.execute("DELETE FROM meta WHERE key IN ('probe', 'boot')")
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        self._needs_wal_rewrite = False
+
+    def _prepare_last_checkpoint(self) -> None:
+        """Rewrite the WAL if a sync may have failed, unless the files were removed or replaced."""
+        with contextlib.suppress(FileNotFoundError):
+            if self._needs_wal_rewrite and file_identity(self.path) == self._identity:
+                self._rewrite_wal()
 
     def _disconnect(self) -> None:
         if self._db is not None:
+            with contextlib.suppress(OSError):
+                self._prepare_last_checkpoint()  # SQLite makes one when it closes
             with contextlib.suppress(sqlite3.Error):
                 self._db.close()
             self._db = None

@@ -52,6 +52,47 @@ def test_what_was_reported_is_there(tmp_path: Path, seed: int, fails: bool) -> N
         assert breaches(found, folder.notes) == [], f"cut {cut}"
 
 
+# The store's own process says which syncs fail, so that the result does not depend on timing.
+FAILED_CHECKPOINT = """
+import errno, os, sys
+from broker.store import sqlite
+from broker.store.base import Batch, Fsync, Table
+from tests.faults import commits, shim
+
+def set_sync_error(number):
+    with open(os.environ["FAULTS_CONTROL"], "r+b") as control:
+        control.seek(vars(shim.Disk)["sync_error"].at)
+        control.write(shim.NUMBER.pack(number))
+
+def write(number, fsync, rows):
+    store.write(Batch(number, fsync, {Table.MESSAGE: {each: commits.row(each, 600) for each in rows}}))
+
+store = commits.opened(sys.argv[1])
+write(1, Fsync.ALWAYS, range(1, 100, 2))
+with open(sys.argv[1] + commits.NOTES, "w") as notes:
+    print(commits.OPEN, *(f"+{each}" for each in range(1, 100, 2)), file=notes)
+sqlite.CHECKPOINT_PAGES = 1
+set_sync_error(errno.EIO)
+write(2, Fsync.NORMAL, range(2, 100, 2))
+set_sync_error(0)
+store.close()
+"""
+
+
+def test_the_power_may_go_during_a_stop_that_follows_a_failed_sync(tmp_path: Path) -> None:
+    with Disk(tmp_path) as disk:
+        command = [sys.executable, "-c", FAILED_CHECKPOINT, str(tmp_path / "broker.db")]
+        subprocess.run(command, cwd=ROOT, env=os.environ | disk.environ(record=True), check=True)
+        recording = Recording(disk.recording)
+    (failure,) = (at for at, entry in enumerate(recording.entries) if entry.kind == "E" and entry.size)
+    rng, found = random.Random(1), tmp_path / "found"
+    for folder in recording.folders(range(failure + 1, len(recording.entries) + 1)):
+        files = folder.after_loss(rng)
+        files.pop(INDEX, None)
+        lay(found, files)
+        assert breaches(found, folder.notes) == [], f"cut {folder.number}"
+
+
 @pytest.mark.parametrize("loss", ["power", "kill"])
 def test_a_new_store_may_end_at_any_moment(tmp_path: Path, loss: str) -> None:
     """Every moment until it is open, several times each: the next start makes a whole one."""
