@@ -36,14 +36,6 @@ fcntl.fcntl = control
 os.fsync = None
 """
 
-# Wine fails a non-blocking send() while another thread sends on the same socket. Ctrl-C
-# arrives in a thread of its own, so any busy asyncio program may then report a full wake-up socket.
-WINE = """
-import functools, signal
-
-signal.set_wakeup_fd = functools.partial(signal.set_wakeup_fd, warn_on_full_buffer=False)
-"""
-
 
 @dataclass
 class Python:
@@ -93,9 +85,8 @@ def windows(folder):
         "WINEPREFIX": str(folder / "wine"),
         "WINEDEBUG": "-all",
         "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe=",  # no downloads and no desktop entries
-        "PYTHONPATH": f"Z:{folder};Z:{ROOT}",
+        "PYTHONPATH": f"Z:{ROOT}",
     }
-    (folder / "sitecustomize.py").write_text(WINE)
     (folder / "wine").mkdir()
     try:
         # Started here, Wine's background programs do not inherit the pipes of a test.
