@@ -264,10 +264,12 @@ class PublishPipeline:
         subscribers = [subscription.subscriber for subscription in route.direct]
         subscribers += [member for group in route.groups for member, _ in group]
         stored = [each for each in subscribers if isinstance(each, Session) and each.state_recorder]
-        if any(session.connected or session.has_room(message) for session in stored):
+        if any(session.connected for session in stored):
             return cannot_store
-        # Offline sessions without room drop the message, unless that would lose it altogether.
-        return 0 < len(stored) == len(subscribers)
+        if 0 < len(stored) == len(subscribers):
+            return True  # a refusal keeps the message from no live subscriber
+        # Offline sessions without room drop the message, so they do not need the store.
+        return cannot_store and any(session.has_room(message) for session in stored)
 
     def _check_quotas(self, source: Source, message: Message, sinks: Sinks) -> None:
         if message.retain:

@@ -157,13 +157,16 @@ class ByteBudget:
 class DiskSpace:
     """The store's use of its volume. The journal and its writer thread keep these figures up to date."""
 
-    __slots__ = ("file_bytes", "free_bytes", "is_full", "room_bytes", "unwritten_bytes", "used_bytes")
+    __slots__ = (
+        "file_bytes", "free_bytes", "grace_bytes", "is_full", "room_bytes", "unwritten_bytes", "used_bytes",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.file_bytes = 0  # all of the store's files
         self.used_bytes = 0  # stored data, without the free pages of the file
         self.free_bytes = 1 << 60  # how much more can be stored without using the store's headroom
         self.room_bytes = 1 << 60  # the most new payload that a commit may add, with part of the headroom
+        self.grace_bytes = 0  # the part of `room_bytes` that offline backlogs may use on a full volume
         self.is_full = False  # `free_bytes` reached 0, and has not clearly risen since
         self.unwritten_bytes = 0  # payloads in batches that have not been committed yet
 
@@ -239,11 +242,16 @@ class Shortage:
         """Return the largest backlog to which *size* bytes may be added now. It is negative if none is."""
         if is_connected:
             return max(CLIENT_RESERVE_BYTES, BACKLOG_ROOM_FACTOR * (self.live_room(on_disk) - size))
-        limit = BACKLOG_ROOM_FACTOR * (self.room(on_disk) - size)
+        room = self.room(on_disk)
+        disk = self.disk
+        if on_disk and disk is not None:
+            room = max(room, disk.grace_bytes - disk.unwritten_bytes)
+        limit = BACKLOG_ROOM_FACTOR * (room - size)
         if limit >= CLIENT_RESERVE_BYTES:
             return limit
         # A small backlog has not caused the shortage.
-        return min(CLIENT_RESERVE_BYTES, BACKLOG_ROOM_FACTOR * (self._room_in_reserve(on_disk, 1) - size))
+        room = max(room, self._room_in_reserve(on_disk, 1))
+        return min(CLIENT_RESERVE_BYTES, BACKLOG_ROOM_FACTOR * (room - size))
 
     def window_bytes(self, is_connected: bool) -> int:
         """Return how much of a stored backlog its session may keep in memory."""

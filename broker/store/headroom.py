@@ -7,6 +7,9 @@ checkpoint has copied it into the database, which may have to grow for that. Thr
 2. The database may grow only as far as its next checkpoint is sure to fit. SQLite enforces that limit.
 3. On a full volume, half of the headroom goes to the WAL. New payloads may use a quarter. The last quarter
    is for what the broker cannot refuse, such as the state of a session that drains.
+
+Offline backlogs may grow a little after the volume has filled, so a brief shortage loses no messages. They
+always leave half of the quarter for new payloads to connected clients.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ class Headroom:
         self.growth_bytes = 0  # by which the next checkpoint extends the database file
         self._unmeasured_bytes = 0
         self._may_use_last_quarter = False
+        self._grace_level = 0  # the use up to which offline backlogs may grow if the volume fills now
 
     # ---- measuring
 
@@ -95,6 +99,12 @@ class Headroom:
         disk.used_bytes = pages.used_bytes
         disk.free_bytes = max(0, spare + pages.free_bytes - largest - self.wal_limit_bytes)
         disk.room_bytes = pages.free_bytes + usual_growth
+        if disk.free_bytes:
+            self._grace_level = disk.used_bytes + self.size // 2
+            disk.grace_bytes = 0
+        else:
+            spare_room = disk.room_bytes - self.size // 8
+            disk.grace_bytes = max(0, min(self._grace_level - disk.used_bytes, spare_room))
         self._report_change()
 
     def expect(self, db: sqlite3.Connection, size: int) -> None:
@@ -108,6 +118,7 @@ class Headroom:
         self._disk.used_bytes += size
         self._disk.free_bytes = max(0, self._disk.free_bytes - size)
         self._disk.room_bytes = max(0, self._disk.room_bytes - size)
+        self._disk.grace_bytes = max(0, self._disk.grace_bytes - size)
 
     def _report_change(self) -> None:
         disk = self._disk
@@ -126,11 +137,14 @@ class Headroom:
 
     def checkpoint(self, db: sqlite3.Connection) -> None:
         """Copy the WAL into the database. If not even the reserve is enough, leave it for later."""
+        held = self.reserve.size
         try:
             self.reserve.spend_on(lambda: db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone())
         except sqlite3.Error as error:
             if not self.reserve.is_lack_of_space(error):
                 raise
+        finally:
+            self.reserve.resize(held)  # otherwise the WAL would grow into what the checkpoint did not use
 
     def make_room(self, db: sqlite3.Connection) -> None:
         """Empty the WAL and give it its half of the headroom. SQLite ignores the zeros at its end."""

@@ -168,6 +168,28 @@ def test_volume_that_another_program_fills_is_reported_once(new_scene: NewScene)
     assert scene.holder() == sender.taken
 
 
+def test_offline_session_shares_the_headroom_with_connected_clients(new_scene: NewScene) -> None:
+    scene = new_scene("limits.queue_full=slow_publishers")
+    scene.start()
+    scene.session("holder", "t", qos=1)
+    scene.client("listener").subscribe("t", qos=0)
+    resident = scene.client("resident", keep=3600)
+    resident.subscribe("resident", qos=1)
+    scene.volume.fill()
+    until(lambda: scene.gauge("store/disk/free_bytes") == "0", "the store notices")
+
+    sender = Sender(scene.client("sender"), "t", 1000)
+    assert [sender.send() for _ in range(500)] == [0] * 500
+    until(lambda: "[disk_full]" in scene.broker.log(), "the backlog stops growing")
+    to_resident = Sender(scene.client("other"), "resident", 30_000)
+    assert to_resident.send() == 0
+    assert rest(resident) == to_resident.taken
+
+    scene.crash()
+    kept = scene.holder()
+    assert len(kept) >= 20 and kept[:20] == sender.taken[:20]
+
+
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_empty_store_starts_repeatedly_on_a_full_volume(new_scene: NewScene, end: str) -> None:
     scene = new_scene()
