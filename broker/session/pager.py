@@ -387,7 +387,7 @@ class Pager:
             disk_queue.filters_to_move = frozenset()
             return True
         read = partial(backlog_queries.read_matching, matches=lambda row: row.share in filters)
-        page, rows = await self._read(session, disk_queue, read, disk_queue.moved_to_id, PAGE_BYTES)
+        page, rows = await self._read(session, disk_queue, read, disk_queue.moved_to_id, self._handover_bytes)
         if disk_queue.filters_to_move is not filters:  # the search must start again
             return True
         for row in rows:
@@ -401,6 +401,12 @@ class Pager:
         disk_queue.moved_to_id = page.end_id
         return True
 
+    @property
+    def _handover_bytes(self) -> int:
+        """How much to pass to other members at once. It stays in memory until the next commit."""
+        budget = self._context.budget
+        return min(PAGE_BYTES, (budget.low_threshold - budget.used) // 8)
+
     def _offer(self, session: Session, row: BacklogRow, page: Page) -> Handover:
         delivery = self._load(row, page)
         if delivery is None:
@@ -413,7 +419,7 @@ class Pager:
     async def _delete_page(self, session: Session, disk_queue: DiskQueue) -> bool:
         if not disk_queue.has_older_messages:
             return not disk_queue.recent  # their commit wakes the task
-        read = partial(backlog_queries.read_abandoned, shared_size=PAGE_BYTES)
+        read = partial(backlog_queries.read_abandoned, shared_size=self._handover_bytes)
         page, rows = await self._read(session, disk_queue, read, 0, DELETION_STEP_BYTES)
         for row in rows:
             if row.share and self._offer(session, row, page) is Handover.LATER:

@@ -389,6 +389,28 @@ async def test_shared_messages_on_disk_go_to_another_member(tmp_path, way):
         await assert_nothing_is_left(machine)
 
 
+@pytest.mark.parametrize("way", ["disconnects", "is deleted"])
+@run_async
+async def test_shared_messages_on_disk_move_without_filling_the_memory(tmp_path, way):
+    async with Machine(tmp_path, config(**SMALL)) as machine:
+        leaver = await away(machine, "leaver", "$share/g/t/#", qos=1)
+        await publish(machine, numbered(1200))
+        await leaver.connect(properties={**KEPT, "receive_maximum": 1})
+        await Reader(machine, "other").connect("$share/g/t/#", qos=1)
+        other = machine.broker._core.sessions.get("other")
+        peak = 0
+        if way == "is deleted":
+            leaving = asyncio.create_task(machine.broker.delete_session("leaver"))
+        else:
+            leaving = asyncio.create_task(leaver.leave())
+        async with asyncio.timeout(60):
+            while other.backlog_bytes < 1_400_000:
+                peak = max(peak, message_bytes(machine.broker))
+                await asyncio.sleep(0)
+        await leaving
+        assert 0 < peak < 750_000  # from here, other clients' retained messages would be refused
+
+
 @pytest.mark.parametrize("way", ["deleted", "expired", "clean start", "deleted, then killed"])
 @run_async
 async def test_backlog_of_an_ended_session_is_deleted_and_others_keep_the_payloads(tmp_path, way):
