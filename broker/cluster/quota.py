@@ -25,7 +25,7 @@ from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import QuotaExceeded
 from broker.packet.message import Message
-from broker.store.budget import SMALL_MESSAGE_BYTES, DiskSpace, Shortage
+from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES, DiskSpace, Shortage
 from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
@@ -59,6 +59,7 @@ class Quota:
         self._refused = False  # since the latest poll
         self._node_count = 1
         self._new_bytes = 0  # accepted since the latest poll
+        self._overlap_bytes = 0  # the part of those, and of `writing_bytes`, that the poll may have included
         self._measured_at = -inf
         self._polled_at = -inf
         self._snapshot_version = 0
@@ -72,8 +73,8 @@ class Quota:
         """The present figures, or None if the limit is unknown."""
         return self._current() if self.is_limited else None
 
-    def _current(self) -> Shortage:
-        unseen = self.unsaved_bytes + self.writing_bytes + self._new_bytes
+    def _current(self, ignored_bytes: int = 0) -> Shortage:
+        unseen = self.unsaved_bytes + self.writing_bytes + self._new_bytes - ignored_bytes
         self._space.unwritten_bytes = self._node_count * unseen
         return self._shortage
 
@@ -117,7 +118,12 @@ class Quota:
 
     def backlog_limit(self, is_connected: bool, size: int) -> int:
         """Return the largest backlog to which *size* bytes may be added now."""
-        return self._current().backlog_limit(True, is_connected, size)
+        limit = self._current().backlog_limit(True, is_connected, size)
+        if limit >= CLIENT_RESERVE_BYTES:
+            return limit
+        # A small backlog must not lose messages because the save of a large one counts twice.
+        limit = self._current(self._overlap_bytes).backlog_limit(True, is_connected, size)
+        return min(limit, CLIENT_RESERVE_BYTES)
 
     @property
     def writable_bytes(self) -> int:
@@ -169,9 +175,11 @@ class Quota:
             return  # the room that is kept for the next snapshot would count twice
         used += max(retained_bytes, RETAINED_COPIES * retained_bytes - snapshot.size)
         self._polled_at = monotonic()
+        self._new_bytes -= earlier_bytes
+        unexplained_bytes = self._overlap_bytes + used - self._space.used_bytes - earlier_bytes
+        self._overlap_bytes = max(0, min(unexplained_bytes, self.writing_bytes + self._new_bytes))
         self._space.used_bytes = used
         self._space.free_bytes = total - used
-        self._new_bytes -= earlier_bytes
         self._node_count = max(1, self._count_nodes())
         for stream in capacity.streams:
             stream.must_free_room = used > total // 4

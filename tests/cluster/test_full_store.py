@@ -1,10 +1,12 @@
 """Stored data stops short of each kind of limit in NATS. tests/faults/test_shortages.py has more cases."""
 
+import asyncio
 import os
 from functools import partial
 
 import pytest
 
+from broker.cluster.sessions import writer
 from tests.cluster.harness import KEPT
 from tests.cluster.test_admin import Admin
 from tests.cluster.test_operations import gauge
@@ -84,6 +86,40 @@ def test_backlog_stops_growing_while_live_traffic_continues(make_cluster, versio
         quota = first.broker._core.cluster.quota
         wait_for(lambda: quota.backlog_limit(False, 0) > 4 * 8 * MIB, "the room to return")
     check_undisturbed(cluster, nodes, caplog)
+
+
+def test_small_backlog_grows_while_a_large_one_is_being_saved(make_cluster, monkeypatch):
+    cluster = make_cluster(max_store="28MB")
+    cluster.settings["cluster.log_bytes"] = "16MiB"
+    node = cluster.node()
+    subscriber(node).disconnect()
+    subscriber(node, "rare", client_id="modest").disconnect()
+    publisher = node.connect("publisher")
+    write_changes = writer.write_changes
+    held_saves = []
+
+    async def write_and_wait(node, head, *arguments):
+        await write_changes(node, head, *arguments)
+        if head.client_id == "device":
+            held_saves.append(asyncio.Event())
+            await held_saves[-1].wait()
+
+    async def release():
+        held_saves[-1].set()
+
+    monkeypatch.setattr(writer, "write_changes", write_and_wait)
+    publisher.publish("t", b"first", 1)
+    wait_for(lambda: held_saves, "the first save")
+    for _ in range(62):  # twice this is more than the store has room for
+        publisher.publish("t", os.urandom(100_000), 1)
+    node.run(release())
+    shortage = node.broker._core.disk_shortage
+    wait_for(lambda: len(held_saves) == 2 and shortage.disk.used_bytes > 6_200_000, "the second save")
+    publisher.publish("rare", b"kept", 1)
+    monkeypatch.undo()
+    node.run(release())
+    resume(node, "modest").expect("PUBLISH", payload=b"kept", timeout=WAIT_SECONDS)
+    assert drops(node) == 0
 
 
 @pytest.mark.parametrize("topic_name", ["$queue/jobs", "history"])
