@@ -152,7 +152,8 @@ def read_column(path, layout, column, topic=TOPIC):
         table = pyarrow.table(QueryBuilder().register("t", DeltaTable(path)).execute("SELECT * FROM t"))
     else:
         table = parquet.read_table(path)
-    rows = sorted(table.select(["offset", "topic", column]).to_pylist(), key=lambda row: row["offset"])
+    rows = table.select(["epoch", "offset", "topic", column]).to_pylist()
+    rows.sort(key=lambda row: (row["epoch"], row["offset"]))  # offsets begin again after a restart
     return [row[column] for row in rows if row["topic"] == topic]
 
 
