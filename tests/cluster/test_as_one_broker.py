@@ -198,6 +198,8 @@ def with_one_case(test):
             names, values = mark.args
             values = [value for value in values if value != "unix"]  # two nodes cannot share a path
             copy = pytest.mark.parametrize(names, values[-1:], ids=["last"])(copy)
+        elif mark.name == "usefixtures":
+            copy = pytest.mark.usefixtures(*mark.args)(copy)
     return copy
 
 
