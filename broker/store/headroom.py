@@ -104,6 +104,8 @@ class Headroom:
             disk.grace_bytes = 0
         else:
             spare_room = disk.room_bytes - self.size // 8
+            if self.size < largest:  # a database that outgrew its headroom now could not get more
+                spare_room = min(spare_room, self.size - self.size // 8 - disk.used_bytes)
             disk.grace_bytes = max(0, min(self._grace_level - disk.used_bytes, spare_room))
         self._report_change()
 
