@@ -74,7 +74,7 @@ def _inspect_owner(peer: Peer) -> Caller | None:
             ):
                 return Caller(f"it comes from {name}")
         elif process_user_id == user_id and not is_trusted_user:
-            runs_ctl = runs_ctl or _is_ctl(pid)
+            runs_ctl = runs_ctl or (_is_ctl(pid) and _holds_socket(pid, inode) is not False)
     return Caller(is_stranger=not (is_trusted_user or runs_ctl))
 
 

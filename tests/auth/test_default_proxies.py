@@ -123,14 +123,37 @@ async def test_read_token_changes_nothing():
 async def test_other_local_user(settings, path, program, expected):
     if os.geteuid() != 0:
         pytest.skip("only root can act as another user")
+    user_id = 60000 + os.getpid() % 5000  # a parallel test must not run `ctl` as the same user
     script = (
-        "import http.client, os, sys, encodings.idna; os.setuid(61883);"
+        f"import http.client, os, sys, encodings.idna; os.setuid({user_id});"
         "c = http.client.HTTPConnection('127.0.0.1', int(sys.argv[1])); c.request('GET', sys.argv[2]);"
         "print(c.getresponse().status)"
     )
     async with make_broker(settings) as broker:
         command = [sys.executable, "-c", script, str(http_port(broker)), path, *program]
         assert int(await asyncio.to_thread(subprocess.check_output, command)) == expected
+
+
+@run_async
+async def test_running_ctl_does_not_admit_the_other_programs_of_its_user():
+    if os.geteuid() != 0:
+        pytest.skip("only root can act as another user")
+    start = f"import http.client, os, sys, encodings.idna; os.setuid({60000 + os.getpid() % 5000});"
+    wait = "print(flush=True); sys.stdin.read()"
+    ask = (
+        "c = http.client.HTTPConnection('127.0.0.1', int(sys.argv[1])); c.request('GET', '/api/v1/status');"
+        "print(c.getresponse().status)"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", start + wait, "pybroker", "ctl"], **pipes) as ctl:
+        ctl.stdout.readline()
+        expected = 200  # without CAP_SYS_PTRACE, the broker cannot tell whose socket it is
+        with contextlib.suppress(PermissionError):
+            os.readlink(f"/proc/{ctl.pid}/fd/0")
+            expected = 401
+        async with make_broker(WITH_TOKEN) as broker:
+            command = [sys.executable, "-c", start + ask, str(http_port(broker))]
+            assert int(await asyncio.to_thread(subprocess.check_output, command)) == expected
 
 
 async def mqtt_connack(target, path, host):
