@@ -177,7 +177,7 @@ def test_with_normal_the_end_alone_is_lost(tmp_path: Path, cuts: int) -> None:
 @pytest.mark.full
 def test_topics_can_be_safer_than_others(tmp_path: Path, cuts: int) -> None:
     recording = record(tmp_path, "normal,a/#=always", 6)
-    wrecks, lost = Wrecks(recording, tmp_path / "found", 6, cuts // 6), 0
+    wrecks, lost = Wrecks(recording, tmp_path / "found", 6, cuts), 0
     for cut, before in wrecks.all():
         kept = asyncio.run(keeps(wrecks.place, before))
         for (publisher, topic_name, _), sent in acknowledged(before).items():
