@@ -267,7 +267,7 @@ class PublishPipeline:
         if any(session.connected for session in stored):
             return cannot_store
         if 0 < len(stored) == len(subscribers):
-            return True  # a refusal keeps the message from no live subscriber
+            return True  # all recipients are offline, so a refusal does not stop live traffic
         # Offline sessions without room drop the message, so they do not need the store.
         return cannot_store and any(session.has_room(message) for session in stored)
 

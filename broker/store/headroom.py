@@ -8,8 +8,8 @@ checkpoint has copied it into the database, which may have to grow for that. Thr
 3. On a full volume, half of the headroom goes to the WAL. New payloads may use a quarter. The last quarter
    is for what the broker cannot refuse, such as the state of a session that drains.
 
-Offline backlogs may grow a little after the volume has filled, so a brief shortage loses no messages. They
-always leave half of the quarter for new payloads to connected clients.
+After the volume has filled, offline backlogs may grow by at most half of the headroom before they drop
+messages. They stop sooner if less than an eighth of the headroom would be left for connected clients.
 """
 
 from __future__ import annotations
