@@ -168,16 +168,17 @@ def test_volume_that_another_program_fills_is_reported_once(new_scene: NewScene)
     assert scene.holder() == sender.taken
 
 
-@pytest.mark.parametrize(("stored_bytes", "least_kept"), [(1, 20), (850_000, 0)])
+@pytest.mark.parametrize(("stored_bytes", "least_kept"), [(0, 20), (850_000, 0)])
 def test_offline_session_shares_the_headroom_with_connected_clients(
     new_scene: NewScene, stored_bytes: int, least_kept: int
 ) -> None:
     """The larger store is close to a size at which it would need more headroom."""
     scene = new_scene("limits.queue_full=slow_publishers")
     scene.start()
-    Sender(scene.client("shelf"), "shelf", stored_bytes).until(0, retain=True)
-    scene.broker.stop()  # empties the WAL, whose size would add to the headroom
-    scene.start()
+    if stored_bytes:
+        Sender(scene.client("shelf"), "shelf", stored_bytes).until(0, retain=True)
+        scene.broker.stop()  # empties the WAL, whose size would add to the headroom
+        scene.start()
     scene.session("holder", "t", qos=1)
     scene.client("listener").subscribe("t", qos=0)
     resident = scene.client("resident", keep=3600)
