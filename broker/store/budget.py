@@ -166,9 +166,15 @@ class DiskSpace:
         self.used_bytes = 0  # stored data, without the free pages of the file
         self.free_bytes = 1 << 60  # how much more can be stored without using the store's headroom
         self.room_bytes = 1 << 60  # the most new payload that a commit may add, with part of the headroom
-        self.grace_bytes = 0  # the part of `room_bytes` that offline backlogs may use on a full volume
+        self.grace_bytes = 0  # the part of `room_bytes` that offline backlogs may use above the ceiling
         self.is_full = False  # `free_bytes` reached 0, and has not clearly risen since
         self.unwritten_bytes = 0  # payloads in batches that have not been committed yet
+
+    @property
+    def ceiling_bytes(self) -> int:
+        """The level up to which stored data may grow. The rest is a reserve for live traffic."""
+        capacity = self.used_bytes + self.free_bytes
+        return capacity - min(capacity // 8, MAX_LIVE_DISK_BYTES)
 
 
 class History(Protocol):
@@ -198,8 +204,7 @@ class Shortage:
         disk = self.disk
         if disk is None or not on_disk:
             return self._budget.used, self._stored_memory_bytes
-        capacity = disk.used_bytes + disk.free_bytes
-        return disk.used_bytes + disk.unwritten_bytes, capacity - min(capacity // 8, MAX_LIVE_DISK_BYTES)
+        return disk.used_bytes + disk.unwritten_bytes, disk.ceiling_bytes
 
     def room(self, on_disk: bool) -> int:
         """Return how many more bytes of stored data fit. Begin evicting history if that is due."""

@@ -8,8 +8,8 @@ checkpoint has copied it into the database, which may have to grow for that. Thr
 3. On a full volume, half of the headroom goes to the WAL. New payloads may use a quarter. The last quarter
    is for what the broker cannot refuse, such as the state of a session that drains.
 
-After the volume has filled, offline backlogs may grow by at most half of the headroom before they drop
-messages. They stop sooner if less than an eighth of the headroom would be left for connected clients.
+When something else takes their room, offline backlogs may grow by at most half of the headroom before they
+drop messages. They stop sooner if less than an eighth of the headroom would be left for connected clients.
 """
 
 from __future__ import annotations
@@ -97,9 +97,13 @@ class Headroom:
         disk = self._disk
         disk.file_bytes = file_bytes + wal_bytes + held
         disk.used_bytes = pages.used_bytes
-        disk.free_bytes = max(0, spare + pages.free_bytes - largest - self.wal_limit_bytes)
+        capacity = max(
+            spare + pages.total_bytes - largest - self.wal_limit_bytes,
+            _small_capacity(spare - wal_bytes + pages.total_bytes, self.size, largest),
+        )
+        disk.free_bytes = max(0, capacity - pages.used_bytes)
         disk.room_bytes = pages.free_bytes + usual_growth
-        if disk.free_bytes:
+        if disk.used_bytes + self.size // 2 <= disk.ceiling_bytes:
             self._grace_level = disk.used_bytes + self.size // 2
             disk.grace_bytes = 0
         else:
@@ -182,3 +186,13 @@ class Headroom:
 def _headroom_for(database_bytes: int, largest: int) -> int:
     """Return the size of the database, rounded up to a power of two so that the reserve seldom changes."""
     return min(largest, max(MIN_HEADROOM_BYTES, 1 << database_bytes.bit_length()))
+
+
+def _small_capacity(available_bytes: int, headroom: int, largest: int) -> int:
+    """Return the largest database that fits with less than the largest headroom, and half of that as WAL."""
+    capacity = 0
+    while headroom < largest:
+        # Stay an eighth below the size at which the headroom doubles.
+        capacity = max(capacity, min(headroom - headroom // 8, available_bytes - headroom * 3 // 2))
+        headroom *= 2
+    return capacity

@@ -198,6 +198,33 @@ def test_offline_session_shares_the_headroom_with_connected_clients(
     assert kept[:least_kept] == sender.taken[:least_kept]
 
 
+@pytest.mark.parametrize("fills_before_start", [False, True])
+def test_small_store_uses_the_space_that_a_large_one_would_keep_free(
+    tmp_path: Path, fills_before_start: bool
+) -> None:
+    """A large store would need 12 MiB of this volume for its headroom and WAL."""
+    with small_volume(tmp_path / "volume", 64 * MIB) as volume, closing(SmallScene(volume)) as scene:
+        scene.start()
+        scene.session("holder", "t", qos=1)
+        if fills_before_start:
+            scene.broker.stop()
+        (volume.outside / "filler").write_bytes(bytes(volume.free_bytes - 10 * MIB))
+        if fills_before_start:
+            scene.start()
+        until(lambda: int(scene.gauge("store/disk/free_bytes")) < 10 * MIB, "the store notices")
+
+        sender = publish_until_refused(scene, "t", 10_000)
+        assert len(sender.taken) * 10_000 > MIB
+        resident = scene.client("resident", keep=3600)
+        resident.subscribe("resident", qos=1)
+        to_resident = Sender(scene.client("other"), "resident", 30_000)
+        assert to_resident.send() == 0
+        assert rest(resident) == to_resident.taken
+        assert scene.gauge("store/failures") == "0"
+        scene.crash()
+        drain(scene, sender)
+
+
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_empty_store_starts_repeatedly_on_a_full_volume(new_scene: NewScene, end: str) -> None:
     scene = new_scene()
