@@ -11,6 +11,7 @@ import logging
 from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any
 
+from broker.core.absent_members import has_connected_member
 from broker.core.revocation import mark_restored_session
 from broker.core.source import Sender
 from broker.core.will_permissions import restore_will_permissions, save_will_permission
@@ -207,8 +208,7 @@ def _groups_with_connected_members(core: MqttState, session: Session) -> list[st
     return [
         topic_filter
         for topic_filter, subscription in session.subscriptions.items()
-        if subscription.share_name
-        and any(getattr(member, "connected", True) for member, _ in core.tree.group(topic_filter) or ())
+        if subscription.share_name and has_connected_member(core, topic_filter)
     ]
 
 

@@ -411,6 +411,45 @@ async def test_shared_messages_on_disk_move_without_filling_the_memory(tmp_path,
         assert 0 < peak < 750_000  # from here, other clients' retained messages would be refused
 
 
+@pytest.mark.parametrize("restart", ["stop", "kill"])
+@pytest.mark.parametrize("count", [5, 300])
+@pytest.mark.parametrize("other_is_late", [False, True])
+@run_async
+async def test_shared_messages_of_a_member_that_stays_away_after_a_restart_move(
+    tmp_path, restart, count, other_is_late
+):
+    async with Machine(tmp_path, config(**SMALL)) as machine:
+        absent = await Reader(machine, "absent").connect("$share/g/t/#", "own", qos=1)
+        await absent.leave()
+        payloads = numbered(count)
+        await publish(machine, payloads)
+        await publish(machine, [b"private"], "own")
+        other = await away(machine, "other", "$share/g/t/#", qos=1)
+        await restart_as(machine, restart)
+        if other_is_late:
+            await machine.advance(31)
+        await other.connect()
+        await machine.advance(31)
+        assert await other.read(count) == payloads
+        assert await (await absent.connect()).read(1) == [b"private"]
+        await assert_nothing_is_left(machine)
+
+
+@run_async
+async def test_members_that_return_after_a_restart_keep_their_shared_messages(tmp_path):
+    async with Machine(tmp_path, config(**SMALL)) as machine:
+        first, second = [await away(machine, name, "$share/g/t/#", qos=1) for name in ("first", "second")]
+        payloads = numbered(300)
+        await publish(machine, payloads)
+        await machine.kill()
+        await first.connect(properties={**KEPT, "receive_maximum": 1})
+        await machine.advance(20)
+        await second.connect(properties={**KEPT, "receive_maximum": 1})
+        await machine.advance(20)
+        assert [await first.read(150), await second.read(150)] == [payloads[::2], payloads[1::2]]
+        await assert_nothing_is_left(machine)
+
+
 @pytest.mark.parametrize("way", ["deleted", "expired", "clean start", "deleted, then killed"])
 @run_async
 async def test_backlog_of_an_ended_session_is_deleted_and_others_keep_the_payloads(tmp_path, way):
