@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from broker.transport.http11 import HeadReader, HttpError, Request, response
@@ -172,13 +173,16 @@ def test_chunk_borders_do_not_matter(cuts: list[int]) -> None:
 
 
 @given(st.binary(max_size=200) | st.binary(max_size=60).map(lambda tail: b"GET / HTTP/1.1\r\n" + tail))
+@example(b"\r\n\r\n")
+@example(b"\r\n\r\n" + HEAD)
 def test_any_bytes_give_a_request_nothing_or_a_status(raw: bytes) -> None:
     try:
         request = read(raw)
     except HttpError as error:
         assert error.status in (400, 414, 431, 505)
     else:
-        assert (request is None) == (b"\r\n\r\n" not in raw)
+        head = re.sub(rb"\A(\r\n)+", b"", raw)  # leading empty lines are ignored [RFC 9112 2.2]
+        assert (request is None) == (b"\r\n\r\n" not in head)
 
 
 @pytest.mark.parametrize(
