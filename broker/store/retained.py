@@ -68,6 +68,8 @@ class MemoryRetainedStore:
         self._row_ids: dict[str, int] = {}  # by topic name
         self._encoded_row_ids: dict[str, int] = {}  # the message rows of Plain tuples, by topic name
         self._unstored = WeakValueDictionary[str, RetainedRow]()  # alive until the journal commits them
+        self._deleted_row_id = 0  # of the latest deletion
+        self._deletion_batch = 0
         self._maximum_messages = maximum_messages
         self._maximum_bytes = maximum_bytes
         self._budget = budget
@@ -248,13 +250,19 @@ class MemoryRetainedStore:
 
     def delete(self, topic_name: str) -> None:
         """Delete the topic's retained message, if it has one."""
+        journal = self._journal
         entry = self._index.pop(topic_name)
         if entry is None:
+            if journal is not None and self._deletion_batch > journal.committed_batch:
+                # The message may still be on disk. Repeating a deletion makes the caller wait for a commit.
+                journal.delete(RETAINED, self._deleted_row_id)
             return
         _, message = entry
-        if self._journal is not None:
-            self._journal.delete(RETAINED, self._row_ids.pop(topic_name))
-            self._release_message_row(self._journal, message)
+        if journal is not None:
+            self._deleted_row_id = self._row_ids.pop(topic_name)
+            journal.delete(RETAINED, self._deleted_row_id)
+            self._deletion_batch = journal.pending_batch
+            self._release_message_row(journal, message)
         size = self._size_of(message)
         self.size -= size
         self._budget.release(size + self._overhead)

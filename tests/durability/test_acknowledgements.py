@@ -610,3 +610,24 @@ async def test_a_stop_lets_acknowledgements_leave(tmp_path: Path) -> None:
         assert (await peer.expect(Puback)).packet_id == 1
         assert (await peer.expect(Disconnect)).reason_code == 0x8B
         await got(await resume(machine, "s"), b"x")
+
+
+@pytest.mark.parametrize("first_qos", [0, 1])
+@run_async
+async def test_repeated_deletion_of_a_retained_message_waits_for_the_first(tmp_path, first_qos):
+    async with Machine(tmp_path) as machine:
+        broker = machine.broker
+        await broker.publish("t", b"old", qos=1, retain=True)
+        async with slow_disk(broker):
+            first = asyncio.create_task(broker.publish("t", b"", qos=first_qos, retain=True))
+            await asyncio.sleep(0.05)
+            second = asyncio.create_task(broker.publish("t", b"", qos=1, retain=True))
+            await asyncio.sleep(0.05)
+            assert not second.done()
+        await asyncio.gather(first, second)
+        await machine.kill(at_once=True)
+        watcher = machine.peer()
+        await watcher.connect("watcher")
+        await watcher.subscribe("t")
+        await machine.broker.publish("t", b"live")
+        assert (await watcher.expect(Publish)).payload == b"live"
