@@ -6,11 +6,15 @@ members at once, so that nobody can take them, and it interrupts the moves that 
 
 from __future__ import annotations
 
+import logging
 from typing import Final
 
 from broker.core.service import Service
 from broker.core.state import Core
+from broker.diagnostics import quote
 from broker.session.session import Session
+
+log = logging.getLogger("broker")
 
 RETURN_SECONDS: Final = 30.0  # the time that members get to reconnect, and the interval between checks
 
@@ -38,12 +42,17 @@ class AbsentMembers(Service):
                 if self._core.tree.group(topic_filter) is None:
                     del self._waiting[topic_filter]
                 elif has_connected_member(self._core, topic_filter):
-                    for session in self._waiting.pop(topic_filter):
-                        self._move(session, topic_filter)
+                    self._move(topic_filter, self._waiting.pop(topic_filter))
         return ()
 
-    def _move(self, session: Session, topic_filter: str) -> None:
-        if not session.connected and topic_filter in session.subscriptions:
+    def _move(self, topic_filter: str, members: list[Session]) -> None:
+        absent = [each for each in members if not each.connected and topic_filter in each.subscriptions]
+        if absent:
+            log.info(
+                "%s: moving the queued messages of members that have not returned since the restart (%d)",
+                quote(topic_filter), len(absent),
+            )  # fmt: skip
+        for session in absent:
             self._core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
             session.move_shared_on_disk([topic_filter])
 
