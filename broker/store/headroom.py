@@ -28,7 +28,7 @@ from broker.store.reserve import Reserve
 
 log = logging.getLogger("broker.store")
 
-MIN_HEADROOM_BYTES = 512 << 10  # also enough to create or upgrade a store
+MIN_HEADROOM_BYTES = 2 << 20  # an eighth of it must hold a burst of live messages
 MAX_HEADROOM_BYTES = 64 << 20
 
 
@@ -174,7 +174,7 @@ class Headroom:
     def is_exhausted(self) -> bool:
         """True if the WAL cannot be checkpointed, or is too small to be of use. Only more space helps."""
         held = self.reserve.size
-        return self.growth_bytes > held or held + size_of(self._path + "-wal") < self.size // 16
+        return self.growth_bytes > held or held + size_of(self._path + "-wal") < self.size // 64
 
     def missing_bytes(self) -> int:
         """Return how much must be freed for a store without any headroom to work again."""

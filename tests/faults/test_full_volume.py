@@ -64,8 +64,8 @@ NewScene = Callable[..., SmallScene]
 
 
 @pytest.fixture
-def volume(tmp_path: Path) -> Iterator[Volume]:
-    with small_volume(tmp_path / "volume", VOLUME_BYTES) as volume:
+def volume(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Volume]:
+    with small_volume(tmp_path / "volume", getattr(request, "param", VOLUME_BYTES)) as volume:
         yield volume
 
 
@@ -168,11 +168,12 @@ def test_volume_that_another_program_fills_is_reported_once(new_scene: NewScene)
     assert scene.holder() == sender.taken
 
 
-@pytest.mark.parametrize(("stored_bytes", "least_kept"), [(0, 20), (850_000, 0)])
+@pytest.mark.parametrize("volume", [64 * MIB], indirect=True)
+@pytest.mark.parametrize(("stored_bytes", "least_kept"), [(0, 100), (850_000, 100), (1_850_000, 0)])
 def test_offline_session_shares_the_headroom_with_connected_clients(
     new_scene: NewScene, stored_bytes: int, least_kept: int
 ) -> None:
-    """The larger store is close to a size at which it would need more headroom."""
+    """The largest store is close to a size at which it would need more headroom."""
     scene = new_scene("limits.queue_full=slow_publishers")
     scene.start()
     if stored_bytes:
@@ -189,7 +190,7 @@ def test_offline_session_shares_the_headroom_with_connected_clients(
     sender = Sender(scene.client("sender"), "t", 1000)
     assert [sender.send() for _ in range(500)] == [0] * 500
     until(lambda: "[disk_full]" in scene.broker.log(), "the backlog stops growing")
-    to_resident = Sender(scene.client("other"), "resident", 30_000)
+    to_resident = Sender(scene.client("other"), "resident", 150_000)
     assert to_resident.send() == 0
     assert rest(resident) == to_resident.taken
 
@@ -198,31 +199,32 @@ def test_offline_session_shares_the_headroom_with_connected_clients(
     assert kept[:least_kept] == sender.taken[:least_kept]
 
 
+@pytest.mark.parametrize("volume", [64 * MIB], indirect=True)
 @pytest.mark.parametrize("fills_before_start", [False, True])
 def test_small_store_uses_the_space_that_a_large_one_would_keep_free(
-    tmp_path: Path, fills_before_start: bool
+    volume: Volume, new_scene: NewScene, fills_before_start: bool
 ) -> None:
     """A large store would need 12 MiB of this volume for its headroom and WAL."""
-    with small_volume(tmp_path / "volume", 64 * MIB) as volume, closing(SmallScene(volume)) as scene:
+    scene = new_scene()
+    scene.start()
+    scene.session("holder", "t", qos=1)
+    if fills_before_start:
+        scene.broker.stop()
+    (volume.outside / "filler").write_bytes(bytes(volume.free_bytes - 10 * MIB))
+    if fills_before_start:
         scene.start()
-        scene.session("holder", "t", qos=1)
-        if fills_before_start:
-            scene.broker.stop()
-        (volume.outside / "filler").write_bytes(bytes(volume.free_bytes - 10 * MIB))
-        if fills_before_start:
-            scene.start()
-        until(lambda: int(scene.gauge("store/disk/free_bytes")) < 10 * MIB, "the store notices")
+    until(lambda: int(scene.gauge("store/disk/free_bytes")) < 10 * MIB, "the store notices")
 
-        sender = publish_until_refused(scene, "t", 10_000)
-        assert len(sender.taken) * 10_000 > MIB
-        resident = scene.client("resident", keep=3600)
-        resident.subscribe("resident", qos=1)
-        to_resident = Sender(scene.client("other"), "resident", 30_000)
-        assert to_resident.send() == 0
-        assert rest(resident) == to_resident.taken
-        assert scene.gauge("store/failures") == "0"
-        scene.crash()
-        drain(scene, sender)
+    sender = publish_until_refused(scene, "t", 10_000)
+    assert len(sender.taken) * 10_000 > MIB
+    resident = scene.client("resident", keep=3600)
+    resident.subscribe("resident", qos=1)
+    to_resident = Sender(scene.client("other"), "resident", 30_000)
+    assert to_resident.send() == 0
+    assert rest(resident) == to_resident.taken
+    assert scene.gauge("store/failures") == "0"
+    scene.crash()
+    drain(scene, sender)
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])

@@ -24,7 +24,7 @@ KIB, MIB, TIB = 1 << 10, 1 << 20, 1 << 40
 
 @pytest.mark.parametrize(
     ("volume_bytes", "data_bytes", "reserve_bytes"),
-    [(TIB, 0, 512 * KIB), (TIB, 6 * MIB, 8 * MIB), (40 * MIB, 6 * MIB, 5 * MIB)],
+    [(TIB, 0, 2 * MIB), (TIB, 6 * MIB, 8 * MIB), (40 * MIB, 6 * MIB, 5 * MIB)],
 )
 @pytest.mark.parametrize("has_fallocate", [True, False])
 def test_reserve_grows_with_the_store(
