@@ -340,11 +340,13 @@ def test_every_key_has_a_variable_of_its_own() -> None:
 REQUIRED_WITH = {
     "auth.jwt.audience": "auth.jwt.key_file",
     "auth.jwt.issuer": "auth.jwt.key_file",
+    "cluster.tls_key": "cluster.tls_certificate",
     "proxy.protocol": "proxy.networks",
 }
 
 
 @example("auth.jwt.audience", "0")
+@example("cluster.tls_key", "0")
 @example("proxy.protocol", "1")
 @given(st.sampled_from(sorted(every_setting())), st.text(max_size=20))
 def test_any_text_loads_or_raises_config_error(key: str, text: str) -> None:
