@@ -144,7 +144,7 @@ def fill_volume_then_create_sessions(site):
     resident = site.client("resident", "resident", **PERSISTENT)
     site.volume.fill()
     until(lambda: site.gauge("store/disk/free_bytes") == 0)
-    create_sessions(site, user_name="u")
+    create_sessions(site, user_name="u" * 400)
     publisher = site.client("publisher")
     assert publish(publisher, "resident", bytes(4_000_000)) == QUOTA_EXCEEDED
     for _ in range(20):
