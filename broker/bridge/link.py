@@ -140,6 +140,7 @@ class Link:
         connections = self.connections
         try:
             await self._load_progress()
+            await self._record_filters()
             connection = await dialer.dial()
             self.address = dialer.address
             self.limits = connection.limits
@@ -154,6 +155,17 @@ class Link:
             context.warn("connection", f"{what} {dialer.address}: {cause:.300}")
         except* Exception:
             log.exception("bridge %s: unexpected error", self._settings.name)
+
+    async def _record_filters(self) -> None:
+        """Store new filters before subscribing, so that a later run with other rules can unsubscribe."""
+        context = self.context
+        stored = json.loads(self._core.notes.get(context.note_key) or b"{}")
+        known = set(stored.get("in", ()))
+        new = [rule.subscription for rule in context.incoming_rules.all if rule.subscription not in known]
+        if new:
+            stored["in"] = [*stored.get("in", ()), *new]
+            self._core.notes.put(context.note_key, json.dumps(stored).encode())
+            await self._core.journal.drain(STABLE_SECONDS)
 
     async def _serve(self, connection: Connection) -> None:
         context = self.context

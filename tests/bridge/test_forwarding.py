@@ -1,5 +1,6 @@
 """What a bridge forwards, drops and refuses."""
 
+import asyncio
 import os
 import random
 import subprocess
@@ -100,6 +101,17 @@ def test_changed_rules_and_state_topic(site, tmp_path):
     site.bridged(port, topic("new"), store=tmp_path / "db")
     assert site.client(port, "new").payloads(1) == [b"retained earlier"]
     site.wait_for_log("edge old")  # the line for UNSUBSCRIBE
+
+
+def test_filter_is_given_up_even_if_its_bridge_stopped_while_subscribing(site, tmp_path, monkeypatch):
+    port = site.mosquitto()
+    with monkeypatch.context() as patch:
+        patch.setattr("broker.bridge.link.Link._synchronize", lambda *_: asyncio.Event().wait())
+        first = site.bridged(port, topic("old", "in"), store=tmp_path / "db")
+        site.wait_for_log("edge 1 old")
+        first.close()
+    site.bridged(port, topic("new"), store=tmp_path / "db")
+    site.wait_for_log("edge old")
 
 
 def test_a_ring_ends(site):
