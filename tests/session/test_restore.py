@@ -397,12 +397,14 @@ def world() -> Any:
     made.cut("c")
     made.commit()
     yield made
-    made.forget()
+    for each in (made, *made.successors):
+        each.forget()
 
 
 def restarted(world: World, down: float = 0.0) -> World:
     world.commit()
-    return world.again(down)
+    world.successors.append(world.again(down))
+    return world.successors[-1]
 
 
 def test_nothing_is_written_because_of_a_restart(world: World) -> None:

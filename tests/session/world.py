@@ -54,6 +54,7 @@ class World:
         self.drops: list[tuple[str, str]] = []
         self.links: dict[str, FakeLink] = {}
         self.loop = loop_of(clock)
+        self.successors: list[World] = []
         config = Config(
             store=Store(path="fake.db"), limits=Limits(**limits), capacity=Capacity(maximum_bytes=1 << 28)
         )
