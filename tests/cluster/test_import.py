@@ -105,11 +105,13 @@ def test_store_of_each_format_is_imported_unchanged(cluster, store, version):
 
 
 def test_trimmed_stream_keeps_its_offsets(cluster, store):
-    broker = single_broker(cluster, store, "streams.topics=t", "streams.maximum_messages=600")
+    settings = ("streams.topics=t", "streams.maximum_messages=600")
+    broker = single_broker(cluster, store, *settings)
     publisher = broker.connect("publisher")
     publisher.send(*(wire.publish("t", b"%d" % offset) for offset in range(1, 701)))
     publisher.publish("t", "701", 1)
     broker.stop()
+    single_broker(cluster, store, *settings).stop()  # appends may exceed the limit, but a start trims exactly
     run(cluster, "import", store)
 
     node = cluster.node({"streams.topics": "t", "streams.maximum_messages": 1000})
