@@ -21,6 +21,7 @@ from tests.support.tools import require
 
 BUILD = Path(__file__).parents[2] / "build"
 WAIT_SECONDS = 60
+ELECTION_SECONDS = 20
 NO_SUITABLE_PEERS = 10005
 
 
@@ -132,24 +133,28 @@ class NatsServer(Process):
 def wait_for_replication(servers: list[NatsServer], **login):
     """Wait until new servers can place a stream on all of them.
 
-    Servers that start together on a busy machine sometimes keep refusing that. They are then restarted.
+    Servers that start together on a busy machine sometimes keep refusing that, or never elect a leader.
+    They are then restarted.
     """
     config = {"name": "PROBE", "storage": "memory", "num_replicas": len(servers)}
-    wait_for(lambda: any("metadata leader" in server.log for server in servers), "an election")
-    refusals = 0
+    refusals, started_at = 0, time.monotonic()
 
     def probe():
-        nonlocal refusals
-        answer = servers[0].api("STREAM.CREATE.PROBE", login, **config)
-        if answer.get("error", {}).get("err_code") == NO_SUITABLE_PEERS:
-            refusals += 1
-            time.sleep(0.2)
-            if refusals % 15 == 0:
-                for server in servers:
-                    server.kill()
-                for server in servers:
-                    server.start()
-        return "config" in answer
+        nonlocal refusals, started_at
+        if any("cluster new metadata leader" in server.log for server in servers):
+            answer = servers[0].api("STREAM.CREATE.PROBE", login, **config)
+            if "config" in answer:
+                return True
+            if answer.get("error", {}).get("err_code") == NO_SUITABLE_PEERS:
+                refusals += 1
+                time.sleep(0.2)
+        if refusals == 15 or time.monotonic() - started_at > ELECTION_SECONDS:
+            for server in servers:
+                server.kill()
+            for server in servers:
+                server.start()
+            refusals, started_at = 0, time.monotonic()
+        return False
 
     wait_for(probe, "a replicated stream")
 
