@@ -191,9 +191,9 @@ class Management:
         if self._writable_session(client_id) is not session:
             return False
         if topic_filter not in session.subscriptions:
-            if session.state_recorder is not None and not core.journal.try_grow():
-                raise core.journal.full_error()
             core.subscriptions.check_quota(topic_filter, len(session.subscriptions))
+            if session.state_recorder is not None and not core.journal.try_grow(topic_filter):
+                raise core.journal.full_error()
         changes = core.journal.change_count
         existed = add_subscription(core, session, subscription, prepared)
         core.subscriptions.activate(session, subscription)

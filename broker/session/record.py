@@ -344,7 +344,9 @@ def attach_recorder(session: Session, journal: Journal) -> None:
         session.delete_stored_state()
     if not journal.has_store:
         return
-    if session.recorder is None and (is_persistent or (session.will is not None and journal.try_grow())):
+    if session.recorder is None and (
+        is_persistent or (session.will is not None and journal.try_grow(session.client_id, session.user_name))
+    ):
         session.recorder = SessionRecord(session, journal, is_persistent)
     session.state_recorder = session.recorder if is_persistent else None
 

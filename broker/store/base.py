@@ -85,11 +85,23 @@ class Table(IntEnum):
         return self.name.lower()
 
 
+NAMED_TABLES = (Table.SESSION, Table.SUBSCRIPTION)  # clients choose the length of their text
+
+
 class Row(NamedTuple):
     """One row: its plain values (int, float, str or None) in the order of the table, and its BLOBs."""
 
     values: tuple[Any, ...]
     blobs: tuple[bytes, ...] = ()
+
+
+def text_bytes(values: Iterable[object]) -> int:
+    """Return the most bytes that the strings among *values* can take in UTF-8."""
+    size = 0
+    for value in values:
+        if isinstance(value, str):
+            size += len(value) if value.isascii() else 4 * len(value)
+    return size
 
 
 class StoreClock(NamedTuple):
@@ -119,6 +131,14 @@ class Batch:
 
     def __len__(self) -> int:
         return sum(map(len, self.rows.values()))
+
+    def name_bytes(self) -> int:
+        """Return the size of the text in its sessions and subscriptions."""
+        size = 0
+        for table, rows in self.rows.items():
+            if table in NAMED_TABLES:
+                size += sum(text_bytes(row.values) for row in rows.values() if row is not None)
+        return size
 
 
 class DurableStore(Protocol):

@@ -115,9 +115,9 @@ class Headroom:
 
     def expect(self, db: sqlite3.Connection, size: int) -> None:
         """Prepare for a commit of about *size* bytes. Measure only if the reserve might not cover it."""
-        self._unmeasured_bytes += size
-        if self._unmeasured_bytes > self.size // 8:
+        if self._unmeasured_bytes + size > self.size // 8:
             self.measure(db, size)
+        self._unmeasured_bytes += size
 
     def count_stored(self, size: int) -> None:
         """Add a commit of about *size* bytes to the figures, until they are measured again."""
@@ -125,6 +125,12 @@ class Headroom:
         self._disk.free_bytes = max(0, self._disk.free_bytes - size)
         self._disk.room_bytes = max(0, self._disk.room_bytes - size)
         self._disk.grace_bytes = max(0, self._disk.grace_bytes - size)
+
+    def measure_if_tight(self, db: sqlite3.Connection) -> None:
+        """Measure after a commit if so little room is left that the error of the estimates matters."""
+        if self._unmeasured_bytes > self._disk.room_bytes // 8:
+            with contextlib.suppress(sqlite3.Error, OSError):  # the next commit reports a lasting problem
+                self.measure(db)
 
     def _report_change(self) -> None:
         disk = self._disk

@@ -24,6 +24,7 @@ from broker.store.base import (
     StoreClock,
     Table,
     full_error,
+    text_bytes,
 )
 from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
 from broker.store.pacing import DELIVERY_TABLES, FLEET_WINDOW_SECONDS, PACED_TABLES, CommitPacer
@@ -33,7 +34,7 @@ from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.store")
 
-SMALL_ROW_BYTES = 256  # an estimate for a session or a subscription
+SMALL_ROW_BYTES = 256  # an estimate for a session or a subscription, without its names
 RETRY_SECONDS = 1.0  # between attempts while the store cannot be written
 CLOCK_RECORD_SECONDS = 1.0  # the clock is stored at most this often
 STOP_TIMEOUT_SECONDS = 10.0  # how long `stop` waits for the disk
@@ -625,13 +626,17 @@ class Journal:
         """Return True if a payload of *size* bytes can be stored, besides those that wait for a commit."""
         return size + self.disk.unwritten_bytes <= self.disk.room_bytes
 
-    def try_grow(self) -> bool:
-        """Count a new session or subscription. Return False if it would take the room of live messages."""
+    def try_grow(self, *names: str | None) -> bool:
+        """Count a new session or subscription. Return False if it would take the room of live messages.
+
+        Call this after the other checks, because only a commit ends the count.
+        """
         if self.store is None:
             return True
-        if not self.has_room(CLIENT_RESERVE_BYTES):
+        size = SMALL_ROW_BYTES + 2 * text_bytes(names)  # long rows may leave half of each page empty
+        if not self.has_room(CLIENT_RESERVE_BYTES + size):
             return False
-        self.disk.unwritten_bytes += SMALL_ROW_BYTES
+        self.disk.unwritten_bytes += size
         return True
 
     def full_error(self) -> StoreUnavailable:

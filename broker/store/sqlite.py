@@ -266,6 +266,7 @@ class SqliteStore:
             raise
         self._failures = 0
         self._checkpoint_if_due()
+        self._headroom.measure_if_tight(self._connection)
 
     def _write(self, batch: Batch) -> None:
         if self._try_commit(batch):
@@ -318,7 +319,7 @@ class SqliteStore:
         size = sum(each.size for each in statements)
         row_pages = sum(len({number // ROWS_PER_PAGE for number in rows}) for rows in batch.rows.values())
         self._wal_pages += 4 + row_pages + size // PAGE_BYTES
-        self._headroom.expect(db, size + len(batch) * PAGE_BYTES // ROWS_PER_PAGE)
+        self._headroom.expect(db, size + batch.name_bytes() + len(batch) * PAGE_BYTES // ROWS_PER_PAGE)
         try:
             self._execute_atomically(db, statements)
         except sqlite3.Error as error:

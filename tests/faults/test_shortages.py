@@ -140,11 +140,12 @@ def check_modest_backlog(site):
     assert [reader.expect("PUBLISH").payload for _ in range(10)] == [bytes(200)] * 10
 
 
-def fill_volume_then_create_sessions(site):
+def fill_volume_then(site, create):
     resident = site.client("resident", "resident", **PERSISTENT)
     site.volume.fill()
     until(lambda: site.gauge("store/disk/free_bytes") == 0)
-    create_sessions(site, user_name="u" * 400)
+    create(site)
+    time.sleep(1)  # the store measures its room again
     publisher = site.client("publisher")
     assert publish(publisher, "resident", bytes(4_000_000)) == QUOTA_EXCEEDED
     for _ in range(20):
@@ -178,6 +179,20 @@ def create_sessions(site, user_name="u" * 30_000):
             return
         leave(line)
     raise AssertionError("the limit was not reached")
+
+
+def create_sessions_at_once(site):
+    lines = [site.stack.enter_context(contextlib.closing(Line(site.daemon.port))) for _ in range(100)]
+    for number, line in enumerate(lines):
+        line.send(wire.connect(f"device-{number}", user_name="ü" * 15_000, **PERSISTENT))
+    assert {line.expect("CONNACK").reason_code for line in lines} == {0, QUOTA_EXCEEDED}
+
+
+def create_subscriptions(site):
+    line = site.client("collector", **PERSISTENT)
+    filters = [(f"{number}/" + "f" * 2100, 1) for number in range(400)]
+    for _ in range(10):  # each answer frees the part of the estimate that was not needed
+        assert set(line.subscribe(*filters).reason_codes) == {1, QUOTA_EXCEEDED}
 
 
 def fill_retained(site):
@@ -331,6 +346,10 @@ class Shortage:
     link: Callable | None = None  # makes a proxy to NATS
 
 
+def on_full_volume(create):
+    return Shortage(partial(fill_volume_then, create=create), lambda site: site.volume.free(), place="volume")
+
+
 def in_cluster(fill, free=do_nothing, *settings, quick=False, **options):
     return Shortage(fill, free, settings, "nats", quick, **options)
 
@@ -357,9 +376,9 @@ SHORTAGES = {
     ),
     "number of streams": Shortage(create_streams, settings=(RECORD, "streams.maximum_streams=100")),
     "message log": Shortage(fill_message_log, settings=("message_log.path={folder}/log",), place="volume"),
-    "another program": Shortage(
-        fill_volume_then_create_sessions, lambda site: site.volume.free(), place="volume"
-    ),
+    "another program": on_full_volume(partial(create_sessions, user_name="u" * 400)),
+    "another program, sessions at once": on_full_volume(create_sessions_at_once),
+    "another program, subscriptions": on_full_volume(create_subscriptions),
     "slow readers": Shortage(send_to_slow_readers, settings=(SMALL_MEMORY,), place="none"),
     "stalled viewer": Shortage(stall_viewer, settings=("limits.stall_timeout=300",)),
     "cluster, wills": in_cluster(

@@ -337,10 +337,10 @@ def _resume_or_create(
     if core.budget.is_critical:
         raise QuotaExceeded("not enough memory for a new session (capacity.maximum_bytes)")
     if min(_requested_expiry(core, packet), core.config.limits.session_expiry_interval):
-        if not core.journal.try_grow():
-            raise core.journal.full_error()
         if core.budget.is_low:  # abandoned sessions must leave room for the others
             raise QuotaExceeded("not enough memory for a new persistent session (capacity.maximum_bytes)")
+        if not core.journal.try_grow(packet.client_id, packet.user_name):
+            raise core.journal.full_error()
     session = sessions.create(packet.client_id)
     session.reserve_fixed_bytes(sessions.empty_session_bytes(packet.client_id, packet.user_name))
     return session, False

@@ -177,13 +177,13 @@ async def _decide(
             size = 0
             existing = session.subscriptions
             if topic_filter not in existing and topic_filter not in new_filters:
-                if session.state_recorder is not None and not core.journal.try_grow():
-                    raise core.journal.full_error()
                 size = subscriptions.check_quota(topic_filter, len(existing) + len(new_filters), new_bytes)
             subscription = _build_subscription(core, client, packet, granted).as_requested(
                 request.topic_filter
             )
             prepared = await subscriptions.prepare(client, subscription, packet.properties)
+            if size and session.state_recorder is not None and not core.journal.try_grow(topic_filter):
+                raise core.journal.full_error()
         except MqttError as refusal:
             if isinstance(refusal, ImplementationSpecificError) and client.version is not Version.MQTT_5:
                 raise  # 3.x reports a transient error by closing [MQTT-4.8.0-2]
