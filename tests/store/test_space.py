@@ -46,6 +46,20 @@ def test_reserve_grows_with_the_store(
     assert reserve.st_blocks * 512 >= reserve.st_size == reserve_bytes
 
 
+@pytest.mark.parametrize("name_length", [1000, 10_000])
+def test_figures_keep_up_with_new_sessions_on_a_full_volume(
+    path: Path, monkeypatch: pytest.MonkeyPatch, name_length: int
+) -> None:
+    monkeypatch.setattr(system, "volume_space", lambda folder: (40 * MIB, 0))
+    session = Row(("device", "u" * name_length, 5, 3600, 1, 0, None, None, 0, None))
+    with opened(path) as store:
+        used_before, room_before = store.disk.used_bytes, store.disk.room_bytes
+        for count in range(1, 300_000 // name_length):
+            store.write(Batch(count, rows={Table.SESSION: {count: session}}))
+            uncounted_bytes = used_before + count * name_length - store.disk.used_bytes
+            assert uncounted_bytes < max(room_before, store.disk.room_bytes) // 6
+
+
 def delivery(session: int, message_id: int) -> Row:
     return Row((session, message_id, 1, 0, 0, "", "", 0, 0))
 
