@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator
 from itertools import cycle, repeat
 
@@ -154,13 +153,14 @@ def test_nobody_is_ever_more_than_sure() -> None:
 
 @pytest.mark.parametrize("lasts", [0.0, 30e-6])
 def test_the_setting_says_for_how_long(lasts: float) -> None:
-    poller = Broker(Config(capacity=Capacity(stay_awake=lasts)))._mqtt_server.loop_iteration.busy_poller
-    poller.record_wakeup()
-    poller._credit = TRIAL_CREDIT
-    assert list(poller.poll(lambda: ["it"])) == (["it"] if lasts else [])
-    before = time.monotonic()
-    poller.poll(lambda: ())
-    assert time.monotonic() - before >= lasts
+    broker, world = Broker(Config(capacity=Capacity(stay_awake=lasts))), World()
+    world.poller = broker._mqtt_server.loop_iteration.busy_poller
+    world.poller._monotonic = lambda: world.now  # with the real clock, any short pause would end the polling
+    world.poller._credit = TRIAL_CREDIT
+    assert world.answer(0, anew=True) == bool(lasts)
+    before = world.looked
+    assert not world.answer(NEVER)
+    assert lasts <= round(world.looked - before, 9) <= lasts + 2 * GLANCE
 
 
 def gaps(pattern: list[float]) -> Iterator[float]:
