@@ -10,7 +10,10 @@ class ClusterError(BrokerError):
 
 
 class WriteConflict(ClusterError):
-    """A conditional write was refused because another write came first."""
+    """The record that a conditional write expected has been replaced or deleted by another writer.
+
+    The write itself may have been stored in between, so the caller must read again before it repeats it.
+    """
 
 
 class NoAnswer(ClusterError):

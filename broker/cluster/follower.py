@@ -7,10 +7,8 @@ import heapq
 from collections.abc import Awaitable, Callable
 
 from broker.cluster.connection import Stored
-from broker.cluster.errors import Fenced
 from broker.cluster.streams import Bounds, Stream
 from broker.futures import resolve
-from broker.timing import monotonic, sleep
 
 MAX_BUFFERED_BYTES = 16 << 20  # further records are read from the stream when their turn comes
 RECORD_OVERHEAD_BYTES = 300
@@ -93,19 +91,9 @@ class Follower:
     async def _ask(self) -> None:
         while (question := self._next_question) is not None:
             self._next_question = None
-            self.bounds = await self._wait_for_bounds(self.sequence)
+            self.bounds = await self._stream.wait_for_bounds(self.sequence)
             self.notify_at(self.bounds.last, question)
         self._is_asking = False
-
-    async def _wait_for_bounds(self, sequence: int) -> Bounds:
-        """Return the bounds once they reach a known sequence. A newly elected leader may lack it at first."""
-        deadline = monotonic() + self._lease.seconds
-        while (bounds := await self._stream.bounds()).last < sequence:
-            if monotonic() > deadline:
-                self._lease.fence(f"NATS has lost the end of stream {self._stream.name}")
-                raise Fenced()
-            await sleep(REPUBLISH_WAIT_SECONDS)
-        return bounds
 
     # ---- following
 
@@ -138,7 +126,7 @@ class Follower:
             self.gaps += 1
         await self._read_until(end)
         if self.sequence < end:
-            await self._wait_for_bounds(end)  # late records must not be mistaken for holes
+            await self._stream.wait_for_bounds(end)  # late records must not be mistaken for holes
             await self._read_until(end)
             self.sequence = end
         if self._replaces_records:

@@ -12,7 +12,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Connection, Msg, Stored
-from broker.cluster.errors import ClusterError, NoAnswer, NoResponders, WriteConflict
+from broker.cluster.errors import ClusterError, Fenced, NoAnswer, NoResponders, WriteConflict
 from broker.config.cluster import Cluster
 from broker.timing import monotonic, sleep
 
@@ -64,7 +64,7 @@ class Mark(NamedTuple):
 
 
 class Stream:
-    """One stream. Reads are answered by its leader, so they are never stale."""
+    """One stream. Reads are answered by its leader. One that was just elected may lack the newest records."""
 
     def __init__(self, nats: Connection, name: str, subjects: str, config: dict[str, Any]) -> None:
         self.nats = nats
@@ -146,7 +146,8 @@ class Stream:
         """Store a record once and return its sequence.
 
         Raise WriteConflict unless the subject's last sequence is *expect*. The data of such a write must be
-        unique, because it shows whether an attempt without an answer has succeeded.
+        unique, because it shows whether an attempt without an answer has succeeded. If that attempt's record
+        has already been replaced or deleted, nothing shows it, and the write counts as a conflict.
         """
         node_id = self.nats.lease.node_id
         headers = {}
@@ -154,30 +155,34 @@ class Stream:
             headers["Nats-Expected-Last-Subject-Sequence"] = str(expect)
         if append_id or expect is None:
             headers["Nats-Msg-Id"] = append_id or f"{node_id}-{next(self._numbers)}"
-        was_repeated = False
         is_bulk = len(data) > LARGE_WRITE_BYTES
         while True:
             answer = await self.nats.call(subject, data, APPEND_ERRORS, headers)
-            was_repeated = was_repeated or answer["was_repeated"]
-            if "error" not in answer:
-                if answer.get("seq"):  # 0 while an earlier attempt is being replicated
-                    return int(answer["seq"])
-            elif answer["error"]["err_code"] == DUPLICATE_IN_PROGRESS:
-                was_repeated = True
-            elif was_repeated and (winner := await self.next(subject, (expect or 0) + 1, is_bulk)):
-                if winner.data == data:
-                    return winner.sequence
-                break
-            elif await self._last_sequence(subject, is_bulk) != expect:
-                break
+            error_code = answer.get("error", {}).get("err_code")
+            if error_code is None and answer.get("seq"):  # 0 while an earlier attempt is being replicated
+                return int(answer["seq"])
+            if expect is not None and error_code in WRONG_LAST_SEQUENCE:
+                sequence = await self._find_outcome(subject, data, expect, is_bulk)
+                if sequence is not None:
+                    return sequence
             # A write to this subject is being replicated. It may be an earlier attempt, and it may fail.
             await sleep(RETRY_SECONDS / 5)
             self.nats.lease.check(node_id)
-        raise WriteConflict(f"{subject} has changed since sequence {expect}")
 
-    async def _last_sequence(self, subject: str, is_bulk: bool) -> int:
-        stored = await self.last(subject, is_bulk)
-        return 0 if stored is None else stored.sequence
+    async def _find_outcome(self, subject: str, data: bytes, expect: int, is_bulk: bool) -> int | None:
+        """Return the sequence of a refused write if another attempt has stored it, or None if one still may.
+
+        Raise WriteConflict if another record follows the expected one, or if that is gone.
+        """
+        winner = await self.next(subject, expect + 1, is_bulk)
+        if winner is not None:
+            if winner.data != data:
+                raise WriteConflict(f"{subject} has changed since sequence {expect}")
+            return winner.sequence
+        # A newer record is no conflict here: it has come since the first read, and may be this write.
+        if _sequence_of(await self.last(subject, is_bulk, known=expect)) < expect:
+            raise WriteConflict(f"{subject} has lost its record with sequence {expect}")
+        return None
 
     async def purge(self, subject: str, before: int | None = None, must_free_room: bool = False) -> None:
         """Delete the subject's records, or only those with a sequence below *before*."""
@@ -200,6 +205,17 @@ class Stream:
         state = (await self._call("STREAM.INFO", {}))["state"]
         return Bounds(state["first_seq"], state["last_seq"], state["bytes"])
 
+    async def wait_for_bounds(self, known: int) -> Bounds:
+        """Return the bounds once they reach a *known* sequence. Fence the node if they do not."""
+        lease = self.nats.lease
+        deadline = monotonic() + lease.seconds
+        while (bounds := await self.bounds()).last < known:
+            if monotonic() > deadline:
+                lease.fence(f"NATS has lost the end of stream {self.name}")
+                raise Fenced()
+            await sleep(RETRY_SECONDS / 2)
+        return bounds
+
     async def list_subjects(self, pattern: str) -> set[str]:
         """Return the subjects that match *pattern* and have records."""
         subjects: set[str] = set()
@@ -213,9 +229,17 @@ class Stream:
                 return subjects
             offset += (len(page) + 1) // 2  # pages overlap, because a purge shifts the later subjects
 
-    async def last(self, subject: str, is_bulk: bool = True) -> Stored | None:
-        """Return the subject's newest record. Clear *is_bulk* if it is small and should not wait."""
-        return await self._get({"last_by_subj": subject}, is_bulk)
+    async def last(self, subject: str, is_bulk: bool = True, known: int = 0) -> Stored | None:
+        """Return the subject's newest record. Clear *is_bulk* if it is small and should not wait.
+
+        The result is older than the *known* sequence of one of its records only if that has been deleted.
+        """
+        query = {"last_by_subj": subject}
+        stored = await self._get(query, is_bulk)
+        if _sequence_of(stored) >= known:
+            return stored
+        await self.wait_for_bounds(known)
+        return await self._get(query, is_bulk)
 
     async def next(self, subject: str, sequence: int, is_bulk: bool = True) -> Stored | None:
         """Return the subject's first record at or after *sequence*."""
@@ -289,6 +313,10 @@ class Stream:
         subject = f"$JS.API.CONSUMER.MSG.NEXT.{self.name}.{consumer}"
         replies = await self.nats.collect(subject, json.dumps(body).encode(), is_last)
         return [reply for reply in replies if reply.reply]
+
+
+def _sequence_of(stored: Stored | None) -> int:
+    return 0 if stored is None else stored.sequence
 
 
 def _delivery_numbers(reply: Msg) -> tuple[int, int, int]:

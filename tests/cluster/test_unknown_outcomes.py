@@ -1,0 +1,93 @@
+"""A conditional write that is slow, or that meets a leader which lags, has not lost a race."""
+
+import asyncio
+
+import pytest
+
+from broker.cluster.errors import WriteConflict
+
+IN_PROGRESS = {"error": {"err_code": 10164}, "was_repeated": True}
+WRONG_SEQUENCE = {"error": {"err_code": 10071}, "was_repeated": False}
+NO_MESSAGE = {"error": {"err_code": 10037}, "was_repeated": False}
+
+each_kind_of_stream = pytest.mark.parametrize("name", ["state", "logs"], ids=["replacing", "appending"])
+
+
+def open_stream(cluster, name):
+    """Return a node, one of its streams, a subject with one record, and the sequence of that."""
+    node = cluster.node()
+    stream = getattr(node.broker._core.cluster.streams, name)
+    subject = stream.subject("test.name")
+    return node, stream, subject, node.run(stream.append(subject, b"first", 0))
+
+
+def is_read_of(subject, request):
+    return f'_by_subj": "{subject}"'.encode() in request
+
+
+def lag_behind(monkeypatch, stream, subject):
+    """Act as a new leader that lacks the subject's records, until their reader has twice seen its bounds."""
+    call = stream.nats.call
+    readers = set()
+    questions = 0
+
+    async def lagging_call(target, data, *args, **options):
+        nonlocal questions
+        if questions < 2:
+            if target == subject:
+                return WRONG_SEQUENCE
+            if is_read_of(subject, data):
+                readers.add(asyncio.current_task())
+                return NO_MESSAGE
+            if target == f"$JS.API.STREAM.INFO.{stream.name}" and asyncio.current_task() in readers:
+                questions += 1
+                return {"state": {"first_seq": 0, "last_seq": 0, "bytes": 0}}
+        return await call(target, data, *args, **options)
+
+    monkeypatch.setattr(stream.nats, "call", lagging_call)
+
+
+@each_kind_of_stream
+@pytest.mark.parametrize("reads", [0, 1, 2, 3])
+def test_slow_write_succeeds_whenever_it_commits(cluster, monkeypatch, name, reads):
+    node, stream, subject, first = open_stream(cluster, name)
+    call = stream.nats.call
+    replicating = []
+    reads_left = reads
+
+    async def slow_call(target, data, *args, **options):
+        nonlocal reads_left
+        if target == subject and reads_left >= 0:
+            replicating.append((target, data, *args))
+            return IN_PROGRESS
+        if is_read_of(subject, data):
+            if reads_left == 0:
+                await call(*replicating[0])
+            reads_left -= 1
+        return await call(target, data, *args, **options)
+
+    monkeypatch.setattr(stream.nats, "call", slow_call)
+    sequence = node.run(stream.append(subject, b"second", first))
+
+    assert node.run(stream.next(subject, first + 1)) == (subject, sequence, b"second")
+    assert node.run(stream.last(subject)).sequence == sequence
+
+
+@each_kind_of_stream
+def test_write_succeeds_once_a_new_leader_has_caught_up(cluster, monkeypatch, name):
+    node, stream, subject, first = open_stream(cluster, name)
+    lag_behind(monkeypatch, stream, subject)
+    sequence = node.run(stream.append(subject, b"second", first))
+    assert node.run(stream.last(subject)) == (subject, sequence, b"second")
+
+
+@each_kind_of_stream
+def test_write_conflicts_with_another_record_and_with_a_purge(cluster, name):
+    node, stream, subject, first = open_stream(cluster, name)
+    second = node.run(stream.append(subject, b"second", first))
+    for expect in (0, first):
+        with pytest.raises(WriteConflict):
+            node.run(stream.append(subject, b"late", expect))
+    node.run(stream.purge(subject))
+    with pytest.raises(WriteConflict):
+        node.run(stream.append(subject, b"late", second))
