@@ -7,6 +7,9 @@ import pytest
 
 from tests.cluster.harness import Cluster
 from tests.conformance.conftest import pytest_configure  # noqa: F401  (markers of test_as_one_broker.py)
+from tests.support.nats import VERSIONS, find_server
+
+REPLICATED_VERSIONS = ["2.10", "newest"]
 
 
 @pytest.fixture
@@ -30,7 +33,15 @@ def cluster(make_cluster):
     return make_cluster()
 
 
-@pytest.fixture
-def replicated(make_cluster):
-    """Three servers of version 2.10 or later. Only for tests marked `full`."""
-    return make_cluster(3)
+@pytest.fixture(params=REPLICATED_VERSIONS)
+def replicated(make_cluster, request):
+    """Three servers, once of the oldest version that replicates and once of the newest. For `full` tests."""
+    return make_cluster(3, program=find_server(*VERSIONS[request.param]))
+
+
+@pytest.fixture(params=["single", *REPLICATED_VERSIONS])
+def each_cluster(make_cluster, request):
+    """Like `cluster`, and then like `replicated`."""
+    if request.param == "single":
+        return make_cluster()
+    return make_cluster(3, program=find_server(*VERSIONS[request.param]))

@@ -180,9 +180,9 @@ def test_leader_of_the_log_is_killed(replicated):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("servers", "nodes_too"), [(1, True), (3, False)])
-def test_all_servers_are_killed(make_cluster, servers, nodes_too):
-    cluster = make_cluster(servers)
+def test_all_servers_are_killed(each_cluster):
+    cluster = each_cluster
+    nodes_too = len(cluster.servers) == 1
     nodes = cluster.start_daemons(2, HTTP)
     nodes[0].connect().publish("state", b"kept", 1, retain=True)
     traffic = Traffic(*nodes)

@@ -14,12 +14,11 @@ from tests.cluster.test_sessions import WAIT_SECONDS, resume, stream_state, subs
 from tests.conformance import wire
 from tests.support.bystander import Bystander
 from tests.support.effort import case
-from tests.support.nats import find_server, wait_for
+from tests.support.nats import VERSIONS, find_server, wait_for
 
 QUOTA_EXCEEDED = 0x97
 ANY = range(0x100)
 ACCOUNT = "accounts {{MQ {{jetstream {{max_file: {}MB}}, users: [{{user: node}}]}}}}\nno_auth_user: node"
-VERSIONS = {"2.9": ((2, 9), (2, 10)), "2.10": ((2, 10), (2, 11)), "newest": ((2, 11), (99,))}
 MIB = 1 << 20
 
 

@@ -460,10 +460,9 @@ def test_fenced_node_acknowledges_nothing_and_loses_its_leases(cluster):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("servers", [1, 3])
-def test_killing_a_busy_node_loses_nothing_and_repeats_no_qos_2_message(make_cluster, servers):
-    cluster = make_cluster(servers)
-    lease = 3 if servers == 1 else 15
+def test_killing_a_busy_node_loses_nothing_and_repeats_no_qos_2_message(each_cluster):
+    cluster = each_cluster
+    lease = 3 if len(cluster.servers) == 1 else 15
     victim, survivor = cluster.start_daemons(2, lease=lease)
     total = 600
     with ExitStack() as cleanup:
@@ -482,11 +481,10 @@ def test_killing_a_busy_node_loses_nothing_and_repeats_no_qos_2_message(make_clu
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("servers", [1, 3])
-def test_killing_the_nats_leader_stores_and_delivers_each_message_once(make_cluster, servers):
-    cluster = make_cluster(servers)
+def test_killing_the_nats_leader_stores_and_delivers_each_message_once(each_cluster):
+    cluster = each_cluster
     nodes = [cluster.node(lease=30), cluster.node(lease=30)]
-    leader = cluster.leader("MQ_STREAMS") if servers > 1 else cluster.server
+    leader = cluster.leader("MQ_STREAMS") if len(cluster.servers) > 1 else cluster.server
     stored = {}
     received = []
 

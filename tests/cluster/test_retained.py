@@ -267,9 +267,8 @@ def test_snapshot_outlasts_a_lost_log(cluster):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("servers", [1, 3])
-def test_no_acknowledged_message_is_lost_when_all_nodes_are_killed_while_they_trim(make_cluster, servers):
-    cluster = make_cluster(servers)
+def test_no_acknowledged_message_is_lost_when_all_nodes_are_killed_while_they_trim(each_cluster):
+    cluster = each_cluster
     cluster.settings["cluster.log_bytes"] = 4 << 20
     chance = random.Random(1)
     acknowledged = {}

@@ -23,6 +23,8 @@ BUILD = Path(__file__).parents[2] / "build"
 WAIT_SECONDS = 60
 ELECTION_SECONDS = 20
 NO_SUITABLE_PEERS = 10005
+# Arguments of `find_server`. From 2.11 on, a leader refuses a conditional write while another is under way.
+VERSIONS = {"2.9": ((2, 9), (2, 10)), "2.10": ((2, 10), (2, 11)), "newest": ((2, 11), (99,))}
 
 
 def wait_for(condition, what="the condition", timeout=WAIT_SECONDS):
