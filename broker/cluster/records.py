@@ -51,8 +51,9 @@ class Records:
     def max_value_bytes(self, name: str) -> int:
         return self._stream.nats.max_bytes - HEADER.size - len(name.encode())
 
-    async def get(self, kind: str, name: str) -> Record:
-        stored = await self._stream.last(self._subject(kind, name), is_bulk=False)
+    async def get(self, kind: str, name: str, known: int = 0) -> Record:
+        """Return the record. Pass a sequence that it is *known* to have had, to rule out an older one."""
+        stored = await self._stream.last(self._subject(kind, name), is_bulk=False, known=known)
         return Record(name, b"", 0) if stored is None else _decode(stored)
 
     async def put(

@@ -5,10 +5,15 @@ import asyncio
 import pytest
 
 from broker.cluster.errors import WriteConflict
+from broker.cluster.sessions.format import RECORD_KIND
+from broker.cluster.streams import name_hash
+from tests.cluster.test_sessions import TAKEN_OVER, WAIT_SECONDS, expect_only, resume, subscriber
+from tests.support.nats import wait_for
 
 IN_PROGRESS = {"error": {"err_code": 10164}, "was_repeated": True}
 WRONG_SEQUENCE = {"error": {"err_code": 10071}, "was_repeated": False}
 NO_MESSAGE = {"error": {"err_code": 10037}, "was_repeated": False}
+KEPT_WARNING = "still names this node"
 
 each_kind_of_stream = pytest.mark.parametrize("name", ["state", "logs"], ids=["replacing", "appending"])
 
@@ -91,3 +96,74 @@ def test_write_conflicts_with_another_record_and_with_a_purge(cluster, name):
     node.run(stream.purge(subject))
     with pytest.raises(WriteConflict):
         node.run(stream.append(subject, b"late", second))
+
+
+def report_false_conflict(monkeypatch, node, is_stored):
+    """Let the next write of the session "device" raise WriteConflict. Return a list that then fills."""
+    records = node.broker._core.cluster.records
+    put = records.put
+    reported = []
+
+    async def put_with_conflict(kind, name, *args):
+        if reported or (kind, name) != (RECORD_KIND, "device"):
+            return await put(kind, name, *args)
+        if is_stored:
+            await put(kind, name, *args)
+        reported.append(name)
+        raise WriteConflict(name)
+
+    monkeypatch.setattr(records, "put", put_with_conflict)
+    return reported
+
+
+def wait_for_checkpoint(node):
+    """Wait until the node has published a checkpoint that covers all it has routed."""
+    member = node.broker._core.cluster
+    position = member.log.applied
+    wait_for(lambda: node.run(member.members.read_checkpoint(member.id)) >= position, "a checkpoint")
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_false_conflict_in_a_save_skips_no_message(cluster, monkeypatch, caplog, is_stored):
+    owner, other = cluster.node(checkpoint_interval=0.05), cluster.node()
+    subscriber(owner).disconnect()
+    publisher = owner.connect("publisher")
+    publisher.publish("t", b"before", 1)
+    wait_for_checkpoint(owner)
+
+    reported = report_false_conflict(monkeypatch, owner, is_stored)
+    publisher.publish("t", b"during", 1)
+    wait_for(lambda: reported, "the save")
+    publisher.publish("t", b"after", 1)
+    wait_for_checkpoint(owner)
+
+    expect_only(resume(other), publisher, b"before", b"during", b"after")
+    assert KEPT_WARNING in caplog.text
+
+
+def test_false_conflict_in_a_save_closes_no_client(cluster, monkeypatch):
+    node = cluster.node()
+    client = subscriber(node)
+    report_false_conflict(monkeypatch, node, is_stored=True)
+    client.subscribe("other", qos=1)
+    expect_only(client, node.connect("publisher"), topic_name="other")
+
+
+def test_false_conflict_in_an_adoption_leaves_no_session_without_an_owner(cluster, monkeypatch, caplog):
+    former, heir = cluster.node(), cluster.node()
+    subscriber(former).disconnect()
+    report_false_conflict(monkeypatch, heir, is_stored=True)
+    former.stop()
+    wait_for(lambda: heir.broker._core.sessions.get("device"), "the adoption", WAIT_SECONDS)
+    assert KEPT_WARNING in caplog.text
+
+
+def test_leader_that_lags_does_not_cost_a_returning_client_its_session(cluster, monkeypatch):
+    node = cluster.node()
+    client = subscriber(node)
+    state = node.broker._core.cluster.streams.state
+    lag_behind(monkeypatch, state, state.subject(f"{RECORD_KIND}.{name_hash('device')}"))
+    session = node.broker._core.sessions.get("device")
+    resume(node)
+    client.expect_close(TAKEN_OVER)
+    assert node.broker._core.sessions.get("device") is session

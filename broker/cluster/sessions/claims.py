@@ -194,7 +194,8 @@ class Claims:
         return bool(head.version) and (head.expires_at is None or head.expires_at > self._core.wall())
 
     async def _read(self, client_id: str) -> tuple[Head, int]:
-        record = await self._node.records.get(RECORD_KIND, client_id)
+        owned = self._writer.owned.get(client_id)  # an outdated record would make `_take` forget it
+        record = await self._node.records.get(RECORD_KIND, client_id, known=owned.sequence if owned else 0)
         try:
             return Head.decode(record.value) if record.value else Head(client_id), record.sequence
         except ValueError as error:
@@ -214,10 +215,15 @@ class Claims:
             head.seen = max(head.seen, await node.members.read_checkpoint(former))
         head.owner = node.id
         head.loading = True
+        value = head.encode()
         try:
-            token = await node.records.put(RECORD_KIND, head.client_id, head.encode(), sequence)
+            token = await node.records.put(RECORD_KIND, head.client_id, value, sequence)
         except WriteConflict:
-            return None
+            record = await node.records.get(RECORD_KIND, head.client_id, known=sequence)
+            if record.value != value:
+                return None
+            self._writer.report_false_conflict(head.client_id)  # no other node would adopt it now
+            token = record.sequence
         if self._may_be_live(former):
             node.spawn(self._tell_former_owner(former, head.client_id, token))
         return Recorder(self._writer, head, token)

@@ -11,7 +11,7 @@ from broker.cluster.errors import Fenced, WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.quota import FULL
 from broker.cluster.sessions.batches import Batches
-from broker.cluster.sessions.format import RECORD_KIND
+from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.pages import CONCURRENT_PAGES, delete_pages, write_changes
 from broker.cluster.sessions.payloads import Payloads
 from broker.cluster.sessions.recorder import Recorder
@@ -179,19 +179,46 @@ class RecordWriter:
                 return False
         await self._flush_source(head.client_id)
         if is_deletion:
-            await node.records.delete(RECORD_KIND, head.client_id, previous)
+            await self._put(recorder, b"")
             self.forget(recorder, SessionTakenOver("the session has ended"))
         else:
             for digest, payload in (recorder.unstored_payloads or {}).items():
                 await self.payloads.store(digest, payload)
             await write_changes(node, head, changes, recorder.token, previous, self._page_slots)
-            recorder.sequence = await node.records.put(RECORD_KIND, head.client_id, head.encode(), previous)
+            await self._put(recorder, head.encode())
         if replaces_pages:
             node.spawn(delete_pages(node, head, previous))
         return True
 
+    async def _put(self, recorder: Recorder, value: bytes) -> None:
+        """Replace the record, or delete it if *value* is empty. Raise WriteConflict if the session has moved.
+
+        While the record names this node, the save goes on, and so holds the checkpoint back.
+        """
+        records = self._node.records
+        client_id = recorder.head.client_id
+        while True:
+            try:
+                recorder.sequence = await records.put(RECORD_KIND, client_id, value, recorder.sequence)
+                return
+            except WriteConflict:
+                record = await records.get(RECORD_KIND, client_id, known=recorder.sequence)
+                if _owner_of(record.value) != self._node.id or not self.owns(recorder):
+                    raise
+            self.report_false_conflict(client_id)
+            recorder.sequence = record.sequence
+            await sleep(RETRY_SECONDS)
+
+    def report_false_conflict(self, client_id: str) -> None:
+        text = "keeping session %s: NATS reported a conflict, but the record still names this node"
+        self._error_log.log(logging.WARNING, "conflict", client_id, text, quote(client_id))
+
     def forget(self, recorder: Recorder, error: MqttError) -> None:
-        """Stop owning a ClientID, and close its client with *error*."""
+        """Stop owning a ClientID, and close its client with *error*.
+
+        Its record must no longer name this node, unless the node publishes no further checkpoint. Otherwise
+        no node would adopt the session, and its next owner would skip the log up to that checkpoint.
+        """
         if not self.owns(recorder):
             return
         del self.owned[recorder.head.client_id]
@@ -219,3 +246,11 @@ class RecordWriter:
         if core.sessions.delete(session):
             core.subscriptions.forget_session(session)
         session.clear()
+
+
+def _owner_of(value: bytes) -> str:
+    """Return the ID of the node that a record names, or "" if it is deleted or cannot be read."""
+    try:
+        return Head.decode(value).owner
+    except ValueError:
+        return ""
