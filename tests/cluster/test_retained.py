@@ -223,11 +223,11 @@ def test_writers_and_readers_of_snapshots_do_not_disturb_each_other(cluster, mon
         found = {}
         last = streams.state.last
 
-        async def replace_first(subject, is_bulk=True):
+        async def replace_first(subject, **options):
             if subject.endswith(".2"):
                 del streams.state.last
                 await snapshot.replace_retained(streams, entries(b"new").values())
-            return await last(subject, is_bulk)
+            return await last(subject, **options)
 
         streams.state.last = replace_first
         await snapshot.Snapshots(streams).load(found.clear, lambda changes, *_: found.update(changes))
