@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Collection
 from decimal import Decimal
 from typing import Any
 
@@ -16,6 +17,11 @@ MAX_NAME_CHARACTERS = 1024
 # Serial numbers such as "0316", "316E2" or twenty digits must not pass for measurements.
 NUMERIC_TEXT = re.compile(
     r"\s*[-+]?((0|[1-9]\d{0,14})([eE][-+]\d\d?)?|\d{0,15}\.\d+([eE][-+]?\d\d?)?)\s*", re.ASCII
+)
+# A number with a decimal point or comma, and perhaps a unit: "21,5", "21.5 °C", "3 m3/h".
+QUANTITY = re.compile(
+    r"\s*+(?P<number>[-+−]?[0-9]{1,15}(?:[.,][0-9]++)?(?:[eE][-+]?[0-9][0-9]?)?)"
+    r"\s*+(?P<unit>(?:(?:[^\W\d_]|[%‰/·$€£℃℉]|° ?)(?:[23](?![^\s/]))?){0,12})\s*+"
 )
 AMBIGUOUS_KEY = re.compile(r"[.\[`]|^$")
 
@@ -45,6 +51,12 @@ class Points:
         self._truncate(self.message_start)
         while self.groups and self.groups[-1][1] == self.message:
             self.groups.pop()
+
+    def read_quantities(self, names: Collection[str]) -> None:
+        """Give numbers to the texts of these fields in the current message, where they are quantities."""
+        for index in range(self.message_start, len(self.fields)):
+            if self.fields[index] in names and (found := QUANTITY.fullmatch(self.texts[index] or "")):
+                self.numbers[index] = float(found["number"].replace(",", ".").replace("−", "-"))
 
     def _truncate(self, count: int) -> None:
         del self.fields[count:], self.numbers[count:], self.texts[count:]

@@ -11,23 +11,25 @@ from pathlib import Path
 from typing import Any
 
 from spark.errors import UNREADABLE, Refused
-from spark.silver.layout import SERIES_TAG, Layout, describe, layout_of
+from spark.silver.layout import SERIES_TAG, Layout, describe, fingerprint_repr, layout_of
 from spark.silver.paths import parse_path
 from spark.silver.times import configured_zone
 
-DOCUMENT_FORMATS = ("json", "jsonl", "csv", "influx", "cbor", "msgpack", "protobuf", "python")
+DOCUMENT_FORMATS = ("json", "jsonl", "csv", "influx", "cbor", "msgpack", "protobuf", "python", "regex")
 FORMATS = (*DOCUMENT_FORMATS, "auto", "number", "text", "boolean", "raw", "sparkplug")
 FORMAT_KEYS = {
     "protobuf": ("descriptor", "message"),
     "python": ("function",),
+    "regex": ("pattern",),
     "csv": ("columns", "delimiter"),
 }
 UNITS = ("iso", "s", "ms", "us", "ns")
 NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
 ZONE = re.compile(r"[+-]\d\d:\d\d|[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
 RESERVED = {"points"}
-KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes", "fallback"}
-KEYS |= {"records", "payload_tags", "series", "compression"}.union(*FORMAT_KEYS.values())
+KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes", "fallback", "timeout"}
+KEYS |= {"records", "payload_tags", "series", "compression", "numbers"}.union(*FORMAT_KEYS.values())
+MAX_TIMEOUT_SECONDS = 3600
 DEFAULT = Path(__file__).parent.parent / "schemas.toml"
 
 
@@ -63,6 +65,11 @@ class Rule:
     attachment: bytes = b""  # the descriptor set, or the function's file
     zone: str | None = None  # of --zone
     like_0_1: bool = False  # an array is one point, and a new table is silver/<rule>/schema=1
+    pattern: str = field(default="", repr=False)
+    numbers: tuple[str, ...] = field(default=(), repr=False)  # fields with a decimal comma or a unit
+    timeout: float = field(default=10.0, repr=False)  # seconds for one message; 0: run in this process
+
+    __repr__ = fingerprint_repr
 
     @property
     def is_inferred(self) -> bool:
@@ -206,15 +213,22 @@ def payload_settings(table: dict[str, Any], folder: Path) -> dict[str, Any]:
     if table.get("compression", "gzip") != "gzip":
         raise RulesError('compression must be "gzip"')
     found = {key: table[key] for key in ("compression", "delimiter", "message", "function") if key in table}
-    for key in table.keys() & {"series", "columns"}:
+    for key in table.keys() & {"series", "columns", "numbers"}:
         if not isinstance(table[key], list) or not all(isinstance(name, str) for name in table[key]):
             raise RulesError(f"{key} is a list of names")
         found[key] = tuple(table[key])
+    if "numbers" in table and format in ("number", "boolean", "raw"):
+        raise RulesError(f'numbers does not apply to format = "{format}"; use format = "text"')
+    if "timeout" in table:
+        found["timeout"] = timeout_of(table["timeout"], format)
+    if format == "regex":
+        found["pattern"] = pattern_of(table["pattern"])
     delimiter = found.get("delimiter", ",")
     if not isinstance(delimiter, str) or not re.fullmatch('[^"\r\n]', delimiter):
         raise RulesError("delimiter is one character")
     layout = found["layout"] = layout_of(table.get("records"), table.get("payload_tags", []))
     known = {"topic", *(name.removeprefix("*") for name in table.get("tags", []))}
+    known.add(layout.key)
     only_topic_tags = not layout.tags and format not in ("auto", "influx")
     if only_topic_tags and (unknown := set(found.get("series", ())) - known):
         raise RulesError(f"series: {', '.join(sorted(unknown))} is in neither tags nor payload_tags")
@@ -227,6 +241,24 @@ def payload_settings(table: dict[str, Any], folder: Path) -> dict[str, Any]:
         if module.endswith(".py"):
             found["attachment"] = (folder / module).read_bytes()
     return found
+
+
+def timeout_of(raw: Any, format: str) -> float:
+    if format not in ("python", "regex"):
+        raise RulesError('timeout is for format = "python" and format = "regex"')
+    if type(raw) not in (int, float) or not 0 < raw <= MAX_TIMEOUT_SECONDS:
+        raise RulesError(f"timeout is a number of seconds above 0 and up to {MAX_TIMEOUT_SECONDS}")
+    return float(raw)
+
+
+def pattern_of(raw: str) -> str:
+    try:
+        names = re.compile(raw).groupindex
+    except (re.error, OverflowError, RecursionError) as error:
+        raise RulesError(f"pattern is not a regular expression: {error}") from None
+    if not names:
+        raise RulesError("pattern needs a named group for each field, such as (?P<temperature>[-0-9.]+)")
+    return raw
 
 
 def check_filter(topic_filter: str) -> None:

@@ -22,6 +22,7 @@ from spark.silver.rules import (
 from spark.tools.samples import Options, messages
 
 LEVELS = st.sampled_from(["a", "b", "", "$x"])
+REGEX = {"format": "regex", "pattern": "(?P<a>.)"}
 
 
 def one(**table: Any) -> dict[str, Any]:
@@ -65,6 +66,18 @@ def test_a_rule() -> None:
         (one(tags=["*a", "*b"]), "only one name"),
         (one(filter=[]), "filter is missing"),
         (one(fallback=True), "fallback must be"),
+        (one(format="regex"), 'format = "regex" needs pattern'),
+        (one(format="regex", pattern="(?P<a>"), "pattern is not a regular expression: missing"),
+        (one(format="regex", pattern="(a)"), "pattern needs a named group"),
+        (one(pattern="(?P<a>.)"), "pattern is for"),
+        (one(numbers="t"), "numbers is a list"),
+        (one(format="number", numbers=["value"]), 'use format = "text"'),
+        (one(timeout=1), "timeout is for"),
+        *((one(**REGEX, timeout=each), "timeout is a number") for each in (0, "5", True, 1e9, float("nan"))),
+        (one(records={"key": ""}), "key is the name of a tag"),
+        (one(records={"key": True}), "records is a table"),
+        (one(records={"rest": True}), "needs a path"),
+        (one(records={"path": "a", "rest": "yes"}), "rest is true or false"),
         (one(max_bytes=0), "max_bytes is a number"),
         ({"rule": [*one()["rule"], *one()["rule"]]}, "more than one rule is named r"),
         ({"rule": [{"name": "r", "format": "json"}]}, "rule r: filter is missing"),
@@ -115,3 +128,24 @@ def test_our_rules_know_every_sample() -> None:
     rules = read_rules(DEFAULT)
     for record in messages(Options(messages=2_000, devices=40)):
         assert any(matches(rule.topic_filter, record.topic_name) for rule in rules), record.topic_name
+
+
+def test_repr_of_a_released_rule_is_unchanged() -> None:
+    """Tables store a hash of it, and any difference counts as a changed rule."""
+    [rule] = rules_of(one(records={"path": "l"}, payload_tags=["id"], event_time={"path": "t"}))
+    assert repr(rule) == (
+        "Rule(name='r', topic_filter='a/#', format='json', schema=None, "
+        "event_time=EventTime(path=('t',), unit='iso', zone='UTC'), tags=(), max_bytes=16777216, "
+        "fallback=None, other_filters=(), "
+        "layout=Layout(records=('l',), name=None, value=None, time=None, tags=(('id', ('id',)),)), "
+        "series=(), compression=None, columns=(), delimiter=',', message='', function='', attachment=b'', "
+        "zone=None, like_0_1=False)"
+    )
+
+
+def test_repr_shows_each_later_key() -> None:
+    changes: list[dict[str, Any]] = [{}, {"pattern": "(?P<b>.)"}, {"numbers": ["a"]}, {"timeout": 1}]
+    changes += [
+        {"records": {"path": "a"} | more} for more in ({}, {"key": "k"}, {"key": "l"}, {"rest": True})
+    ]
+    assert len({repr(rules_of(one(**REGEX | change))) for change in changes}) == len(changes)
