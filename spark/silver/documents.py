@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from spark.silver import encodings, senml, shapes
 from spark.silver.ddl import Type
 from spark.silver.formats import PADDING, JsonReader, Reading, decode_text, parse_json
+from spark.silver.isolation import isolated
 from spark.silver.layout import SERIES_TAG, Layout, describe
 from spark.silver.paths import lookup, without
 from spark.silver.points import MAX_NAME_CHARACTERS, Points, Tags
@@ -16,25 +19,54 @@ from spark.silver.rules import Rule
 from spark.silver.times import has_zone, parse_time
 from spark.silver.values import BOOLEANS, NUMBER, to_text
 
-ROW_FORMATS = ("csv", "jsonl")
+ROW_FORMATS = ("csv", "jsonl", "regex")
 SWITCH_STATES = dict.fromkeys(("ON", "On", "on"), 1.0) | dict.fromkeys(("OFF", "Off", "off"), 0.0)
 
 
 def binary_parser(rule: Rule) -> encodings.Parser | None:
     """Return the parser of a format that needs a library or the user's code. Raise ValueError."""
-    if rule.format == "protobuf":
-        return encodings.protobuf_parser(rule.attachment, rule.message)
-    if rule.format == "python":
-        return encodings.function_parser(rule.function, rule.attachment)
-    if rule.format == "cbor":
-        return encodings.cbor_parser()
-    return encodings.msgpack_parser() if rule.format == "msgpack" else None
+    loaders: dict[str, Callable[[], encodings.Parser]] = {
+        "protobuf": partial(encodings.protobuf_parser, rule.attachment, rule.message),
+        "python": partial(encodings.function_parser, rule.function, rule.attachment),
+        "regex": partial(encodings.regex_parser, rule.pattern),
+        "cbor": encodings.cbor_parser,
+        "msgpack": encodings.msgpack_parser,
+    }
+    if rule.format not in loaders:
+        return None
+    label = rule.function or rule.format
+
+    def load() -> encodings.Parser:
+        return partial(encodings.run_parser, loaders[rule.format](), label, rule.max_bytes)
+
+    if rule.format in ("python", "regex") and rule.timeout:
+        return isolated(load, label, rule.timeout, rule)
+    return load()
+
+
+def records_of(value: Any, layout: Layout) -> list[tuple[str, Any]]:
+    """Return each record in *value*, after the key that it is stored under if the layout has one."""
+    found = value if layout.records is None else lookup(value, layout.records)
+    items = found if isinstance(found, list) else [found]
+    if layout.records is None:
+        return [("", item) for item in items]
+    place = ".".join(layout.records) or "the top level"
+    if layout.key is None:
+        if not isinstance(found, dict | list):
+            raise ValueError(f"no list of records at {place}")
+        entries = [("", found)]
+    elif all(isinstance(item, dict) for item in items):
+        entries = [entry for item in items for entry in item.items()]
+    else:
+        raise ValueError(f"no object of records at {place}")
+    return [(key, each) for key, item in entries for each in (item if isinstance(item, list) else [item])]
 
 
 class DocumentReader(JsonReader):
     def __init__(self, rule: Rule, kind: Type) -> None:
         super().__init__(rule, kind)
         self.parser = binary_parser(rule)
+        self.time_path = rule.event_time.path if rule.event_time else None
         self.layout = rule.layout
         if rule.format == "influx":
             self.layout = shapes.INFLUX
@@ -44,12 +76,17 @@ class DocumentReader(JsonReader):
     def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
         if self.rule.format == "json":
             return super().read(points, topic, payload, received_at)
-        if self.parser is not None:
-            document = encodings.run_parser(
-                self.parser, self.rule.format, topic, payload, self.rule.max_bytes
-            )
-        else:
+        if self.parser is None:
             document = self._parse_text(decode_text(payload))
+        elif self.rule.format == "regex":
+            text = decode_text(payload).strip(PADDING)
+            document = self.parser(topic, text.encode())
+            if not document and self.rule.fallback:
+                return self._as_text(points, text)
+            if not document:
+                raise ValueError("the pattern does not match")
+        else:
+            document = self.parser(topic, payload)
         value = document if self.rule.schema is None else self._declared(document)
         return value, self._add(points, document, value, received_at), None
 
@@ -64,7 +101,7 @@ class DocumentReader(JsonReader):
         return [parse_json(line, self.decoder) for line in lines if line]
 
     def _add(self, points: Points, document: Any, value: Any, received_at: int) -> int | None:
-        if self.layout == Layout():
+        if self.layout == shapes.PLAIN:
             return super()._add(points, document, value, received_at)
         return self._add_records(points, document, value, self.layout, received_at)
 
@@ -72,46 +109,46 @@ class DocumentReader(JsonReader):
         self, points: Points, document: Any, value: Any, layout: Layout, received_at: int
     ) -> int | None:
         """Add the points of each record in *value*. Return the latest event time."""
-        records = value if layout.records is None else lookup(value, layout.records)
-        if layout.records is None:
-            records = records if isinstance(records, list) else [records]
-        elif isinstance(records, dict):
-            records = [records]
-        elif not isinstance(records, list):
-            raise ValueError(f"no list of records at {'.'.join(layout.records) or 'the top level'}")
+        records = records_of(value, layout)
         encodings.check_count(len(records))
         path = layout.value if layout is self.rule.layout else None
-        if path and records and all(lookup(record, path) is None for record in records):
+        if path and records and all(lookup(record, path) is None for _, record in records):
             raise ValueError(f"no record has {'.'.join(path)}")  # probably a typo in the rule
-        time_path = layout.time or (self.rule.event_time.path if self.rule.event_time else None)
-        latest = None
-        for record in records:
-            time = None
-            if time_path:
-                stated = lookup(record, time_path)
-                time = self._time(lookup(document, time_path) if stated is None else stated, received_at)
-            if time is not None and (latest is None or time > latest):
-                latest = time
-            points.begin_group(time, self._tags(record, document, layout))
-            name = None if layout.name is None else lookup(record, layout.name)
-            if layout.name is not None and name is None:
-                raise ValueError(f"a record without {'.'.join(layout.name)}")
-            if layout.value is not None:
-                record = lookup(record, layout.value)
-            else:
-                for path in (layout.name, None if time is None else time_path, *dict(layout.tags).values()):
-                    record = without(record, path or ())
-            points.add_document(record, "" if name is None else to_text(name))
-        return latest
+        layout = replace(layout, time=self.time_path) if self.time_path and not layout.time else layout
+        times = [self._add_record(points, document, *each, layout, received_at) for each in records]
+        if layout.rest and layout.records:
+            time_path = layout.time if layout.time and lookup(document, layout.time) is not None else None
+            outer = Layout(time=time_path, tags=layout.tags)
+            self._add_record(points, document, "", without(value, layout.records), outer, received_at)
+        return max((time for time in times if time is not None), default=None)
 
-    def _tags(self, record: Any, document: Any, layout: Layout) -> Tags:
-        tags: dict[str, str] = {}
+    def _add_record(
+        self, points: Points, document: Any, key: str, record: Any, layout: Layout, received_at: int
+    ) -> int | None:
+        time = None
+        if layout.time:
+            stated = lookup(record, layout.time)
+            time = self._time(lookup(document, layout.time) if stated is None else stated, received_at)
+        points.begin_group(time, self._tags(key, record, document, layout))
+        name = None if layout.name is None else lookup(record, layout.name)
+        if layout.name is not None and name is None:
+            raise ValueError(f"a record without {'.'.join(layout.name)}")
+        if layout.value is not None:
+            record = lookup(record, layout.value)
+        else:
+            for path in (layout.name, None if time is None else layout.time, *dict(layout.tags).values()):
+                record = without(record, path or ())
+        points.add_document(record, "" if name is None else to_text(name))
+        return time
+
+    def _tags(self, key: str, record: Any, document: Any, layout: Layout) -> Tags:
+        tags = {layout.key: key} if layout.key else {}
         for name, path in layout.tags:
             found = lookup(record, path)
             if found is None:
                 found = lookup(document, path)
             items = sorted(found.items()) if isinstance(found, dict) else [(name, found)]
-            tags.update((key, to_text(item)) for key, item in items if item is not None)
+            tags.update((tag, to_text(item)) for tag, item in items if item is not None)
         if not tags:
             return ()
         label = describe(tags, list(tags))
@@ -133,6 +170,15 @@ class AutoReader(DocumentReader):
 
     def _read(self, points: Points, payload: bytes, received_at: int) -> Reading:
         text = decode_text(payload).strip(PADDING)
+        document, layout = self.parse(text)
+        if isinstance(document, list) and senml.is_pack(document):
+            return text, self._add_array(points, document, received_at), None
+        if layout.time or layout.tags or layout.records is not None:
+            return text, self._add_records(points, document, document, layout, received_at), None
+        return text, JsonReader._add(self, points, document, document, received_at), None
+
+    def parse(self, text: str) -> tuple[Any, Layout]:
+        """Return the document in *text*, and the layout by which it is read."""
         layout = None
         if text.startswith(("{", "[")):
             document = self._parse_json_or_lines(text)
@@ -148,14 +194,12 @@ class AutoReader(DocumentReader):
                     layout = shapes.INFLUX
             except ValueError:
                 pass  # it is plain text
-        if isinstance(document, list) and senml.is_pack(document):
-            return text, self._add_array(points, document, received_at), None
-        layout = layout or (shapes.recognize(document) if self.layout == Layout() else self.layout)
+        if self.rule.fallback and isinstance(document, str):
+            return document, shapes.PLAIN
+        layout = layout or (shapes.recognize(document) if self.layout == shapes.PLAIN else self.layout)
         if self.rule.event_time and not self.layout.time:
             layout = replace(layout, time=None)
-        if layout.time or layout.tags or layout.records is not None:
-            return text, self._add_records(points, document, document, layout, received_at), None
-        return text, JsonReader._add(self, points, document, document, received_at), None
+        return document, layout
 
     def _parse_json_or_lines(self, text: str) -> Any:
         try:

@@ -98,14 +98,15 @@ def parse_influx(text: str) -> list[dict[str, Any]]:
     return lines
 
 
+def cell_value(cell: str | None) -> Any:
+    """Return the number in a CSV cell or a matched group, or else its text. An empty one has no value."""
+    if not cell or not NUMERIC_TEXT.fullmatch(cell):
+        return cell or None
+    return int(cell) if cell.strip().lstrip("+-").isdigit() else float(cell)
+
+
 def parse_csv(text: str, columns: Sequence[str], delimiter: str) -> list[dict[str, Any]]:
     """Return an object for each row. Without *columns*, the first row names them."""
-
-    def value_of(cell: str) -> Any:
-        if not NUMERIC_TEXT.fullmatch(cell):
-            return cell or None
-        return int(cell) if cell.lstrip("+-").isdigit() else float(cell)
-
     records: list[dict[str, Any]] = []
     try:
         for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True):
@@ -122,7 +123,7 @@ def parse_csv(text: str, columns: Sequence[str], delimiter: str) -> list[dict[st
                 raise ValueError(f"a CSV row has {len(cells)} columns instead of {len(columns)}")
             else:
                 records.append(
-                    {name: value_of(cell) for name, cell in zip(columns, cells, strict=True) if name}
+                    {name: cell_value(cell) for name, cell in zip(columns, cells, strict=True) if name}
                 )
                 check_count(len(records) * len(columns))
     except csv.Error as error:
@@ -130,6 +131,22 @@ def parse_csv(text: str, columns: Sequence[str], delimiter: str) -> list[dict[st
     if not records:
         raise ValueError("CSV without rows; a payload without a header needs the key columns")
     return records
+
+
+def regex_parser(pattern: str) -> Parser:
+    """Return a parser that gives an object for each match, with the values of the named groups."""
+    compiled = re.compile(pattern)
+
+    def parse(topic: str, payload: bytes) -> Any:
+        records = []
+        for found in compiled.finditer(payload.decode()):
+            record = {name: cell_value(text) for name, text in found.groupdict().items() if text}
+            if record:
+                records.append(record)
+                check_count(len(records))
+        return records
+
+    return parse
 
 
 def check_count(values: int) -> None:
@@ -205,7 +222,6 @@ def _protobuf_values(message: Any) -> Any:
     return values
 
 
-@cache
 def function_parser(reference: str, source: bytes) -> Parser:
     """Load `module:name`, or `file.py:name` from *source*, so that executors do not need the file."""
     where, _, name = reference.rpartition(":")
@@ -225,7 +241,7 @@ def function_parser(reference: str, source: bytes) -> Parser:
     return function
 
 
-def run_parser(parser: Parser, label: str, topic: str, payload: bytes, max_bytes: int) -> Any:
+def run_parser(parser: Parser, label: str, max_bytes: int, topic: str, payload: bytes) -> Any:
     """Run a library's or a user's parser. Whatever it raises or returns affects only this message."""
     try:
         return json_values(parser(topic, payload), max_bytes)
