@@ -12,16 +12,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-import pyarrow as pa
-
 from spark.errors import Refused
 from spark.session import carried_out
-from spark.silver.ddl import VOID
-from spark.silver.decoder import check
+from spark.silver.doubts import advice, find_doubts
 from spark.silver.layout import SERIES_TAG
-from spark.silver.rules import DEFAULT, Router, Rule, load_rules
-from spark.silver.tasks import BRONZE
-from spark.silver.worker import Chunk, reader_for
+from spark.silver.messages import decode_here, points_of
+from spark.silver.rules import DEFAULT, Rule, load_rules
+from spark.silver.suggestions import printable
 
 
 def parser() -> argparse.ArgumentParser:
@@ -40,34 +37,30 @@ def parser() -> argparse.ArgumentParser:
 
 
 def explain(rules: Sequence[Rule], topic: str, payload: bytes) -> int:
-    kinds = check(None, rules)
-    router = Router(rules)
-    rule = router.match(topic)
+    [row] = decode_here(rules, [{"topic": topic, "payload": payload, "received_at": time.time_ns() // 1000}])
+    rule = next((each for each in rules if each.name == row["rule"]), None)
     if rule is None:
         print(f"unmatched: no rule's filter matches {topic}")
         return 1
     print(f"rule: {rule.name} ({rule.format})")
-    row = {"topic": topic, "payload": payload, "size": len(payload), "received_at": time.time_ns() // 1000}
-    chunk = Chunk(pa.Table.from_pylist([row], BRONZE), router)
-    reader = reader_for(rule, kinds.get(rule.name, VOID), {})
-    chunk.read({rule.name: reader}, ())
-    if chunk.quarantined:
-        print(f"quarantined: {chunk.quarantined[0]}")
+    if row["reason"] is not None:
+        print(f"quarantined: {printable(row['reason'])}")
         return 1
     lines = [["series", "field", "number", "text", "event_time", "tags"]]
-    for part in chunk.point_rows() if chunk.points.fields else ():
-        for point in part.to_pylist():
-            tags = dict(point["tags"] or ())
-            point["series"] = tags.pop(SERIES_TAG, topic)
-            point["tags"] = " ".join(f"{name}={value}" for name, value in tags.items())
-            lines.append(["-" if point[name] in (None, "") else str(point[name]) for name in lines[0]])
+    for point in points_of(row):
+        point["series"] = point["tags"].pop(SERIES_TAG, topic)
+        point["tags"] = " ".join(f"{name}={value}" for name, value in point["tags"].items())
+        lines.append(["-" if point[name] in (None, "") else printable(str(point[name])) for name in lines[0]])
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:
         print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
-    if reader.missing_times:
+    if row["missing_times"]:
         print("warning: the payload has nothing at the path of the event time")
-    if reader.unreadable_times:
+    if row["unreadable_times"]:
         print("warning: the event time is not readable")
+    if rule.name == rule.format == "auto" and row["value_auto"]:
+        for doubt in advice(find_doubts(topic, [row["value_auto"]])):
+            print(f"doubt: {doubt['message']}\n{doubt['rule']}".rstrip())
     return 0
 
 

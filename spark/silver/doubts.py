@@ -1,0 +1,390 @@
+"""Find topics that the rule `auto` has probably misread, and suggest a rule for each.
+
+`auto` sees one message at a time. Here, a run of messages from one topic is decoded and its series are
+examined. Each change to the rule is kept only if decoding the same messages with it gives a better result.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+import zlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice, pairwise
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from spark.silver.documents import AutoReader, DocumentReader
+from spark.silver.formats import PADDING
+from spark.silver.layout import SERIES_TAG
+from spark.silver.points import NUMERIC_TEXT, QUANTITY, Points
+from spark.silver.rules import Rule, rule_of
+from spark.silver.shapes import IDENTITY_KEY, words
+from spark.silver.suggestions import AUTO, Settings, printable, settings_of, text_formats, toml_lines
+
+KINDS = ("mixed", "split", "text")
+MAX_ADVICE_PER_KIND = 12
+MAX_LISTED_TOPICS = 20
+MAX_SAMPLE_CHARACTERS = 200
+MAX_COMPARED_FIELDS = 24  # each label is compared with each number
+MAX_EXAMINED_CHARACTERS = 128 << 10  # of one topic
+MAX_ADDED_TAGS = 3
+MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
+
+# These patterns are sought in a key as `words` spells it.
+COUNTER_KEY = re.compile(
+    r"\b(seq|sequence|count|counter|cnt|fcnt|msg|message|packet|frame|tick|uptime|time|timestamp|ts|date"
+    r"|request|trace|session|transaction|hour|minute|second|day)\b"
+)
+STATUS_KEY = re.compile(
+    r"\b(state|status|mode|action|event|level|quality|result|error|alarm|direction|dir|weather|condition|rssi"
+    r"|snr|lqi|linkquality|battery|humidity|temp|temperature|speed|power|voltage|version|reason|to|relay"
+    r"|switch)( \d+)?$"
+)
+LABEL_KEY = re.compile(
+    r"\b(id|name|room|location|loc|place|zone|site|channel|ch|sensor|device|dev|node|probe|meter|station"
+    r"|machine|addr|address|host|source|src|sender|tag|metric)$"
+)
+STATUS_TEXT = re.compile(
+    r"(?i)on|off|true|false|yes|no|ok|(on|off)line|open(ed)?|closed?|up|down|idle|running|stopped|(in)?active"
+    r"|error|fault|warn(ing)?|alarm|normal|good|bad|low|high|pass|fail(ed)?|auto|manual|heat(ing)?|cool(ing)?"
+    r"|(dis)?charging|unknown|unavailable|[NS]?[NSEW]?[EW]|N|S|"
+)
+
+
+class Doubt(NamedTuple):
+    topic: str
+    kind: str  # one of KINDS
+    message: str
+    sample: str
+    settings: str  # the TOML lines of a rule without its name and filter; empty if none is known to help
+
+
+class Record(NamedTuple):
+    """The points that one message gives one sensor."""
+
+    message: int
+    tags: dict[str, str]
+    has_time: bool
+    numbers: dict[str, float]
+    texts: dict[str, str]
+
+
+class Trial:
+    """The result of decoding *payloads* with one rule."""
+
+    def __init__(self, payloads: Sequence[str], settings: Settings) -> None:
+        self.payloads = payloads
+        self.settings = settings
+        self.failures = 0
+        rule = _rule(settings)
+        reader = (AutoReader if rule.format == "auto" else DocumentReader)(rule, "STRING")
+        points = Points()
+        for index, payload in enumerate(payloads):
+            points.begin_message(index)
+            try:
+                reader.read(points, "", payload.encode(), time.time_ns() // 1000)
+                points.read_quantities(frozenset(rule.numbers))
+            except (ValueError, ArithmeticError, RecursionError):
+                points.discard_message()
+                self.failures += 1
+        self.records: list[Record] = []
+        self.sensors: dict[str, list[Record]] = {}
+        ends = [group[0] for group in points.groups[1:]] + [len(points.fields)]
+        for (start, message, event_time, tags), end in zip(points.groups, ends, strict=False):
+            record = Record(message, dict(tags), event_time is not None, {}, {})
+            for index in range(start, end):
+                if (number := points.numbers[index]) is not None:
+                    record.numbers[points.fields[index]] = number
+                if (text := points.texts[index]) is not None:
+                    record.texts[points.fields[index]] = text
+            self.records.append(record)
+            self.sensors.setdefault(record.tags.pop(SERIES_TAG, ""), []).append(record)
+        self.number_count = sum(len(record.numbers) for record in self.records)
+
+    def with_settings(self, settings: Settings) -> Trial:
+        """Return the trial of other settings, or this one if they are invalid or lose messages."""
+        try:
+            other = Trial(self.payloads, settings)
+        except ValueError:
+            return self
+        return other if other.failures <= self.failures else self
+
+    def explicit_settings(self) -> Settings:
+        """Return the settings with whatever `auto` has guessed spelled out, so that they can be changed."""
+        if self.settings["format"] != "auto" or self.settings.keys() & {"records", "payload_tags"}:
+            return dict(self.settings)
+        reader = AutoReader(_rule(AUTO), "STRING")
+        messages = dict.fromkeys(record.message for record in self.records)
+        [(layout, _)] = Counter(reader.parse(self.payloads[index])[1] for index in messages).most_common(1)
+        has_times = any(record.has_time for record in self.records)
+        return settings_of(layout if has_times else replace(layout, time=None)) | self.settings
+
+
+def _rule(settings: Settings) -> Rule:
+    return replace(rule_of({"name": "trial", "filter": "#"} | settings), timeout=0)
+
+
+def find_doubts(topic: str, payloads: Sequence[str]) -> list[Doubt]:
+    """Return the doubts about consecutive *payloads* of *topic*, oldest first. Never raise.
+
+    Only one rule can read a topic, so all its doubts have the same settings, which address them together.
+    """
+    texts = [text for payload in payloads if (text := payload.removeprefix("\ufeff").strip(PADDING))]
+    while len(texts) > MIN_PATTERN_MESSAGES and sum(map(len, texts)) > MAX_EXAMINED_CHARACTERS:
+        del texts[0]
+    messages = {}
+    settings = ""
+    with suppress(Exception):  # advice is never worth a failed batch
+        trial = first = Trial(texts, AUTO)
+        for kind, check in (("text", _check_text), ("split", _check_split), ("mixed", _check_mixed)):
+            message, trial = check(trial)
+            if message:
+                messages[kind] = printable(message)
+        settings = "" if trial is first else "\n".join(toml_lines(trial.settings))
+    return [
+        Doubt(topic, kind, message, _shortened(texts[-1]), settings) for kind, message in messages.items()
+    ]
+
+
+def _shortened(text: str, limit: int = MAX_SAMPLE_CHARACTERS) -> str:
+    return printable(text if len(text) <= limit else text[: limit - 3] + "...")
+
+
+def _quoted(text: str) -> str:
+    return f'"{_shortened(text, 40)}"'
+
+
+def _columns(records: Sequence[dict[str, Any]]) -> dict[str, list[Any]]:
+    columns: dict[str, list[Any]] = {}
+    for record in records:
+        for name, value in record.items():
+            columns.setdefault(name, []).append(value)
+    return columns
+
+
+def _check_text(trial: Trial) -> tuple[str, Trial]:
+    """Look for readings that stayed text. Like each check, return the evidence and the best trial."""
+    better, example = _with_quantities(trial)
+    if better is not trial:
+        name = better.settings["numbers"][0]
+        return f"{_quoted(name)} is text such as {_quoted(example)}, so it is not plotted.", better
+    plain = [text for text in trial.payloads if not text.startswith(("{", "["))]
+    without_number = {record.message for record in trial.records} - {
+        record.message for record in trial.records if record.numbers
+    }
+    if 2 * len(without_number) <= len(trial.payloads) - trial.failures:
+        return "", trial
+    is_one_quantity = all(map(QUANTITY.fullmatch, plain))  # with an unclear comma or unit; do not guess
+    for settings in () if is_one_quantity else text_formats(plain):
+        better = trial.with_settings(settings)
+        if better is trial and settings["format"] == "regex":
+            better = trial.with_settings(settings | {"fallback": "text"})
+        better, _ = _with_quantities(better)
+        if 2 * len({record.message for record in better.records if record.numbers}) > len(trial.payloads):
+            return "The payloads contain numbers, but are read as text, which is not plotted.", better
+    return ("" if trial.number_count else "No message gave a number, so nothing is plotted."), trial
+
+
+def _with_quantities(trial: Trial) -> tuple[Trial, str]:
+    """Try `numbers` for the fields whose texts have a decimal comma or a unit. Also return such a text."""
+    unread = [{k: text for k, text in each.texts.items() if k not in each.numbers} for each in trial.records]
+    examples = {}
+    for name, texts in _columns(unread).items():
+        found = [each for each in map(QUANTITY.fullmatch, texts) if each]
+        if 2 * len(found) <= len(texts) or len({each["unit"] for each in found}) > 1:
+            continue
+        values = {each["number"] for each in found}
+        commas = [value for value in values if "," in value]
+        may_be_thousands = commas and all(re.fullmatch(r"\D?[1-9]\d{0,2},\d{3}", each) for each in commas)
+        is_code = found[0][0].isalnum() and (len(values) < 3 or not found[0]["unit"])  # "4G" or "007"
+        if not (may_be_thousands or is_code):
+            examples[name] = found[-1][0]
+    if not examples:
+        return trial, ""
+    return trial.with_settings(trial.settings | {"numbers": list(examples)}), next(iter(examples.values()))
+
+
+def _mean_step(values: Sequence[float], distance: int = 1) -> float:
+    return fmean([abs(b - a) for a, b in zip(values, values[distance:], strict=False)] or [0])
+
+
+def _readings(records: Sequence[Record]) -> dict[str, list[float]]:
+    """Return the numbers that vary, by field, without counters and clocks."""
+    columns = _columns([record.numbers for record in records]).items()
+    varying = (each for each in columns if len(set(each[1])) > 1 and not COUNTER_KEY.search(words(each[0])))
+    return dict(islice(varying, MAX_COMPARED_FIELDS))
+
+
+def _check_split(trial: Trial) -> tuple[str, Trial]:
+    """Look for a tag that never repeats. A large fleet looks the same, so more evidence is needed."""
+    for name, values in _columns([record.tags for record in trial.records]).items():
+        if not MIN_PATTERN_MESSAGES <= len(values) <= len(trial.payloads) or len(set(values)) < 0.9 * len(
+            values
+        ):
+            continue
+        is_vague = " " not in words(name) and words(name) not in ("mac", "eui", "imei", "deveui")
+        is_count = all(re.fullmatch(r"[-+\d.:TZ ]+|[\da-f-]{32,36}", value) for value in values)
+        readings = _readings(trial.records).values()
+        is_one_curve = any(8 * _mean_step(each) < max(each) - min(each) for each in readings)
+        if (is_vague and is_count) or is_one_curve:
+            settings = trial.explicit_settings()
+            if tags := [path for path in settings.pop("payload_tags", []) if path != name]:
+                settings["payload_tags"] = tags
+            else:
+                settings.setdefault("records", {})
+            better = trial.with_settings(settings)
+            message = (
+                f"{_quoted(name)} was taken for a sensor's name, but it has {len(set(values))} values"
+                f" in {len(values)} messages, and each starts a new series."
+            )
+            return message, better if len(better.sensors) < len(trial.sensors) else trial
+    return "", trial
+
+
+def _check_mixed(trial: Trial) -> tuple[str, Trial]:
+    """Look for fields that tell sensors apart, and make them tags."""
+    message = ""
+    for _ in range(MAX_ADDED_TAGS):
+        labels = (label for records in trial.sensors.values() for label in _labels(records))
+        best = max(labels, default=None)
+        if best is None:
+            break
+        message = message or best.evidence
+        trials = map(trial.with_settings, _with_tag(trial.explicit_settings(), best.name))
+        better = next((each for each in trials if len(each.sensors) > len(trial.sensors)), None)
+        if better is None:
+            break
+        trial = better
+    return message or next(_interleaved(trial), ""), trial
+
+
+def _with_tag(settings: Settings, field: str) -> Iterator[Settings]:
+    """Yield settings that make *field* a tag, for each way in which its name could be a path."""
+    records = settings.pop("records", {})
+    if not records and (in_list := re.fullmatch(r"([^\[]*)\[\d+\]\.(.+)", field)):
+        records = {"path": in_list[1], "rest": True} if in_list[1] else {}
+        field = in_list[2]
+    prefix = records["value"] + "." if "value" in records else ""
+    for path in (field, f"`{field}`"):
+        tags = [*settings.get("payload_tags", []), prefix + path]
+        yield settings | ({"records": records} if records else {}) | {"payload_tags": tags}
+
+
+class Label(NamedTuple):
+    """A field that seems to say which sensor a record is from. The greatest is the most likely."""
+
+    is_named: bool
+    explains: bool
+    name: str
+    evidence: str
+
+
+def _categories(record: Record) -> dict[str, int | str]:
+    integers = {name: int(each) for name, each in record.numbers.items() if each >= 0 and each.is_integer()}
+    return integers | {name: text for name, text in record.texts.items() if not NUMERIC_TEXT.fullmatch(text)}
+
+
+def _is_status(name: str, values: Sequence[int | str]) -> bool:
+    return bool(STATUS_KEY.search(words(name))) or all(STATUS_TEXT.fullmatch(str(each)) for each in values)
+
+
+def _labels(records: Sequence[Record]) -> Iterator[Label]:
+    rows = [_categories(record) for record in records]
+    readings = _readings(records)
+    varying = (each for each in _columns(rows).items() if 1 < len(set(each[1])) <= max(8, 0.8 * len(each[1])))
+    for name, values in islice(varying, MAX_COMPARED_FIELDS):
+        key = words(name)
+        is_named = bool(LABEL_KEY.search(key) or IDENTITY_KEY.fullmatch(key))
+        if COUNTER_KEY.search(words(name.rpartition(".")[2])) or (not is_named and _is_status(name, values)):
+            continue
+        labelled = [(row[name], each.numbers) for row, each in zip(rows, records, strict=True) if name in row]
+        for field in readings:
+            pairs = [(label, numbers[field]) for label, numbers in labelled if field in numbers]
+            labels = list(dict(pairs))
+            is_text = all(isinstance(label, str) for label in labels)
+            if field == name or len(labels) < 2:
+                continue
+            if (is_named and is_text and not key.endswith("id")) or _take_turns(pairs, is_named, is_text):
+                examples = ", ".join(_quoted(str(each)) for each in labels[:3]) + ", ..." * (len(labels) > 3)
+                evidence = f"{_quoted(name)} alternates among {examples}, but {_quoted(field)} is one series."
+                yield Label(is_named, _explains(pairs), name, evidence)
+
+
+def _take_turns(pairs: Sequence[tuple[int | str, float]], is_named: bool, is_text: bool) -> bool:
+    """Return True if the labels of these readings change like sensors' names, unlike a state or a count."""
+    labels = [label for label, _ in pairs]
+    count = len(labels)
+    distinct = len(set(labels))
+    changes = sum(a != b for a, b in pairwise(labels))
+    returns = changes - distinct + 1  # to a label that was seen before
+    if is_named:
+        return returns > 0
+    if returns < 2 or 2 * distinct > count or set(labels) == {0, 1}:
+        return False
+    is_rotation = all(a == b for a, b in zip(labels, labels[distinct:], strict=False))
+    is_frequent = changes >= max(6, count / 3)
+    if is_text:
+        return is_rotation or is_frequent or (changes >= count / 8 and _explains(pairs))
+    if len(set(pairs)) == distinct:  # perhaps one reading in two units
+        return is_rotation and count >= MIN_PATTERN_MESSAGES
+    return (is_rotation or is_frequent) and _explains(pairs)
+
+
+def _explains(pairs: Sequence[tuple[Any, float]]) -> bool:
+    """Return True if the number jumps with the label, and hardly moves between equal labels."""
+    groups = _columns([dict([pair]) for pair in pairs]).values()
+    within = [abs(b - a) for numbers in groups for a, b in pairwise(numbers)]
+    across = [abs(b[1] - a[1]) for a, b in pairwise(pairs) if a[0] != b[0]]
+    return bool(within) and 4 * fmean(within) < fmean(across)
+
+
+def _interleaved(trial: Trial) -> Iterator[str]:
+    """Describe series that jump between levels in a fixed rhythm, with nothing to tell them apart."""
+    for records in trial.sensors.values():
+        categories = _columns([_categories(record) for record in records])
+        states = {len(set(values)) for name, values in categories.items() if _is_status(name, values)}
+        periods = [each for each in (2, 3, 4) if all(each % count for count in states - {1})]
+        for field, values in _readings(records).items():
+            for period in periods if len(values) >= 2 * MIN_PATTERN_MESSAGES else ():
+                if len(set(values)) > 2 * period and 10 * _mean_step(values, period) < _mean_step(values):
+                    levels = ", ".join(f"{value:g}" for value in values[-period:])
+                    yield f"{_quoted(field)} jumps between levels in turn ({levels}), like several sensors."
+
+
+def advice(doubts: Sequence[Doubt]) -> list[dict[str, Any]]:
+    """Merge doubts of equal kind and settings, and give each group a rule. Larger groups come first."""
+    groups: dict[tuple[str, str], list[Doubt]] = {}
+    for doubt in sorted(doubts):
+        groups.setdefault((doubt.kind, doubt.settings), []).append(doubt)
+    ranked = sorted(groups.values(), key=lambda group: (not group[0].settings, -len(group)))
+    return [
+        _advice_for(group)
+        for kind in KINDS
+        for group in [each for each in ranked if each[0].kind == kind][:MAX_ADVICE_PER_KIND]
+    ]
+
+
+def _advice_for(group: Sequence[Doubt]) -> dict[str, Any]:
+    first = group[0]
+    topics = list(dict.fromkeys(doubt.topic for doubt in group))
+    # A wildcard could take topics from other rules, so the filter lists each topic.
+    filters = [topic for topic in topics if topic and not re.search(r"[+#\0]", topic)]
+    rule = ""
+    if first.settings and filters:
+        # The checksum keeps the name apart from those of rules that were pasted earlier.
+        checksum = zlib.crc32(ascii((first.kind, first.settings, filters)).encode())
+        stem = "_".join(re.findall(r"[a-z][a-z0-9]*", filters[0].lower()))[:24].rstrip("_") or "topic"
+        head = {"name": f"{stem}_{checksum:08x}", "filter": filters if len(filters) > 1 else filters[0]}
+        rule = "\n".join(["[[rule]]", *toml_lines(head), first.settings])
+    return {
+        "kind": first.kind,
+        "topics": [printable(topic) for topic in topics[:MAX_LISTED_TOPICS]],
+        "topic_count": len(topics),
+        "message": printable(first.message),
+        "sample": printable(first.sample),
+        "rule": rule,
+    }

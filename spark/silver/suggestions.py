@@ -1,0 +1,143 @@
+"""Propose the keys of a rule for sample payloads, and write them as TOML. `doubts` tries the proposals."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from datetime import UTC
+from typing import Any
+
+from spark.silver.layout import Layout
+from spark.silver.paths import Path
+from spark.silver.points import QUANTITY
+from spark.silver.times import has_zone, parse_time
+
+Settings = dict[str, Any]  # a [[rule]] table without its name and filter
+
+AUTO: Settings = {"format": "auto", "fallback": "text"}
+MAX_COLUMNS = 40
+MAX_TEMPLATE_CHARACTERS = 2000
+TOKEN = re.compile(r"(\d{4}-\d\d-\d\d[T ][\w:.+-]+|[-+]?\d+,\d+(?![.,]?\d)|[\w.+%°-]+)")
+TOKEN_PATTERN = r"[\w.+%°-]++"  # possessive, so that a failing match takes linear time
+
+
+def printable(text: str) -> str:
+    """Replace control characters by the escapes that TOML and JSON readers know."""
+
+    def escaped(character: str) -> str:
+        code = ord(character)
+        short = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}.get(character)
+        return short or (f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}")
+
+    return "".join(each if each.isprintable() else escaped(each) for each in text)
+
+
+def to_toml(value: Any) -> str:
+    if isinstance(value, dict):
+        return f"{{ {', '.join(toml_lines(value))} }}" if value else "{}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(to_toml, value))}]"
+    if isinstance(value, bool):
+        return str(value).lower()
+    if "\\" in value and "'" not in value and value.isprintable():
+        return f"'{value}'"
+    return '"' + printable(re.sub(r'["\\]', r"\\\g<0>", value)) + '"'
+
+
+def toml_lines(table: Settings) -> list[str]:
+    keys = (key if re.fullmatch(r"[\w-]+", key, re.ASCII) else to_toml(key) for key in table)
+    return [f"{key} = {to_toml(value)}" for key, value in zip(keys, table.values(), strict=True)]
+
+
+def settings_of(layout: Layout) -> Settings:
+    """Return the keys of a rule that reads what `auto` reads with *layout*, but guesses nothing."""
+
+    def spelled(path: Path) -> str:
+        return ".".join(f"`{key}`" if "." in key else key for key in path)
+
+    paths = {"path": layout.records, "name": layout.name, "value": layout.value}
+    records: Settings = {key: spelled(path) for key, path in paths.items() if path}
+    records |= {key: value for key, value in (("key", layout.key), ("rest", layout.rest)) if value}
+    settings = dict(AUTO)
+    if records or not layout.tags:
+        settings["records"] = records
+    if layout.tags:
+        settings["payload_tags"] = [spelled(path) for _, path in layout.tags]
+    if layout.time:
+        settings["event_time"] = {"path": spelled(layout.time)}
+    return settings
+
+
+def text_formats(texts: Sequence[str]) -> Iterator[Settings]:
+    """Yield rules that might find the numbers in *texts*, which are not JSON. The simplest comes first."""
+    lines = texts[-1].splitlines()[:2]
+    for delimiter in ";\t|,:" if lines and "=" not in lines[0] and "<" not in lines[0] else "":
+        cells = [cell.strip() for cell in lines[0].split(delimiter)]
+        settings: Settings = {"format": "csv"} | ({} if delimiter == "," else {"delimiter": delimiter})
+        if not 1 < len(cells) <= MAX_COLUMNS:
+            continue
+        if len(lines) > 1 and not any(map(QUANTITY.fullmatch, cells)):
+            yield settings | _event_time(cells, lines[1].split(delimiter))
+        elif delimiter != ":" or _is_time(cells[0]):  # as collectd writes; otherwise a clock or a label
+            names = _names([""] * len(cells), cells)
+            yield settings | {"columns": names} | _event_time(names, cells)
+    yield from _template(texts)
+
+
+def _template(texts: Sequence[str]) -> Iterator[Settings]:
+    """Yield a pattern for the most common form of *texts*, with a group for each number and varying word."""
+    bodies = [re.sub(r"\A<\?xml[^>]*>\s*", "", text) for text in texts if len(text) < MAX_TEMPLATE_CHARACTERS]
+    splits = [TOKEN.split(body) for body in bodies if re.search(r"\d", body)]
+    if not splits:
+        return
+    [(gaps, _)] = Counter(tuple(parts[::2]) for parts in splits).most_common(1)
+    slots = list(zip(*(parts[1::2] for parts in splits if tuple(parts[::2]) == gaps), strict=True))
+    labels = {}  # of the slots that become groups
+    label = ""
+    for index, slot in enumerate(slots):
+        follows_label = gaps[index].endswith(("=", '="', "='", ">")) and label
+        if follows_label or len(set(slot)) > 1 or QUANTITY.fullmatch(slot[0]) or _is_time(slot[0]):
+            labels[index] = label
+            label = ""
+        else:
+            label = slot[0]
+    examples = [slots[index][0] for index in labels]
+    names = dict(zip(labels, _names(list(labels.values()), examples), strict=True))
+    pattern = ""
+    for index, gap in enumerate(gaps):
+        pattern += r"\s*".join(map(re.escape, re.split(r"\s+", gap)))
+        if index in names:
+            is_plain = all(re.fullmatch(TOKEN_PATTERN, each) for each in slots[index])
+            wider = r"[\d-]{10}[T ][\w:.+-]++" if ":" in slots[index][0] else r"[-+]?\d++(?:[.,]\d++)?+"
+            pattern += f"(?P<{names[index]}>{TOKEN_PATTERN if is_plain else wider})"
+        elif index < len(slots):
+            pattern += re.escape(slots[index][0])
+    if 0 < len(names) <= MAX_COLUMNS:
+        anchor = "" if pattern.startswith("<") else "(?m)^"
+        yield {"format": "regex", "pattern": anchor + pattern} | _event_time(list(names.values()), examples)
+
+
+def _is_time(text: str) -> bool:
+    return has_zone(text) and parse_time(text, "iso", UTC) is not None
+
+
+def _names(labels: Sequence[str], examples: Sequence[str]) -> list[str]:
+    """Return a distinct identifier for each column: its label, `time` for a leading time, or `v1`, `v2`..."""
+    names: list[str] = []
+    for label, example in zip(labels, examples, strict=True):
+        name = label or ("time" if not names and _is_time(example) else "")
+        number = 0
+        while not name.isidentifier() or name in names:
+            number += 1
+            name = f"{label if label.isidentifier() else 'v'}{number}"
+        names.append(name)
+    return names
+
+
+def _event_time(names: Sequence[str], examples: Sequence[str]) -> Settings:
+    """A large counter also looks like a time, so the name of the column has to agree."""
+    for name, example in zip(names, examples, strict=False):
+        if re.search(r"(?i)time|date|^ts$", name) and _is_time(example.strip()):
+            return {"event_time": {"path": name}}
+    return {}
