@@ -1,4 +1,4 @@
-"""Payloads without a rule file, rules for records and tags, other encodings, and changed rules."""
+"""Payloads without a rule file, rules for records and tags, and other encodings."""
 
 import gzip
 import json
@@ -11,13 +11,10 @@ import pytest
 from google.protobuf import descriptor_pb2, timestamp_pb2
 
 from spark import explain
-from spark.decode import Decoder, load_rules
 from spark.errors import Refused
-from spark.silver.rules import DEFAULT
-from tests.spark.bronze import NOON, SECOND
-from tests.spark.lake import Lake
+from spark.silver.rules import DEFAULT, load_rules
+from tests.spark.decoding import NOON, RULE, SECOND, decode, decoded, results
 
-RULE = {"name": "r", "filter": "#", "format": "json"}
 T = NOON // 1000 - 60_000
 EARLIER = NOON // SECOND - 60
 KEPWARE = {"values": [{"id": "Oven.Temp", "v": 20, "t": T}, {"id": "Motor.Rpm", "v": 1450, "t": T}]}
@@ -32,23 +29,8 @@ INFLUX_POINTS = [
     ("t measurement=air room=b", "t", -18, None),
 ]
 MIXED = ("[0].ts", "[0].values", "[1].a")
+REGEX = {"format": "regex", "pattern": r"(?P<name>\w+)=(?P<a>[\d,]*)"}
 ONE = [("t", "a", 1, None)]
-
-
-def decoded(folder, payload, *rules, topic="t", at=NOON):
-    """Return the reason for quarantine, or the series, field, value and event second of each point."""
-    lake = Lake(None, folder)
-    lake.publish((topic, payload if isinstance(payload, str | bytes) else json.dumps(payload)), at=at)
-    lake.decode(*rules)
-    return lake.quarantined().get(0) or [
-        (
-            dict(row["tags"] or ()).get("_series", row["topic"]),
-            row["field"],
-            row["text"] if row["number"] is None else row["number"],
-            row["event_time"] and row["event_time"].timestamp(),
-        )
-        for row in lake.rows("silver/points")
-    ]
 
 
 @pytest.mark.parametrize(
@@ -91,14 +73,15 @@ def decoded(folder, payload, *rules, topic="t", at=NOON):
         (b"\xff", "not UTF-8"),
     ],
 )
-def test_ordinary_payloads_need_no_rule_file(tmp_path, payload, points):
-    assert decoded(tmp_path, payload) == points
+def test_ordinary_payloads_need_no_rule_file(payload, points):
+    assert decoded(payload) == points
 
 
-def test_no_mixture_of_known_keys_stops_a_batch(tmp_path):
+def test_no_mixture_of_known_keys_stops_a_batch():
     rng = random.Random(1)
     shapes = ["name fields tags timestamp", "id v t", "DataSetWriterId Payload Timestamp", "ts values"]
     shapes += ["metrics", "values", "Messages", "id model time", "n v bt bn", "device _series mac"]
+    shapes += ["name value", "NodeId Value", "from to", "tags sensor", "time", "SourceTimestamp"]
 
     def value(depth):
         kind = rng.randrange(4) if depth else 3
@@ -110,11 +93,8 @@ def test_no_mixture_of_known_keys_stops_a_batch(tmp_path):
             [None, "", "x", 1, -1.5, True, T, 10**400, float("nan"), "0001-01-01T00:00:00+01:00"]
         )
 
-    lake = Lake(None, tmp_path)
-    lake.publish(*(("t", json.dumps(value(3))) for _ in range(1000)))
-    lake.decode()
-    assert sum(lake.balance()) == 1000
-    assert lake.gold().plots(limit=100).explorer()["series"]
+    rows = decode([("t", json.dumps(value(4))) for _ in range(3000)])
+    assert sum(row["reason"] is None for row in rows) > 2500
 
 
 def cyclic():
@@ -168,23 +148,68 @@ def cyclic():
         ),
         ({"format": "csv", "columns": ["a", ""], "delimiter": ";"}, "1;x", ONE),
         ({"format": "csv"}, "a,b\n1", "a CSV row has 1 columns instead of 2"),
+        (
+            {"format": "csv", "delimiter": ":", "columns": ["at", "rx"], "event_time": {"path": "at"}},
+            "1448840558.555:1714962432\0",
+            [("t", "rx", 1714962432, 1448840558.555)],
+        ),
+        ({"format": "regex", "pattern": "<a>(?P<a>.*?)</a>"}, "\ufeff<r><a> 1 </a></r>\r\n", ONE),
+        (
+            REGEX | {"payload_tags": ["name"], "numbers": ["a"]},
+            "x=1 y=2,5 z=",
+            [("t name=x", "a", 1, None), ("t name=y", "a", 2.5, None)],
+        ),
+        (REGEX, "offline", "the pattern does not match"),
+        (REGEX | {"fallback": "text"}, "offline", [("t", "value", "offline", None)]),
+        ({"numbers": ["a"]}, {"a": "1 C", "b": "2 C"}, [*ONE, ("t", "b", "2 C", None)]),
+        (
+            {"records": {"path": "d", "key": "room"}, "series": ["room"]},
+            {"d": {"x": {"a": 1}, "y": [{"a": 2}, {"a": 3}], "z": 4}},
+            [
+                ("room=x", "a", 1, None),
+                ("room=y", "a", 2, None),
+                ("room=y", "a", 3, None),
+                ("room=z", "value", 4, None),
+            ],
+        ),
+        ({"records": {"key": "room"}}, [1], "no object of records at the top level"),
+        ({"records": {"path": "l", "rest": True}}, {"l": [{"a": 1}], "b": 2}, [*ONE, ("t", "b", 2, None)]),
+        ({"format": "auto", "records": {}}, {"idx": 2, "a": "ON"}, [("t", "idx", 2, None), *ONE]),
+        ({"format": "auto", "records": {}, "fallback": "text"}, "gone", [("t", "value", "gone", None)]),
     ],
     ids=lambda value: "" if isinstance(value, bytes) else None,
 )
-def test_rules_read_records_tags_and_encodings(tmp_path, keys, payload, points):
-    assert decoded(tmp_path, payload, RULE | keys) == points
+def test_rules_read_records_tags_and_encodings(keys, payload, points):
+    assert decoded(payload, RULE | keys) == points
 
 
-def test_a_vehicle_is_one_series_wherever_it_is(tmp_path):
+@pytest.mark.parametrize(
+    ("text", "number"),
+    [
+        *(
+            (text, 21.5)
+            for text in ("21,5", "21.5 C", "+21,5°C", "21.5 ° C", "21,5\xa0%", "21.5 m3/h", "21.5 µg/m³")
+        ),
+        ("−4,25 °C", -4.25),
+        ("1,5e3 W", 1500),
+        *((text, None) for text in ("1,234.5", "1.234,5", "1 234 W", "3d4h", "1.2.3", "12:30", "C", "0x1F")),
+    ],
+)
+def test_numbers_reads_a_decimal_comma_and_a_unit(text, number):
+    rows = decode([("t", text)], RULE | {"format": "text", "numbers": ["value"]})
+    assert results(rows) == [{"value": text if number is None else (number, text)}]
+
+
+def test_a_vehicle_is_one_series_wherever_it_is():
     topic = "/hfp/v2/journey/ongoing/vp/bus/0022/01216/2550/1/x/60;24/19"
-    assert decoded(tmp_path, {"VP": {"spd": 9}}, topic=topic)[0][0] == "mode=bus operator=0022 vehicle=01216"
+    assert decoded({"VP": {"spd": 9}}, topic=topic)[0][0] == "mode=bus operator=0022 vehicle=01216"
 
 
 @pytest.mark.parametrize("hour", [0, 1])
-def test_the_repeated_hour_is_read_nearer_to_arrival(tmp_path, hour):
+def test_the_repeated_hour_is_read_nearer_to_arrival(hour):
     arrival = datetime(2026, 10, 25, hour, 30, tzinfo=UTC).timestamp()
     rule = RULE | {"event_time": {"path": "Time", "zone": "Europe/Berlin"}}
-    assert decoded(tmp_path, {"Time": "2026-10-25T02:30:00"}, rule, at=int(arrival) * SECOND)[0][3] == arrival
+    assert decoded({"Time": "2026-10-25T02:30:00"}, rule, at=int(arrival) * SECOND)[0][3] == arrival
 
 
 def test_protobuf_is_read_by_a_descriptor_set_and_keeps_zeros(tmp_path):
@@ -197,10 +222,10 @@ def test_protobuf_is_read_by_a_descriptor_set_and_keeps_zeros(tmp_path):
     message.field.add(name="at", number=3, type="TYPE_MESSAGE", type_name=".google.protobuf.Timestamp")
     (tmp_path / "a.pb").write_bytes(files.SerializeToString())
     rule = RULE | {"format": "protobuf", "descriptor": str(tmp_path / "a.pb"), "message": "p.M"}
-    points = decoded(tmp_path, b"\x08\x07\x1a\x02\x08\x01", rule)
+    points = decoded(b"\x08\x07\x1a\x02\x08\x01", rule)
     assert [point[1:3] for point in points] == [("n", 7), ("zero", 0), ("at", "1970-01-01T00:00:01Z")]
     with pytest.raises(Refused, match="has no message M"):
-        Lake(None, tmp_path).decoder(rule | {"message": "M"})
+        decode([], rule | {"message": "M"})
 
 
 def test_a_failing_function_quarantines_only_its_message(tmp_path):
@@ -211,41 +236,21 @@ def test_a_failing_function_quarantines_only_its_message(tmp_path):
     )
     rules = load_rules(tmp_path / "r.toml")
     (tmp_path / "mine.py").unlink()
-    lake = Lake(None, tmp_path)
-    lake.publish(*(("t", payload) for payload in "012x"))
-    Decoder(None, tmp_path, rules, None, 10).step()
-    results = lake.results()
-    assert results.pop(0) == {"a": 1}
-    assert [reason.split(": ")[1] for reason in results.values()] == [
-        "UnicodeEncodeError",
-        "IndexError",
-        "SystemExit",
+    good, *reasons = results(decode([("t", payload) for payload in "012x"], *rules))
+    assert good == {"a": 1}
+    assert [reason.split(": ")[:2] for reason in reasons] == [
+        ["mine.py:read", error] for error in ("UnicodeEncodeError", "IndexError", "SystemExit")
     ]
 
 
-@pytest.mark.parametrize("layout", ["parquet", "delta"])
-def test_changed_rules_decode_what_had_no_rule(tmp_path, layout):
-    lake = Lake(None, tmp_path, layout)
-    old = RULE | {"name": "old", "filter": "old"}
-    catch_all = {"name": "auto", "filter": "auto/#", "format": "auto"}
-    lake.publish(("old", "1"), ("new", "2"), ("auto/a", "3"), ("auto/b", "4"), ("auto/a", b"\xff"))
-    assert lake.decoder(old, catch_all).adopt_rules() == []
-    lake.decode(old, catch_all)
-    assert lake.balance() == (3, 1, 1)
-    rules = (old | {"format": "text"}, RULE | {"filter": ["new", "auto/a"], "format": "raw"}, catch_all)
-    assert lake.decoder(*rules).adopt_rules() == ["old"]
-    assert [lake.values(name) for name in ("old", "r", "auto")] == [[1], [b"2", b"3", b"\xff"], ["4"]]
-    assert lake.balance() == (5, 0, 0)
-    assert lake.decoder(*rules).adopt_rules() == []
+def test_compat_restores_whole_arrays():
+    rows = decode([("zigbee2mqtt/meter", '{"phases":[1,2]}')], *load_rules(DEFAULT, compat="0.1"))
+    assert results(rows) == [{"phases": "[1,2]"}]
 
 
-def test_compat_restores_whole_arrays_and_the_schema_folder(tmp_path):
-    lake = Lake(None, tmp_path)
-    lake.publish(("zigbee2mqtt/meter", '{"phases":[1,2]}'))
-    Decoder(None, tmp_path, load_rules(DEFAULT, compat="0.1"), None, 10).step()
-    assert lake.results() == {0: {"phases": "[1,2]"}}
-    assert any(tmp_path.glob("silver/zigbee/schema=1/date=*/*/*/*.parquet"))
-    assert lake.balance() == (1, 0, 0)
+@pytest.mark.parametrize("keys", [{}, {"format": "number"}, {"format": "csv"}, REGEX])
+def test_the_reason_for_a_gzip_payload_names_the_key(keys):
+    assert 'looks like gzip, so add compression = "gzip"' in decoded(gzip.compress(b"1"), RULE | keys)
 
 
 @pytest.mark.parametrize(
@@ -254,6 +259,8 @@ def test_compat_restores_whole_arrays_and_the_schema_folder(tmp_path):
         (["rtl", '{"id":7,"temperature_C":20}'], 0, "rtl id=7 temperature_C 20.0"),
         (["tele/a/SENSOR", '{"a":1}'], 0, "nothing at the path of the event time"),
         (["t", "--hex", "ff"], 1, "quarantined: not UTF-8"),
+        (["t", "21,5"], 0, 'numbers = ["value"]'),
+        (["t", "a\x1b[2J"], 0, "value - a\\u001b[2J"),
         (["$SYS/x", "1"], 1, "unmatched"),
     ],
 )

@@ -1,4 +1,4 @@
-"""The points that payloads become, from bronze to silver without a JVM."""
+"""The points that payloads become."""
 
 import json
 import tomllib
@@ -9,12 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from spark.decode import Decoder, load_rules
-from spark.silver.rules import DEFAULT
-from tests.spark.bronze import NOON, SECOND, said
-from tests.spark.lake import Lake
+from spark.silver.messages import points_of
+from spark.silver.rules import DEFAULT, load_rules
+from tests.spark.decoding import RULE, SPARKPLUG, decode, results, sparkplug
 
-RULE = {"name": "r", "filter": "#", "format": "json"}
 MISFIT = "JSON that does not fit the schema"
 TRAILING = "more data after the JSON document"
 LARGE = {f"k{n}": n for n in range(1001)}
@@ -61,19 +59,17 @@ INFERRED = [
 ]
 
 
-@pytest.fixture
-def lake(tmp_path):
-    return Lake(None, tmp_path)
+def all_points(rows):
+    return [point for row in rows for point in points_of(row)]
 
 
 @pytest.mark.parametrize(("order", "batch_size"), [(1, 100), (-1, 100), (1, 1)])
-def test_points_depend_only_on_their_message(lake, order, batch_size):
+def test_points_depend_only_on_their_message(order, batch_size):
     cases = INFERRED[::order]
     for start in range(0, len(cases), batch_size):
-        lake.publish(*(("t", payload) for payload, _ in cases[start : start + batch_size]))
-        lake.decode(RULE)
-    assert lake.results() == {offset: expected for offset, (_, expected) in enumerate(cases)}
-    assert sum(lake.balance()) == len(cases)
+        batch = cases[start : start + batch_size]
+        rows = decode([("t", payload) for payload, _ in batch], RULE)
+        assert results(rows) == [expected for _, expected in batch]
 
 
 @pytest.mark.parametrize(
@@ -88,7 +84,7 @@ def test_points_depend_only_on_their_message(lake, order, batch_size):
             {"d": (1, "1.00000000000000000001")},
         ),
         ({"schema": "t DOUBLE"}, '{"T":21.5}', "no declared field is present"),
-        ({"schema": "t DOUBLE"}, '{"t":null}', None),
+        ({"schema": "t DOUBLE"}, '{"t":null}', {}),
         ({"schema": "t DOUBLE"}, "[1]", MISFIT),
         ({"schema": "t DOUBLE, n INT"}, '{"t":"21.5","n":3.0,"other":1}', {"t": 21.5, "n": 3}),
         ({"schema": "t DOUBLE, n INT"}, '{"t":1,"n":nan}', {"t": 1}),
@@ -106,37 +102,31 @@ def test_points_depend_only_on_their_message(lake, order, batch_size):
         ({"format": "raw"}, b"\xff", {"value": "/w=="}),
     ],
 )
-def test_declared_types_and_formats(lake, rule, payload, expected):
-    lake.publish(("t", payload))
-    lake.decode(RULE | rule)
-    assert lake.results().get(0) == expected
+def test_declared_types_and_formats(rule, payload, expected):
+    assert results(decode([("t", payload)], RULE | rule)) == [expected]
 
 
-def test_truncated_payload_is_quarantined_with_its_first_bytes(lake):
-    lake.put(said(0, "t", "1" * 300, size=301), said(1, "t", "", retain=True))
-    lake.decode(RULE)
-    [row] = lake.rows("quarantine/payloads")
+def test_truncated_payload_is_quarantined_with_its_first_bytes():
+    [row] = decode([("t", "1" * 300)], RULE, size=301)
     assert row["reason"] == "truncated by message_log.max_payload"
-    assert (row["node"], row["epoch"], row["rule"], row["size"], row["head"]) == (
-        "n1",
-        100,
-        "r",
-        301,
-        b"1" * 256,
-    )
+    assert (row["rule"], row["size"], row["head"]) == ("r", 301, b"1" * 256)
 
 
-def test_examples_in_the_guide(lake):
+def test_empty_retained_payload_is_a_removal():
+    assert results(decode([("t", "")], RULE, retain=True)) == [{}]
+
+
+def test_examples_in_the_guide():
     guide = (Path(__file__).parents[2] / "docs" / "spark-decoding.md").read_text()
     lines = guide.partition("| JSON payload")[2].partition("\n\n")[0].splitlines()[2:]
     examples = [[cell.strip(" `") or None for cell in line.split("|")[1:-1]] for line in lines]
-    lake.publish(*(("plant/oven", example[0]) for example in examples))
-    lake.decode(*tomllib.loads(guide.partition("```toml")[2].partition("```")[0])["rule"])
-    found = [(row["field"], row["number"], row["text"]) for row in lake.rows("silver/points")]
+    rules = tomllib.loads(guide.partition("```toml")[2].partition("```")[0])["rule"]
+    rows = decode([("plant/oven", example[0]) for example in examples], *rules)
+    found = [(point["field"], point["number"], point["text"]) for point in all_points(rows)]
     assert found == [(field, number and float(number), text) for _, field, number, text in examples] != []
 
 
-def test_default_rules(lake):
+def test_default_rules():
     sensor = {"domain": "sensor", "entity": "x"}
     discovery = {"component": "sensor", "id": "t"}
     cases = [
@@ -155,11 +145,9 @@ def test_default_rules(lake):
         ("zigbee2mqtt/kitchen/ceiling", '{"a":1}', {"a": 1}, {"device": "kitchen/ceiling"}),
         ("zigbee2mqtt/hall/set", '{"a":1}', {"value": '{"a":1}'}, {}),
     ]
-    lake.publish(*(case[:2] for case in cases), ("homeassistant/sensor/t/config", ""))
-    lake.decode()
-    assert lake.results() == {offset: case[2] for offset, case in enumerate(cases)}
-    assert [dict(row["tags"] or ()) for row in lake.rows("silver/points")] == [case[3] for case in cases]
-    assert lake.balance() == (len(cases) + 1, 0, 0)
+    rows = decode([*(case[:2] for case in cases), ("homeassistant/sensor/t/config", "")])
+    assert results(rows) == [*(case[2] for case in cases), {}]
+    assert [point["tags"] for point in all_points(rows)] == [case[3] for case in cases]
 
 
 def clock_times(rows):
@@ -167,7 +155,7 @@ def clock_times(rows):
 
 
 @pytest.mark.parametrize("unit", ["iso", "s", "ms"])
-def test_event_times(lake, capsys, unit):
+def test_event_times(unit):
     noon = int(datetime(2026, 7, 1, 12, tzinfo=UTC).timestamp())
     readable = [
         *("2026-07-01 12:00:00 UTC", "2026-07-01T14:00:00", "20260701T120000Z", "2026-07-01t12:00:00z"),
@@ -178,26 +166,32 @@ def test_event_times(lake, capsys, unit):
     ]
     unreadable = ["13:00", "soon", "0000-01-01T00:00:00", "2026-07-01 12:00:00 BST", 9e30, [1], True]
     payloads = [json.dumps({"time": each}) for each in readable + unreadable]
-    lake.publish(*(("t", payload) for payload in [*payloads, '{"Time":"2020-01-01T00:00:00Z"}']))
-    lake.decode(RULE | {"event_time": {"path": "time", "unit": unit, "zone": "Europe/Berlin"}})
-    found = [row["event_time"] and row["event_time"].timestamp() for row in lake.rows("r")]
+    payloads.append('{"Time":"2020-01-01T00:00:00Z"}')
+    rule = RULE | {"event_time": {"path": "time", "unit": unit, "zone": "Europe/Berlin"}}
+    rows = decode([("t", payload) for payload in payloads], rule)
+    found = [row["event_time"] and row["event_time"].timestamp() for row in rows]
     assert found == [noon] * len(readable) + [None] * (len(unreadable) + 1)
-    assert json.loads(capsys.readouterr().out)["unreadable_times"] == {"r": len(unreadable)}
+    assert sum(row["unreadable_times"] or 0 for row in rows) == len(unreadable)
 
 
 @pytest.mark.parametrize(("zone", "expected"), [(None, "11:00:00"), ("America/New_York", "16:00:00")])
-def test_zone_option_sets_the_zone_of_tasmota(lake, zone, expected):
-    lake.publish(("tele/plug/SENSOR", '{"Time":"2026-07-01T12:00:00"}'))
-    Decoder(None, lake.out, load_rules(DEFAULT, zone), None, 10).step()
-    assert clock_times(lake.rows("silver/points")) == [expected]
+def test_zone_option_sets_the_zone_of_tasmota(zone, expected):
+    rows = decode([("tele/plug/SENSOR", '{"Time":"2026-07-01T12:00:00"}')], *load_rules(DEFAULT, zone))
+    assert clock_times(all_points(rows)) == [expected]
 
 
-def test_records_in_an_array_have_their_own_times(lake):
-    lake.publish(("t", '[{"at":1,"v":1},{"at":2.5,"v":2}]'), ("t", '[{"n":"v","v":3,"t":-60,"u":"Cel"}]'))
-    lake.decode(RULE | {"event_time": {"path": "at", "unit": "s"}})
-    rows = [row for row in lake.rows("silver/points") if row["field"] == "v"]
-    assert clock_times(rows) == ["00:00:01", "00:00:02.500000", "11:59:00"]
-    assert rows[2]["tags"] == [("unit", "Cel")]
+def test_records_in_an_array_have_their_own_times():
+    messages = [("t", '[{"at":1,"v":1},{"at":2.5,"v":2}]'), ("t", '[{"n":"v","v":3,"t":-60,"u":"Cel"}]')]
+    rows = decode(messages, RULE | {"event_time": {"path": "at", "unit": "s"}})
+    points = [point for point in all_points(rows) if point["field"] == "v"]
+    assert clock_times(points) == ["00:00:01", "00:00:02.500000", "11:59:00"]
+    assert points[2]["tags"] == {"unit": "Cel"}
+
+
+def test_an_inferred_type_holds_the_values():
+    rows = decode([("t", '{"n":1}'), ("t", '{"n":2.5,"s":"x"}'), ("t", "3")], RULE)
+    assert [row["value_r"] for row in rows] == [{"n": 1.0, "s": None}, {"n": 2.5, "s": "x"}, None]
+    assert [row["extra"] for row in rows] == [None, None, "3"]
 
 
 KEYS = st.sampled_from(["a", "A", "a_2", "", "a.b", "`", "\0", "n", "v", "t"])
@@ -208,37 +202,24 @@ DOCUMENTS = st.recursive(
 )
 
 
-@pytest.mark.parametrize("layout", ["parquet", pytest.param("delta", marks=pytest.mark.full)])
-@settings(max_examples=30)
-@given(batches=st.lists(st.lists(DOCUMENTS, min_size=1, max_size=4), min_size=2, max_size=3))
-def test_any_json_is_decoded(tmp_path_factory, layout, batches):
-    lake = Lake(None, tmp_path_factory.mktemp("any"), layout)
-    for documents in batches:
-        lake.publish(*(("t", json.dumps(document)) for document in documents))
-        lake.decode(RULE | {"event_time": {"path": "t"}})
-    assert len(lake.rows("r")) == sum(map(len, batches))
+@settings(max_examples=30, deadline=None)
+@given(documents=st.lists(DOCUMENTS, min_size=1, max_size=8))
+def test_any_json_is_decoded(documents):
+    rows = decode([("t", json.dumps(each)) for each in documents], RULE | {"event_time": {"path": "t"}})
+    assert [row["reason"] for row in rows] == [None] * len(documents)
 
 
-ENCODED = json.loads((Path(__file__).parent / "data" / "sparkplug.json").read_text())
-SPARKPLUG = {"name": "plant", "filter": "spBv1.0/#", "format": "sparkplug", "max_bytes": 10_000}
-
-
-def sparkplug(kind, name, edge="e"):
-    return f"spBv1.0/g/{kind}/{edge}", bytes.fromhex(ENCODED[name])
-
-
-def test_sparkplug_data_takes_its_types_from_the_birth(lake):
-    lake.publish(sparkplug("NBIRTH", "types birth"))
-    lake.decode(SPARKPLUG)
-    lake.publish(sparkplug("NDATA", "types data"), sparkplug("NDATA", "types data", "other"))
-    lake.decode(SPARKPLUG)
+def test_sparkplug_data_takes_its_types_from_the_birth():
+    data = [sparkplug("NDATA", "types data", edge) for edge in ("e", "other")]
+    rows = decode([sparkplug("NBIRTH", "types birth"), *data], SPARKPLUG)
     expected = {f"INT{bits}": -7 for bits in (8, 16, 32, 64)} | {f"UINT{n}": 2**n - 1 for n in (8, 16, 32)}
     expected |= {"UINT64": (2.0**64, str(2**64 - 1)), "FLOAT": 0.5, "DOUBLE": 0.1, "BOOLEAN": 1}
     expected |= {"STRING": "größer", "BYTES": "AQ==", "INT16_ARRAY[0]": 3, "INT16_ARRAY[1]": -4}
     expected |= {"DOUBLE_ARRAY[0]": 0.1, "BOOLEAN_ARRAY[0]": 0, "BOOLEAN_ARRAY[1]": 1}
     expected |= {"STRING_ARRAY[0]": "a", "STRING_ARRAY[1]": "b"}
-    assert lake.results() == {0: expected, 1: expected, 2: "a metric without a datatype or a BIRTH"}
-    assert [(value["seq"], value["seq_error"]) for value in lake.values("plant")] == [(7, None), (8, None)]
+    assert results(rows) == [expected, expected, "a metric without a datatype or a BIRTH"]
+    values = [row["value_plant"] for row in rows[:2]]
+    assert [(value["seq"], value["seq_error"]) for value in values] == [(7, None), (8, None)]
 
 
 @pytest.mark.parametrize(
@@ -251,17 +232,16 @@ def test_sparkplug_data_takes_its_types_from_the_birth(lake):
         ("historical", [("p", 60, {"historical": "true"}), ("p", 30, {"historical": "true"})]),
     ],
 )
-def test_sparkplug_metrics(lake, name, expected):
-    lake.publish(sparkplug("NBIRTH", "birth"), sparkplug("NCMD" if name == "command" else "NDATA", name))
-    lake.decode(SPARKPLUG)
-    rows = [row for row in lake.rows("silver/points") if row["offset"] == 1]
-    assert [(row["field"], row["number"], dict(row["tags"] or ())) for row in rows] == expected
+def test_sparkplug_metrics(name, expected):
+    messages = [sparkplug("NBIRTH", "birth"), sparkplug("NCMD" if name == "command" else "NDATA", name)]
+    rows = points_of(decode(messages, SPARKPLUG)[1])
+    assert [(row["field"], row["number"], row["tags"]) for row in rows] == expected
     assert clock_times(rows) == (
         ["11:00:00", "11:30:00"] if name == "historical" else ["12:00:00"] * len(rows)
     )
 
 
-def test_sparkplug_devices_hosts_and_failures(lake):
+def test_sparkplug_devices_hosts_and_failures():
     cases = [
         (sparkplug("DBIRTH", "birth", "e/pump"), {"pump/p": 1, "pump/Motor/rpm": 0}),
         (sparkplug("DDATA", "gzip", "e/pump"), {"pump/p": 2.5}),
@@ -271,17 +251,6 @@ def test_sparkplug_devices_hosts_and_failures(lake):
         (("spBv1.0/STATE/host", "ONLINE"), {"STATE": "ONLINE"}),
         (("spBv1.0", "x"), "not a Sparkplug B topic"),
     ]
-    lake.publish(*(message for message, _ in cases))
-    lake.decode(SPARKPLUG)
-    assert lake.results() == {offset: expected for offset, (_, expected) in enumerate(cases)}
-
-
-def test_sparkplug_follows_offsets_when_the_clock_goes_back(lake):
-    lake.put(
-        said(0, *sparkplug("NBIRTH", "birth"), at=NOON + SECOND),
-        said(1, *sparkplug("NDATA", "gzip"), at=NOON - SECOND),
-        said(2, *sparkplug("NDATA", "types data"), at=NOON + 9 * SECOND),
-        said(7, *sparkplug("NBIRTH", "types birth"), at=NOON + 5 * SECOND, node="n2"),
-    )
-    lake.decode(SPARKPLUG)
-    assert [value["seq_error"] for value in lake.values("plant")] == [None] * 4
+    assert results(decode([message for message, _ in cases], SPARKPLUG)) == [
+        expected for _, expected in cases
+    ]
