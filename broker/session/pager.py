@@ -25,6 +25,7 @@ from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery
 from broker.session.disk_queue import NO_LIMIT, DiskQueue, Handover
 from broker.session.paged_entries import INVALID_ROW_ERRORS, EntryLoader
+from broker.session.queue import Recheck
 from broker.session.recent_entries import RecentEntries
 from broker.session.record import StoredRun
 from broker.session.runs import QueuedRun
@@ -290,6 +291,9 @@ class Pager:
             if disk_queue.trim_to_bytes != NO_LIMIT:
                 session.trim(disk_queue.trim_to_bytes)
             session.send_pending()
+        elif disk_queue.recheck > session.optional.recheck:
+            # Trimming also reads pages for an offline session. What it leaves is checked on resuming.
+            session.ensure_optional().recheck = Recheck(disk_queue.recheck)
 
     # ---- removing messages
 
