@@ -1,8 +1,11 @@
 """Read permissions for live, shared and waiting messages, and changes to them."""
 
+import asyncio
+
 import pytest
 
 from broker import AuthStep, ConfigError
+from broker.core.router import MAX_OFFLINE_AT_ONCE
 from broker.packet.packets import Auth, Puback, Pubcomp, Publish, Pubrel
 from tests.acl.support import KEEP, change_rules, leave, login, publish_together, received, serving
 from tests.hook.made import hook
@@ -227,3 +230,35 @@ async def test_cached_route_does_not_pass_on_a_write_permission(tmp_path):
         broker.ask_again("bob")
         bob.send(*map(Publish, MIXED))
         assert await received(watcher) == ["a", "b"] * 10
+
+
+@run_async
+async def test_revocation_applies_to_the_rest_of_a_large_fan_out(tmp_path):
+    """Very many offline sessions get a message in steps, long after its recipients were chosen."""
+    names = [f"c{number}" for number in range(MAX_OFFLINE_AT_ONCE + 1)]
+    allowed = set(names)
+    unserved = set(names)
+    revoked = []
+
+    def revoke_one():
+        revoked.append(unserved.pop())
+        allowed.difference_update(revoked)
+        broker.ask_again()
+
+    def on_publish_deliver(client_id, message):
+        if len(unserved) == len(names):
+            asyncio.get_running_loop().call_soon(revoke_one)
+        unserved.discard(client_id)
+        return message
+
+    rules = hook(
+        user_may_receive=lambda user_name, client_id, topic_name: client_id in allowed,
+        on_publish_deliver=on_publish_deliver,
+    )
+    async with serving(tmp_path, None, hooks=[rules]) as broker:
+        for name in names:
+            await leave(broker, await login(broker, name, "secret", **KEEP), name)
+        publisher = await login(broker, "pub")
+        assert await publisher.publish("secret", qos=1) == 0
+        assert await received(await login(broker, revoked[0], **KEEP)) == []
+        assert {each.client_id for each in await broker.list_sessions() if each.queued} == allowed
