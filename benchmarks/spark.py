@@ -1,8 +1,8 @@
-"""What a message costs from the log to bronze, and back: microseconds of CPU, and ratios of the same run.
+"""What a message costs in the log source and the sink: microseconds of CPU, and ratios of the same run.
 
     python benchmarks/spark.py [--messages N] [--rounds N] [line ...]
 
-Lines: read, ingest, memory, tail, sink. Ratios of the first are to `spark.read.json` of the same files,
+Lines: read, tail, sink. Ratios of the first are to `spark.read.json` of the same files,
 written nowhere; of the sink to paho-mqtt with the same messages, of the broker to itself without dedup. CPU
 is that of the whole process tree, JVM and workers, on a warm JVM, the best of the rounds. Ratios travel
 between machines, figures do not. Exit code 1: a ratio is below its bar.
@@ -12,10 +12,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import io
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -36,17 +34,16 @@ from paho.mqtt import client as mqtt  # noqa: E402
 from broker.message_log.line import format_message  # noqa: E402
 from broker.message_log.names import OpenSegment  # noqa: E402
 from broker.message_log.segment import Segment  # noqa: E402
-from spark import ingest, live, session  # noqa: E402
+from spark import live, session  # noqa: E402
 from spark.log.listing import Log  # noqa: E402
 from spark.mqtt.options import Address  # noqa: E402
 from spark.schema import KINDS, PLACE  # noqa: E402
 from spark.source import register  # noqa: E402
-from spark.tables import LAYOUTS  # noqa: E402
 from spark.tools.logfiles import write_log  # noqa: E402
 from spark.tools.samples import Options, messages  # noqa: E402
 
 TICK = os.sysconf("SC_CLK_TCK")
-SEGMENT = 25_000  # records; four make a batch
+SEGMENT = 25_000  # records
 
 
 class Line(NamedTuple):
@@ -76,10 +73,10 @@ def tree(root: int) -> list[int]:
     return found
 
 
-def cpu() -> float:
-    """Seconds of CPU that this process and all below it have used, those that ended as well."""
+def cpu(root: int | None = None) -> float:
+    """Seconds of CPU that a process and all below it have used, those that ended as well."""
     total = 0
-    for pid in tree(os.getpid()):
+    for pid in tree(root or os.getpid()):
         with contextlib.suppress(OSError):
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             total += sum(map(int, fields[11:15]))
@@ -114,28 +111,7 @@ def chosen(log: Path, out: Path, *more: str) -> list[str]:
     return ["--log", str(log), "--out", str(out), "--kind", "messages", *more]
 
 
-def to_bronze(spark: session.SparkSession, log: Path, layout: str) -> float:
-    """Seconds of CPU for a row in all batches but the first: starting a query costs two seconds, once."""
-    out, seen = log.parent / "bronze", []
-    shutil.rmtree(out, ignore_errors=True)
-    said = chosen(log, out, "--once", "--table", layout, "--max-records", str(4 * SEGMENT))
-    announce = ingest.Job._announce
-
-    def note(job: ingest.Job, batch: object, found: dict[str, int], seconds: float) -> None:
-        seen.append((cpu(), found["rows"]))
-        announce(job, batch, found, seconds)
-
-    ingest.Job._announce = note
-    try:
-        with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-            assert ingest.run(ingest.parser().parse_args(said), spark) == 0
-    finally:
-        ingest.Job._announce = announce
-    return (seen[-1][0] - seen[0][0]) / sum(rows for _, rows in seen[1:])
-
-
-def reading(folder: Path, count: int, rounds: int, lines: set[str]) -> Iterator[Line]:
-    """Lines `read` and `ingest`: one session, one log."""
+def reading(folder: Path, count: int, rounds: int) -> Iterator[Line]:
     log = folder / "log"
     write_log(messages(Options(messages=count)), log, limit=SEGMENT)
     rows = len_of(log)
@@ -145,47 +121,13 @@ def reading(folder: Path, count: int, rounds: int, lines: set[str]) -> Iterator[
     print(f"spark.read.json of {rows} messages: {1e6 * base / rows:.2f} us each\n", flush=True)
     base /= rows
     for what, decode in (("mqttlog read", True), ("mqttlog read, decode=false", False)):
-        if "read" in lines:
-            spent = best(lambda decode=decode: by_mqttlog(spark, log, decode), rounds) / rows
-            yield Line(what, f"{1e6 * spent:.2f} us", base / spent, 0.40)
-    for layout in LAYOUTS:
-        if "ingest" in lines:
-            spent = min([to_bronze(spark, log, layout) for _ in range(rounds + 2)][2:])
-            yield Line(f"ingest to bronze, {layout}, warm", f"{1e6 * spent:.2f} us", base / spent, 0.20)
+        spent = best(lambda decode=decode: by_mqttlog(spark, log, decode), rounds) / rows
+        yield Line(what, f"{1e6 * spent:.2f} us", base / spent, 0.40)
     spark.stop()
 
 
 def len_of(log: Path) -> int:
     return sum(each.last + 1 - each.first for each in Log(str(log), "messages").segments())
-
-
-def memory(folder: Path, count: int) -> Line:
-    """The most that the JVM ever had, over a backlog and over ten times as much."""
-    peaks = []
-    for times in (1, 10):
-        log = folder / f"log-{times}"
-        write_log(messages(Options(messages=count * times)), log, limit=SEGMENT)
-        said = chosen(log, folder / f"out-{times}", "--once", "--max-records", str(count // 4))
-        peaks.append(peak_of(said))
-    figure = f"{peaks[0]:.0f} -> {peaks[1]:.0f} MB"
-    return Line("JVM peak, 10 x the backlog", figure, peaks[1] / peaks[0], 1.25, True)
-
-
-def peak_of(said: list[str]) -> float:
-    """Megabytes of the JVM of one job, at its highest."""
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    job = subprocess.Popen([sys.executable, "-m", "spark.ingest", *said], env=environment, **quiet)
-    peak = 0
-    while job.poll() is None:
-        for pid in tree(job.pid)[1:]:
-            with contextlib.suppress(OSError, IndexError):
-                status = Path(f"/proc/{pid}/status").read_text()
-                if status.startswith("Name:\tjava"):
-                    peak = max(peak, int(status.split("VmHWM:")[1].split()[0]))
-        time.sleep(0.1)
-    assert job.returncode == 0
-    return peak / 1024
 
 
 def tail(folder: Path, count: int, rate: int) -> Line:
@@ -297,7 +239,7 @@ def sink(folder: Path, count: int, rounds: int) -> Iterator[Line]:
     yield Line("broker with dedup", f"{least['dedup']:6.1f} us", least["without"] / least["dedup"], 0.25)
 
 
-LINES = ("read", "ingest", "memory", "tail", "sink")
+LINES = ("read", "tail", "sink")
 
 
 def main() -> int:
@@ -310,10 +252,8 @@ def main() -> int:
     found = []
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        if lines & {"read", "ingest"}:
-            found += list(reading(folder, given.messages, given.rounds, lines))
-        if "memory" in lines:
-            found.append(memory(folder, given.messages // 4))
+        if "read" in lines:
+            found += reading(folder, given.messages, given.rounds)
         if "tail" in lines:
             found.append(tail(folder, 12, 2000))
         if "sink" in lines:

@@ -1,15 +1,13 @@
-"""Measure the CPU time of the whole Spark pipeline, as ratios within one run. Linux only.
+"""Measure the whole Spark pipeline, as ratios within one run. Linux only.
 
-    python -m benchmarks.spark_pipeline [--only warm|cold|history] [--release CHECKOUT]
+    python -m benchmarks.spark_pipeline [--only release|history|memory] [--release CHECKOUT]
 
-docs/spark-decoding.md describes the method. The exit code is 1 if a ratio exceeds its goal.
+docs/spark.md describes the method. The exit code is 1 if a ratio exceeds its goal.
 """
 
 from __future__ import annotations
 
 import argparse
-import ctypes
-import io
 import json
 import os
 import random
@@ -18,155 +16,153 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import redirect_stderr, redirect_stdout, suppress
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
-from pyspark.sql import SparkSession
-from pyspark.sql import functions as F
-
-from benchmarks.spark import cpu
-from benchmarks.spark_decode import NOON, NUMBERS, ROOT, check, least_cpu
+from benchmarks.spark import ROOT, cpu
 from broker.message_log.line import MessageRecord, Publisher
-from spark import __main__ as pipeline
-from spark import ingest
-from spark.decode import Decoder
-from spark.session import build
-from spark.silver.rules import read_rules
 from spark.tools.logfiles import Segments, write_log
 
 RULES = '[[rule]]\nname = "all"\nfilter = "site/#"\nformat = "json"\n'
 PUBLISHER = Publisher("client", 1, 5, None)
-PR_SET_CHILD_SUBREAPER = 36
+HOUR = 3_600_000_000
+WARM_UP_ROUNDS = 3
+# Runs in either checkout. It keeps one session, and runs the command for each line of arguments.
+DRIVER = """
+import contextlib, io, json, resource, sys
+from spark import __main__ as command
+from spark.session import build
+session = build("benchmark")
+for line in sys.stdin:
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+        assert command.run(command.parser().parse_args(json.loads(line)), session) == 0
+    print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, flush=True)
+"""
 
 
-def messages(count: int) -> Iterator[MessageRecord]:
-    """Yield flat JSON messages with six fields, on 1,000 topics, at 1,000 a second."""
+class Driver:
+    """A process with a warm session."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self.process = process
+        self.peak_megabytes = 0.0
+
+    def run(self, folder: Path, *more: str) -> float:
+        """Run `python -m spark` in *folder*. Return the CPU seconds of Python, the JVM and its workers."""
+        assert self.process.stdin and self.process.stdout
+        (folder / "rules.toml").write_text(RULES)
+        names = {"log": "log", "out": "out", "schemas": "rules.toml", "output": "report.html"}
+        flags = [f"--{flag}={folder / name}" for flag, name in names.items()]
+        began = cpu(self.process.pid)
+        print(json.dumps([*flags, *more]), file=self.process.stdin, flush=True)
+        self.peak_megabytes = int(self.process.stdout.readline()) / 1024
+        return cpu(self.process.pid) - began
+
+    def run_anew(self, folder: Path, *more: str) -> float:
+        shutil.rmtree(folder / "out", ignore_errors=True)
+        return self.run(folder, *more)
+
+
+@contextmanager
+def driver(checkout: Path) -> Iterator[Driver]:
+    environment = os.environ | {"PYTHONPATH": str(checkout), "SPARK_LOCAL_IP": "127.0.0.1"}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    command = [sys.executable, "-c", DRIVER]
+    with subprocess.Popen(command, cwd=checkout, env=environment, text=True, **pipes) as process:
+        yield Driver(process)
+
+
+def messages(count: int, start: int, step: int = 1000) -> Iterator[MessageRecord]:
+    """Yield flat JSON messages with six fields on 1,000 topics, *step* microseconds apart."""
     rng = random.Random(1)
     for n in range(count):
-        values = (rng.randrange(4000) / 100, rng.randrange(1000) / 10, n % 101, n % 255, n % 3 == 0)
-        payload = json.dumps(dict(zip(NUMBERS, values, strict=True), mode="auto")).encode()
-        yield MessageRecord(NOON + n * 1000, f"site/{n % 20}/d{n % 1000}", 0, PUBLISHER, payload, None, None)
+        values = {"temperature": rng.randrange(4000) / 100, "humidity": rng.randrange(1000) / 10}
+        values |= {"battery": n % 101, "link": n % 255, "open": n % 3 == 0, "mode": "auto"}
+        topic = f"site/{n % 20}/d{n % 1000}"
+        yield MessageRecord(start + n * step, topic, 0, PUBLISHER, json.dumps(values).encode(), None, None)
 
 
-def flags(folder: Path) -> list[str]:
-    """Return the arguments of a run into a new output folder."""
-    shutil.rmtree(folder / "out", ignore_errors=True)
-    (folder / "rules.toml").write_text(RULES)
-    names = {"log": "log", "out": "out", "schemas": "rules.toml", "output": "report.html"}
-    return [f"--{flag}={folder / name}" for flag, name in names.items()]
+def this_hour() -> int:
+    return time.time_ns() // 1000 // HOUR * HOUR
 
 
-def quietly(job: Callable[[], object]) -> object:
-    with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-        return job()
-
-
-def baseline(session: SparkSession, folder: Path) -> None:
-    """Read the log with Spark's JSON reader, parse with a declared schema, and write one row per field."""
-    schema = ", ".join(f"`{name}` {kind}" for name, kind in (NUMBERS | {"mode": "STRING"}).items())
-    fields = ", ".join(f"'{name}', double(value.`{name}`), string(null)" for name in NUMBERS)
-    stack = f"stack(6, {fields}, 'mode', double(null), value.mode) AS (field, number, text)"
-    rows = session.read.schema("o BIGINT, ts BIGINT, t STRING, p STRING").json(
-        str(folder / "log" / "v1" / "closed" / "kind=messages")
+def check(what: str, measured: float, reference: float, unit: str, goal: float) -> bool:
+    ratio = measured / reference
+    verdict = "" if ratio <= goal else "  missed"
+    print(
+        f"{what:44} {measured:7.1f} / {reference:7.1f} {unit:2} = {ratio:5.2f}  (goal {goal}){verdict}",
+        flush=True,
     )
-    rows = rows.withColumn("value", F.from_json(F.unbase64("p").cast("string"), schema))
-    rows.selectExpr("o", "ts", "t", stack).write.mode("overwrite").parquet(str(folder / "baseline"))
+    return ratio <= goal
 
 
-def measure_warm(folder: Path, count: int, rounds: int) -> list[bool]:
-    write_log(messages(count), folder / "log")
-    with build("pipeline benchmark") as session:
-
-        def whole() -> None:
-            assert quietly(partial(pipeline.run, pipeline.parser().parse_args(flags(folder)), session)) == 0
-
-        reference, measured = least_cpu([partial(baseline, session, folder), whole], rounds)
-    return [check(f"{count:,} messages: pipeline / baseline", measured, reference, "s", 3.5)]
+def least(jobs: Sequence[Callable[[], float]], rounds: int) -> list[float]:
+    """Run the jobs in turn, and return the least figure of each."""
+    return [min(each) for each in zip(*([job() for job in jobs] for _ in range(rounds)), strict=True)]
 
 
-def measure_cold(folder: Path, release: Path) -> list[bool]:
-    """The JVM outlives its Python process, so adopt it and wait for it to count its CPU time."""
-    write_log(messages(1000), folder / "log")
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    seconds = []
-    for checkout in (ROOT, release):
-        began = cpu()
-        environment = os.environ | {"PYTHONPATH": str(checkout)}
-        command = [sys.executable, "-m", "spark", *flags(folder)]
-        subprocess.run(command, cwd=checkout, env=environment, check=True, capture_output=True)
-        with suppress(ChildProcessError):
-            while True:
-                os.wait()
-        seconds.append(cpu() - began)
-    return [check("cold, 1,000 messages: this / release", seconds[0], seconds[1], "s", 0.5)]
-
-
-class History:
-    """Tables to which single batches are added, without a JVM, whose cost per task is constant."""
-
-    def __init__(self, folder: Path, layout: str) -> None:
-        folder.mkdir()
-        (folder / "rules.toml").write_text(RULES)
-        self.log = Segments(folder / "log", "messages", "n", 1, 100_000, False)
-        arguments = f"--log {folder}/log --out {folder}/out --kind messages --once --table {layout}"
-        self.ingesting = ingest.parser().parse_args(arguments.split())
-        self.decoder = Decoder(None, folder / "out", read_rules(folder / "rules.toml"), layout, 100_000)
-
-    def add(self, key: str = "known", count: int = 1) -> float:
-        """Ingest and decode a batch. Return the CPU milliseconds of both."""
-        payload = json.dumps({"devices": {key: {"t": 20.5}}}).encode()
-        for _ in range(count):
-            self.log.add(MessageRecord(NOON + self.log.next, "site/a", 0, PUBLISHER, payload, None, None))
-        self.log.close()
-        began = time.process_time()
-        assert quietly(partial(ingest.run_local, self.ingesting)) == 0
-        assert quietly(self.decoder.step)
-        spent = time.process_time() - began
-        for segment in sorted(self.log.root.rglob("*.jsonl"))[:-1]:  # as the log's retention does
-            segment.unlink()
-        return spent * 1000
-
-
-def measure_history(folder: Path, batches: int) -> list[bool]:
-    young, old = History(folder / "young", "parquet"), History(folder / "old", "parquet")
-    for history, count in ((young, 100), (old, batches)):
-        for _ in range(count):
-            history.add()
-    early, late = map(min, zip(*((young.add(), old.add()) for _ in range(20)), strict=True))
-    passed = [check(f"a batch after {batches:,} / after 100", late, early, "ms", 1.5)]
-    for layout in ("delta", "parquet"):
-        small, large = (
-            History(folder / f"small-{layout}", layout),
-            History(folder / f"large-{layout}", layout),
-        )
-        small.add(count=10_000)
-        large.add(count=100_000)
-        early, late = map(min, zip(*((small.add(key), large.add(key)) for key in "abc"), strict=True))
-        passed.append(check(f"new key, {layout}: 100k / 10k rows", late, early, "ms", 1.5))
+def measure_release(folder: Path, options: argparse.Namespace) -> list[bool]:
+    passed = []
+    with driver(ROOT) as ours, driver(options.release.absolute()) as theirs:
+        for count, rounds in ((1000, WARM_UP_ROUNDS + options.rounds), (options.messages, options.rounds)):
+            work = folder / str(count)
+            write_log(messages(count, this_hour() - HOUR), work / "log")
+            jobs = [lambda each=each, work=work: each.run_anew(work) for each in (ours, theirs)]
+            passed.append(check(f"{count:,} messages: this / release", *least(jobs, rounds), "s", 3))
     return passed
 
 
+def measure_history(folder: Path, options: argparse.Namespace) -> list[bool]:
+    """Add one message, and report on the last hour."""
+
+    def cycle_after(hours: int) -> Callable[[], float]:
+        work = folder / str(hours)
+        log = Segments(work / "log", "messages", "n", 1, 100_000, False)
+        for record in messages(10 * hours, this_hour() - hours * HOUR, HOUR // 10):
+            log.add(record)
+
+        def cycle() -> float:
+            log.add(next(messages(1, time.time_ns() // 1000)))
+            log.close()
+            return ours.run(work, "--last=1h")
+
+        cycle()
+        for segment in sorted(log.root.rglob("*.jsonl"))[:-1]:  # as the log's retention does
+            segment.unlink()
+        return cycle
+
+    with driver(ROOT) as ours:
+        figures = least([cycle_after(options.hours), cycle_after(24)], WARM_UP_ROUNDS + options.rounds)
+    return [check(f"a cycle after {options.hours:,} hours / after 24", *figures, "s", 1.25)]
+
+
+def measure_memory(folder: Path, options: argparse.Namespace) -> list[bool]:
+    """The JVM of a local session is also the executor, and keeps to its default heap of 1 GB."""
+    peaks = []
+    for count in (options.messages, options.messages // 10):
+        write_log(messages(count, this_hour() - HOUR), folder / str(count) / "log")
+        with driver(ROOT) as ours:
+            ours.run(folder / str(count), f"--max-records={count}", "--format=json")
+            peaks.append(ours.peak_megabytes)
+    return [check(f"driver, a batch of {options.messages:,} / a tenth", *peaks, "MB", 1.25)]
+
+
 def main() -> int:
+    parts = {"release": measure_release, "history": measure_history, "memory": measure_memory}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=["warm", "cold", "history"])
-    parser.add_argument("--release", type=Path, help="a checkout of 0.2.0, for the cold run")
-    parser.add_argument("--messages", type=int, default=500_000)
-    parser.add_argument("--rounds", type=int, default=2, help="the first also warms the JVM")
-    parser.add_argument("--batches", type=int, default=5000)
+    parser.add_argument("--only", choices=parts)
+    parser.add_argument("--release", type=Path, help="a checkout of 0.3.0")
+    parser.add_argument("--messages", type=int, default=1_000_000)
+    parser.add_argument("--hours", type=int, default=1440, help="of the long history")
+    parser.add_argument("--rounds", type=int, default=2)
     options = parser.parse_args()
-    if options.only == "cold" and not options.release:
-        parser.error("--only cold needs --release")
-    parts: dict[str, Callable[[Path], list[bool]]] = {  # cold first: it waits for every child process
-        "cold": lambda folder: measure_cold(folder, options.release.absolute()) if options.release else [],
-        "history": lambda folder: measure_history(folder, options.batches),
-        "warm": lambda folder: measure_warm(folder, options.messages, options.rounds),
-    }
+    if options.only == "release" and not options.release:
+        parser.error("--only release needs --release")
     passed = []
-    for name in [options.only] if options.only else parts:
+    for name in [options.only] if options.only else list(parts)[not options.release :]:
         with tempfile.TemporaryDirectory() as folder:
-            passed += parts[name](Path(folder))
+            passed += parts[name](Path(folder), options)
     return 0 if all(passed) else 1
 
 

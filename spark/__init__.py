@@ -11,7 +11,7 @@ __path__ += [
     if os.path.isdir(folder) and not os.path.exists(os.path.join(folder, "__init__.py"))
 ]
 
-JOBS = ("ingest", "decode", "report", "compact", "explain", "demo")
+JOBS = ("ingest", "decode", "report", "compact", "delete", "explain", "demo")
 
 
 def _check(words: list[str]) -> None:

@@ -1,25 +1,31 @@
-"""`python -m spark`: ingest a message log, decode it and write a report, in one Spark session.
+"""`python -m spark`: ingest a message log, decode it and write a report, once or until a signal arrives.
 
-Progress goes to stderr, and one JSON line per batch to stdout. The exit code is that of the first job
-that fails.
+Progress goes to stderr, and one JSON line per batch to stdout.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from pyspark.sql import SparkSession
 
-from spark import report
+from spark import command, report
+from spark.errors import DONE, LOSS, UNREADABLE, Refused
+from spark.hours import time_ago
+from spark.interval import trigger_seconds
+from spark.pipeline import IDLE_SECONDS, Pipeline
 from spark.pipeline import SUFFIXES as SUFFIXES
-from spark.pipeline import Pipeline
-from spark.session import Ending, build, carried_out, pairs
-from spark.silver.rules import DEFAULT
-from spark.storage import locate
-from spark.tables import LAYOUTS
+from spark.session import carried_out
+
+FOLLOWED_PERIOD = "7d"  # of the report, so that its cost does not grow for ever
+COMPACTION_SECONDS = 1800
+FULL_COMPACTION_SECONDS = 86_400  # in between, compaction looks only at the last two days
+REPORT_PAUSE_FACTOR = 4  # a report is followed by a pause of so many times its duration
+RETRY_SECONDS = 900  # of failures in a row, before a supervisor must take over
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -32,19 +38,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def parser() -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(
-        prog="python -m spark",
-        description="Turn a message log into tables and a report. Run it again to add new messages.",
-        epilog="For more options, see spark.ingest, spark.decode and spark.report.",
-    )
-    add = made.add_argument
-    add("--log", type=locate, required=True, help="folder or URL of the message log")
-    add("--out", type=locate, required=True, help="folder or URL of the tables")
-    add(
-        "--schemas", type=Path, default=DEFAULT, metavar="FILE.toml", help="decoding rules; default: built in"
-    )
-    add("--zone", help="time zone of payload times that name none; overrides the rules")
-    add("--table", choices=LAYOUTS, help="layout of new tables")
+    description = "Turn a message log into tables and a report. Run it again to add new messages."
+    result = command.new_parser("python -m spark", description)
+    result.epilog = "For more options, see spark.ingest, spark.decode, spark.report and spark.delete."
+    command.add_log_options(result)
+    command.add_rule_options(result)
+    command.add_batch_options(result)
+    add = result.add_argument
     add("--format", choices=report.FORMATS, default="html", help="of the report; default: %(default)s")
     add("--output", type=Path, metavar="FILE", help="default: report.html, report.json or report.txt")
     add("--series", default="", metavar="WORDS", help="plot only series whose names contain these words")
@@ -52,25 +52,115 @@ def parser() -> argparse.ArgumentParser:
     add("--follow", action="store_true", help="keep running: ingest, decode, compact and refresh the report")
     add("--trigger", default="30 seconds", metavar="INTERVAL", help="pause of --follow; default: %(default)r")
     add("--redo", action="store_true", help="first decode all earlier messages again with these rules")
-    add("--consumer", metavar="NAME", help="make the log's retention wait for this job")
-    add("--allow-loss", action="store_true", help="continue past missing segments")
-    add("--compat", choices=["0.1"], help="one point per array, and new tables in <rule>/schema=1")
-    add("--max-records", type=int, metavar="N", help="per batch; default: 100,000 for each core")
-    add("--master", help="default: that of spark-submit, or local[2]")
-    add("--conf", action="append", default=[], metavar="KEY=VALUE", help="a Spark setting; repeatable")
-    return made
+    return result
 
 
 def run(options: argparse.Namespace, given: SparkSession | None = None) -> int:
-    """Run the three jobs, in a new session unless one is *given*. Raise Refused."""
-    pipeline = Pipeline(options)
-    pipeline.progress("starting Spark")
-    session = given or build("spark", options.master, pairs(options.conf))
+    """Run the three jobs, in a session of their own unless one is given or running. Raise Refused."""
+    runner = Runner(options)
+    runner.say("starting Spark")
+    with command.opened("spark", options, given) as pipeline:
+        if not options.follow:
+            return runner.run_once(pipeline)
+        with pipeline.ending.listening():
+            return runner.follow(pipeline)
+
+
+class Runner:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self._began = time.monotonic()
+        self._output: Path = options.output or Path(f"report.{SUFFIXES[options.format]}")
+        self._pause = max(trigger_seconds(options.trigger), IDLE_SECONDS)
+        self._period: str | None = options.last or (FOLLOWED_PERIOD if options.follow else None)
+        self._period_start()
+        self._must_redo: bool = options.redo
+        self._reported: object = None  # the state of the tables in the last report
+        self._compaction_due = self._full_compaction_due = self._report_due = self._began
+
+    def say(self, text: str) -> None:
+        print(f"[{time.monotonic() - self._began:4.0f} s] {text}", file=sys.stderr, flush=True)
+
+    def run_once(self, pipeline: Pipeline) -> int:
+        pipeline.check_rules()
+        self.say(f"1/3 ingesting {self._options.log}")
+        self._ingest(pipeline)
+        self.say("2/3 decoding")
+        self._decode(pipeline)
+        self.say("3/3 computing the report")
+        return DONE if self._report(pipeline) else LOSS
+
+    def follow(self, pipeline: Pipeline) -> int:
+        """Repeat until `pipeline.ending`. Failures of the storage or Spark are retried."""
+        pipeline.check_rules()
+        pipeline.keeps_valid_rules = True
+        self.say(f"following {self._options.log}; stop with Ctrl-C or SIGTERM")
+        failing_since: float | None = None
+        while not pipeline.ending:
+            code = carried_out("spark", lambda: self._cycle(pipeline))
+            if code == DONE:
+                failing_since = None
+            else:
+                failing_since = failing_since or time.monotonic()
+                is_lasting = time.monotonic() - failing_since > RETRY_SECONDS
+                if code != UNREADABLE or is_lasting or not is_alive(pipeline.session):
+                    return code
+                self.say("will try again")
+            pipeline.ending.wait(self._pause)
+        return DONE
+
+    def _cycle(self, pipeline: Pipeline) -> int:
+        self._ingest(pipeline)
+        self._decode(pipeline)
+        if not pipeline.ending and time.monotonic() >= self._compaction_due:
+            self._compact(pipeline)
+        state = pipeline.marks()
+        if state != self._reported and (pipeline.ending or time.monotonic() >= self._report_due):
+            began = time.monotonic()
+            self._report(pipeline)  # a failed audit is shown, and is no reason to stop ingesting
+            self._reported = state
+            self._report_due = time.monotonic() + REPORT_PAUSE_FACTOR * (time.monotonic() - began)
+        return DONE
+
+    def _ingest(self, pipeline: Pipeline) -> None:
+        options = self._options
+        pipeline.ingest(options.log, consumer=options.consumer, failOnDataLoss=not options.allow_loss)
+
+    def _decode(self, pipeline: Pipeline) -> None:
+        if self._must_redo:
+            pipeline.redo()
+            self._must_redo = False
+        pipeline.decode()
+
+    def _compact(self, pipeline: Pipeline) -> None:
+        now = time.monotonic()
+        self._compaction_due = now + COMPACTION_SECONDS
+        since = None if now >= self._full_compaction_due else time_ago("since", "2d").isoformat()
+        try:
+            pipeline.compact("10m", since=since)
+        except Refused as error:
+            self.say(f"compaction is postponed: {error}")
+        else:
+            self._full_compaction_due = self._full_compaction_due if since else now + FULL_COMPACTION_SECONDS
+
+    def _period_start(self) -> str | None:
+        return self._period and time_ago("--last", self._period).isoformat()
+
+    def _report(self, pipeline: Pipeline) -> bool:
+        options = self._options
+        made = pipeline.report(
+            self._output, format=options.format, since=self._period_start(), series=options.series
+        )
+        self.say(f"wrote {self._output}")
+        return bool(made["ok"])
+
+
+def is_alive(session: SparkSession) -> bool:
     try:
-        return pipeline.follow(session, Ending().listen()) if options.follow else pipeline.run_once(session)
-    finally:
-        if given is None:
-            session.stop()
+        session.range(0).collect()
+    except Exception:
+        return False
+    return True
 
 
 if __name__ == "__main__":

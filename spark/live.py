@@ -32,11 +32,6 @@ from urllib.parse import unquote, urlsplit
 
 import pyarrow as pa
 from pyspark import TaskContext
-from pyspark.sql.datasource import (
-    DataSource,
-    DataSourceArrowWriter,
-    WriterCommitMessage,
-)
 from pyspark.sql.types import (
     ArrayType,
     BinaryType,
@@ -48,7 +43,13 @@ from pyspark.sql.types import (
     StructType,
 )
 
-from spark.compat import DataSourceStreamArrowWriter, require_spark
+from spark.compat import (
+    DataSource,
+    DataSourceArrowWriter,
+    DataSourceStreamArrowWriter,
+    WriterCommitMessage,
+    require_spark,
+)
 from spark.mqtt.line import Line, Window
 from spark.mqtt.options import Address, between, read_options
 from spark.mqtt.source import COLUMNS, MqttBatchReader, MqttStreamReader
@@ -251,6 +252,7 @@ class Tries:
 
 def register(session: SparkSession) -> None:
     """Makes `mqtt` known to *session*."""
+    require_spark(4, 0, 'format("mqtt")')
     session.dataSource.register(MqttDataSource)
 
 

@@ -1,182 +1,331 @@
-"""Ingest, decode, compact and report in one session, once or until a signal arrives."""
+"""The pipeline in a session that the caller owns: from a message log to tables, and to a report."""
 
 from __future__ import annotations
 
-import argparse
-import datetime as dt
+import json
+import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from datetime import date
 from pathlib import Path
+from typing import Any
 
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
 
-from spark import compact, decode, ingest, report
-from spark.errors import DONE, LOSS, UNREADABLE, Refused
-from spark.gold.hours import period_keys
-from spark.interval import trigger_seconds
-from spark.session import Ending, alone, carried_out
-from spark.silver.decoder import Decoder, check
-from spark.silver.rules import Rule, load_rules
-from spark.storage import exclusive
+from spark import maintenance
+from spark.bronze import Ingest, ingest_table
+from spark.errors import Refused
+from spark.gold.refresh import Gold, writers
+from spark.gold.summary import summary
+from spark.gold.tables import GOLD_TABLES
+from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
+from spark.page.document import document
+from spark.page.text import doubts, text
+from spark.schema import KINDS
+from spark.session import Ending, parallelism, temporary_settings
+from spark.silver.job import Decoder, fingerprints
+from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
+from spark.silver.tables import Silver, decode_progress
+from spark.storage import Location, write_whole
+from spark.tables import GAPS_TABLE, LINES_TABLE
+from spark.tables.lake import DERIVED, open_lake
+from spark.upgrade import upgrade
 
 SUFFIXES = {"html": "html", "json": "json", "table": "txt"}
-FOLLOWED_PERIOD = "7d"  # of the report, so that its cost does not grow for ever
-COMPACTION_SECONDS = 1800
-COMPACTION_DELAY = dt.timedelta(minutes=10)  # after the end of an hour
-REPORT_PAUSE_FACTOR = 4  # a report is followed by a pause of so many times its duration
-RETRY_SECONDS = 900  # of failures in a row, before a supervisor must take over
+RECORDS_PER_CORE = 100_000
+MIN_BATCH_RECORDS = 200_000
+IDLE_SECONDS = 0.05  # the shortest pause after finding nothing new
+# The session has these only while a step runs.
+SETTINGS = {
+    "spark.sql.session.timeZone": "UTC",
+    "spark.sql.caseSensitive": "false",
+    "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
+    "spark.sql.parquet.datetimeRebaseModeInWrite": "CORRECTED",  # a device may state any year
+    "spark.sql.execution.arrow.useLargeVarTypes": "false",
+    "spark.sql.maxConcurrentOutputFileWriters": 4,  # a batch has few hours, so do not sort it by hour
+    "spark.sql.inMemoryColumnarStorage.compressed": "false",  # a batch is cached only for a moment
+    "spark.sql.sources.parallelPartitionDiscovery.threshold": 10_000,  # the files are already listed
+}
 
 
 class Pipeline:
-    """Checks *options* without Spark, and raises Refused. `run_once` or `follow` then does the work."""
+    """Keeps the tables in the folder or URL *out*, or in *database*, such as `iot` or `catalog.iot`.
 
-    def __init__(self, options: argparse.Namespace) -> None:
-        self.options = options
-        self.began = time.monotonic()
-        self.output: Path = options.output or Path(f"report.{SUFFIXES[options.format]}")
-        self.pause = trigger_seconds(options.trigger)
-        period = options.last or (FOLLOWED_PERIOD if options.follow else None)
-        self.period = None if period is None else dt.timedelta(seconds=compact.seconds_of(period, "--last"))
-        given = {name: getattr(options, name) for name in ("log", "out", "table", "consumer")}
-        flags = [f"--{name}={value}" for name, value in given.items() if value is not None]
-        self.ingesting = ingest.parser().parse_args([*flags, "--once", "--tail"])
-        self.ingesting.max_records = options.max_records
-        self.ingesting.allow_loss = options.allow_loss
-        ingest.check(self.ingesting)
-        self.rules = self._read_rules()
-        self.decoder: Decoder | None = None
-        self.redo: bool = options.redo
-        self.is_report_stale = True
-        self.rules_error = ""
+    With a database, *out* is the folder for checkpoints, and defaults to the database's own. *table* is the
+    format of new tables: `parquet`, `delta` or `iceberg`. *rules* is a rule file; *zone* and *compat* are
+    the options of the same names. *max_records* limits a batch. Methods raise `spark.errors.Refused` with
+    advice if they cannot go on, and may be called again after any failure.
+    """
 
-    def progress(self, text: str) -> None:
-        print(f"[{time.monotonic() - self.began:4.0f} s] {text}", file=sys.stderr, flush=True)
+    def __init__(
+        self,
+        session: SparkSession,
+        out: str | Location | None = None,
+        *,
+        database: str | None = None,
+        table: str | None = None,
+        rules: str | Path | None = None,
+        zone: str | None = None,
+        compat: str | None = None,
+        max_records: int | None = None,
+        json_lines: bool = False,
+    ) -> None:
+        if max_records is not None and max_records < 1:
+            raise Refused("--max-records wants a number above 0")
+        self.session = session
+        self.lake = open_lake(session, out, database, table)
+        self.ending = Ending()  # once it is asked, steps return after their current batch
+        self.keeps_valid_rules = False  # go on with the previous rules if the file becomes invalid
+        self._rule_file = DEFAULT if rules is None else Path(rules)
+        self._zone = zone
+        self._compat = compat
+        self._max_records = max_records
+        self._json_lines = json_lines
+        self._decoder: Decoder | None = None
+        self._compared: set[str] = set()
+        self._said: dict[str, object] = {}
+        self._is_upgraded = False
 
-    def run_once(self, session: SparkSession) -> int:
-        check(session, self.rules)
-        self.progress(f"1/3 ingesting {self.options.log}")
-        if code := self._ingest(session):
-            return code
-        self.progress(f"2/3 decoding with {len(self.rules)} rules")
-        self._decode(session, Ending())
-        self.progress("3/3 computing the report")
-        return self._report(session)
+    def run(self, log: str | Location, **options: Any) -> dict[str, Any]:
+        """Ingest what is new in *log*, decode it, update gold, and return the report."""
+        self.ingest(log, **options)
+        self.decode()
+        return self.report()
 
-    def follow(self, session: SparkSession, ending: Ending) -> int:
-        """Repeat until *ending*. Failures of the storage or of Spark are retried; lost data ends the run."""
-        check(session, self.rules)
-        self.progress(f"following {self.options.log}; stop with Ctrl-C or SIGTERM")
-        compaction_due = report_due = time.monotonic()
-        failing_since: float | None = None
+    def table(self, name: str) -> DataFrame:
+        """Return a table by its name, such as `bronze/messages`, `silver/points` or `gold/values`."""
+        with self.step():
+            silver = Silver(self.lake)
+            tables = {f"silver/{rule}": table for rule, table in silver.rule_tables().items()}
+            tables |= {
+                table.name: table
+                for table in (silver.points, silver.quarantine, silver.unmatched, silver.empty)
+            }
+            tables |= {f"bronze/{kind}": ingest_table(self.lake, kind) for kind in KINDS}
+            definitions = {each.name: each for each in (LINES_TABLE, GAPS_TABLE, *GOLD_TABLES.values())}
+            if name not in tables | definitions:
+                raise Refused(
+                    f"there is no table {name}; the tables are {', '.join(sorted(tables | definitions))}"
+                )
+            return (tables.get(name) or self.lake.table(definitions[name])).read()
 
-        def cycle() -> int:
-            nonlocal compaction_due, report_due
-            self._reload_rules(session)
-            if code := self._ingest(session, ending):
-                return code
-            self._decode(session, ending)
-            if not ending and time.monotonic() >= compaction_due:
-                compaction_due = time.monotonic() + COMPACTION_SECONDS
-                self._compact(session)
-            if self.is_report_stale and (ending or time.monotonic() >= report_due):
-                began = time.monotonic()
-                self._report(session)  # a failed audit is shown, and is no reason to stop ingesting
-                report_due = time.monotonic() + REPORT_PAUSE_FACTOR * (time.monotonic() - began)
-            return DONE
+    def ingest(
+        self,
+        log: str | Location,
+        *,
+        kinds: Sequence[str] = tuple(KINDS),
+        resume: bool = False,
+        every: float | None = None,
+        **options: object,
+    ) -> int:
+        """Copy the new records of *log* into bronze, and return the number of batches.
 
-        while not ending:
-            code = carried_out("spark", cycle)
-            if code == DONE:
-                failing_since = None
-            else:
-                failing_since = failing_since or time.monotonic()
-                is_lasting = time.monotonic() - failing_since > RETRY_SECONDS
-                if code != UNREADABLE or is_lasting or not is_alive(session):
-                    return code
-                self.decoder = None
-                self.progress("will try again")
-            ending.wait(max(self.pause, ingest.IDLE_SECONDS))
-        return DONE
+        *options* are those of the `mqttlog` source, except that `tail` is on. *resume* continues where the
+        tables end if the checkpoint is missing. With *every*, poll at that interval until `ending`.
+        """
+        given = {name: str(value) for name, value in {"tail": True, **options}.items() if value is not None}
+        count = 0
+        with self.step(), ExitStack() as locks:
+            jobs = []
+            for kind in kinds:
+                locks.enter_context(self.lake.job(f"ingest-{kind}"))
+                job = Ingest(self.lake, kind, self._json_lines)
+                consumer = {"consumer": f"{given['consumer']}-{kind}"} if given.get("consumer") else {}
+                job.open(given | consumer | {"path": str(log)}, resume)
+                if kind not in self._compared:
+                    job.compare_with_table()
+                    self._compared.add(kind)
+                if every is None:
+                    job.stop_at_current_end()
+                jobs.append(job)
+            while not self.ending:
+                due = time.monotonic() + (every or 0)
+                busy = [job for job in jobs if not self.ending and job.advance(self._batch_records())]
+                count += len(busy)
+                if every is not None:
+                    self.ending.wait(max(due - time.monotonic(), 0 if busy else IDLE_SECONDS))
+                elif not busy:
+                    break
+        return count
 
-    def _read_rules(self) -> Sequence[Rule]:
-        return load_rules(self.options.schemas, self.options.zone, self.options.compat)
+    def decode(self, *, adopts_rules: bool = True) -> int:
+        """Decode the new messages of bronze, and return the number of batches.
 
-    def _reload_rules(self, session: SparkSession) -> None:
-        try:
-            rules = self._read_rules()
-            if rules != self.rules:
-                check(session, rules)
-                self.rules = rules
-                self.decoder = None
-                self.progress(f"reloaded {self.options.schemas}")
-            self.rules_error = ""
-        except Refused as error:
-            if str(error) != self.rules_error:
-                self.progress(f"keeping the previous rules: {error}")
-            self.rules_error = str(error)
+        The rule file is read again. Earlier messages of topics that now have a rule of their own are decoded
+        too, unless *adopts_rules* is false.
+        """
+        count = 0
+        with self.step(), self.lake.job("decode"):
+            decoder = self._current_decoder()
+            if adopts_rules and (changed := decoder.adopt_rules()):
+                advice = "Earlier messages keep their results; decode them again with --redo"
+                print(f"changed rules: {', '.join(changed)}. {advice}", file=sys.stderr, flush=True)
+            for _ in decoder.batches(self._batch_records()):
+                count += 1
+                if self.ending:
+                    break
+        return count
 
-    def _ingest(self, session: SparkSession, ending: Ending | None = None) -> int:
-        self.ingesting.max_records = decode.batch_limit(session, self.options.max_records)
-        with ingest.prepared(self.ingesting) as jobs:
-            before = [job.checkpoint.done() for job in jobs]
-            failures = ingest.follow(self.ingesting, jobs, session, Ending() if ending is None else ending)
-            self.is_report_stale |= before != [job.checkpoint.done() for job in jobs]
-        return ingest.report(failures)
+    def redo(self, rules: Sequence[str] = (), since: str | None = None, until: str | None = None) -> None:
+        """Decode earlier messages again: all, or those of the named *rules*, or of a period."""
+        period = period_keys(since, until)
+        with self.step(), self.lake.job("decode"):
+            self._current_decoder().redo(rules, *period)
 
-    def _decode(self, session: SparkSession, ending: Ending) -> None:
-        out = self.options.out
-        if not (out / "bronze" / "messages").is_dir():
-            return
-        with alone(out / "_checkpoints" / "decode"):
-            if self.decoder is None:
-                limit = decode.batch_limit(session, self.options.max_records)
-                self.decoder = Decoder(session, out, self.rules, self.options.table, limit)
-                self.is_report_stale = True
-                if self.redo:
-                    self.decoder.redo()
-                changed = self.decoder.adopt_rules()
-                if changed and not self.redo:
-                    self.progress(
-                        f"changed rules: {', '.join(changed)}. Earlier messages keep their results; "
-                        "run the same command with --redo to decode them again"
-                    )
-                self.redo = False
-            while not ending and self.decoder.step():
-                self.is_report_stale = True
+    def report(
+        self,
+        output: str | Path | None = None,
+        *,
+        format: str | None = None,
+        since: str | None = None,
+        until: str | None = None,
+        series: str = "",
+    ) -> dict[str, Any]:
+        """Update gold and the audit, and return the report of a period. Its `ok` is the audit's result.
 
-    def _compact(self, session: SparkSession) -> None:
-        out = self.options.out
-        options = compact.parser().parse_args([f"--out={out}"])
-        try:
-            with exclusive(out / "_compact.lock", "another job is compacting"):
-                if compact.go(options, dt.datetime.now(dt.UTC) - COMPACTION_DELAY, session) == LOSS:
-                    self.progress("an hour could not be compacted")
-        except Refused as error:
-            self.progress(f"compaction is postponed: {error}")
-
-    def _report(self, session: SparkSession) -> int:
-        start = None if self.period is None else (dt.datetime.now(dt.UTC) - self.period).isoformat()
-        since, _ = period_keys(start, None)
-        options = self.options
-        code = report.report(
-            lambda: session,
-            options.out,
-            since,
-            None,
-            options.format,
-            self.output,
-            options.series,
-            all_hours=True,
+        *output* is a file to write it to. Its suffix implies the *format*: `html`, `json` or `table`.
+        """
+        began = time.monotonic()
+        period = period_keys(since, until)
+        suffix = Path(output or "").suffix[1:]
+        format = format or next(
+            (name for name, each in SUFFIXES.items() if each == suffix), "html" if output else "json"
         )
-        self.is_report_stale = False
-        self.progress(f"wrote {self.output}")
-        return code
+        with self.step(), self.lake.locked(DERIVED):
+            gold = Gold(self.lake)
+            gold.refresh(*period)
+            report = summary(gold, *period, series, explorer=format == "html")
+        if output is not None:
+            write_report(Path(output), render(report, format))
+        spent = f"{len(gold.computed)} hours computed in {time.monotonic() - began:.1f} s"
+        print(f"{spent}, audit {'OK' if gold.ok else 'FAILED'}", file=sys.stderr, flush=True)
+        if fixable := [each for each in report["doubts"] if each["rule"]]:
+            self._say("doubts", doubts(fixable), [each["rule"] for each in fixable])
+        return report
+
+    def compact(self, after: str = "2h", *, since: str | None = None, dry_run: bool = False) -> None:
+        """Merge the files of the hours that ended at least *after* ago, and delete long replaced files."""
+        until = time_ago("--after", after).strftime(HOUR_FORMAT)
+        with self.step(), self.lake.job("compact"):
+            maintenance.compact(
+                self.lake, since and hour_key("since", since, False), until, dry_run, self._json_lines
+            )
+
+    def delete(
+        self,
+        *,
+        before: str | date | None = None,
+        topics: Sequence[str] = (),
+        clients: Sequence[str] = (),
+        series: Sequence[str] = (),
+        dry_run: bool = False,
+    ) -> dict[str, int]:
+        """Delete from all tables, and return the number of `messages` and `events`.
+
+        Give one of these: *before*, a date or an age such as `365d`; Topic Filters; client IDs, whose events
+        are deleted too; or names of series, as the report shows them.
+        """
+        lists = [[each] if isinstance(each, str) else list(each) for each in (topics, clients, series)]
+        if sum(map(bool, (before, *lists))) != 1:
+            raise Refused("give one of --before, --topic, --client and --series")
+        try:
+            for topic_filter in lists[0]:
+                check_filter(topic_filter)
+        except ValueError as error:
+            raise Refused(f"--topic: {error}") from error
+        with self.step():
+            if before:
+                counts = maintenance.delete_days(self.lake, _first_kept_day(str(before)), dry_run)
+            else:
+                counts = maintenance.delete_device(self.lake, lists[0], lists[1], lists[2], dry_run)
+            if not dry_run:
+                with self.lake.locked(DERIVED):
+                    Gold(self.lake).refresh()
+        return counts
+
+    def check_rules(self) -> None:
+        """Raise Refused if the rule file cannot be used."""
+        with self.step():
+            self._current_decoder()
+
+    def marks(self) -> dict[str, list[Any]]:
+        """Return a value that differs whenever a job has changed the tables."""
+        return {name: job.mark for name, job in writers(self.lake).items()}
+
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """Give the session the settings that the jobs need, and upgrade the tables of an earlier release."""
+        settings = dict(SETTINGS)
+        if self.session.conf.get("spark.sql.shuffle.partitions") == "200":  # Spark's default suits no laptop
+            settings["spark.sql.shuffle.partitions"] = parallelism(self.session)
+        with temporary_settings(self.session, settings):
+            if not self._is_upgraded:
+                upgrade(self.lake)
+                self._is_upgraded = True
+            yield
+
+    def _batch_records(self) -> int:
+        return self._max_records or max(MIN_BATCH_RECORDS, RECORDS_PER_CORE * parallelism(self.session))
+
+    def _current_decoder(self) -> Decoder:
+        try:
+            rules = load_rules(self._rule_file, self._zone)
+            if self._is_like_0_1(rules):
+                rules = [replace(rule, like_0_1=True) for rule in rules]
+            if self._decoder is None or rules != self._decoder.rules:
+                decoder = Decoder(self.lake, rules, self._json_lines)
+                if self._decoder is not None:
+                    self._say("rules", f"reloaded {self._rule_file}")
+                self._decoder = decoder
+            self._said.pop("rules", None)
+        except Refused as error:
+            if self._decoder is None or not self.keeps_valid_rules:
+                raise
+            self._say("rules", f"keeping the previous rules: {error}")
+        return self._decoder
+
+    def _say(self, subject: str, message: str, content: object = None) -> None:
+        """Print *message*, unless it or its *content* is the last thing said about *subject*."""
+        if self._said.get(subject) != (content or message):
+            self._said[subject] = content or message
+            print(message, file=sys.stderr, flush=True)
+
+    def _is_like_0_1(self, rules: Sequence[Rule]) -> bool:
+        """`--compat` lasts until it is turned off, so that one run without it does not mix two layouts."""
+        if self._compat is not None:
+            return self._compat == "0.1"
+        notes = decode_progress(self.lake).notes
+        old = fingerprints([replace(rule, like_0_1=True) for rule in rules])
+        return bool(notes.get("like_0_1", any(each in old for each in notes.get("rules") or ())))
 
 
-def is_alive(session: SparkSession) -> bool:
+def _first_kept_day(before: str) -> str:
     try:
-        session.range(0).collect()
-    except Exception:
-        return False
-    return True
+        return date.fromisoformat(before).isoformat()
+    except ValueError:
+        if not before.endswith("d"):
+            raise Refused(
+                f"invalid --before {before!r}: expected a date such as 2026-01-31, or 365d"
+            ) from None
+    return time_ago("--before", before).date().isoformat()
+
+
+def render(report: Mapping[str, Any], format: str) -> str:
+    if format == "json":
+        return json.dumps(report, indent=1) + "\n"
+    return document(dict(report)) if format == "html" else text(dict(report))
+
+
+def write_report(output: Path, content: str) -> None:
+    try:
+        if output.is_file() and not output.is_symlink() and os.access(output.parent, os.W_OK):
+            mode = output.stat().st_mode
+            write_whole(output, content)  # a browser may be reading the previous report
+            output.chmod(mode)
+        else:
+            output.write_text(content, "utf-8")
+    except OSError as error:
+        raise Refused(f"cannot write the report: {error}") from error

@@ -7,13 +7,12 @@ be renamed.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import PurePath, PurePosixPath
-from typing import Any, BinaryIO, Literal, NamedTuple, cast
+from typing import Any, BinaryIO, Literal, cast
 
 REQUEST_TIMEOUT_SECONDS = 60
 
@@ -69,17 +68,16 @@ def _connect(settings: S3Settings) -> Any:
     )
 
 
-class ObjectStat(NamedTuple):
-    st_size: int
-    st_mtime_ns: int
-
-
 @dataclass(frozen=True, order=True)
 class S3Path:
     """An object or a prefix. It can be pickled, hashed and sorted."""
 
     key: PurePosixPath  # starts with the bucket
     settings: S3Settings = field(compare=False, repr=False)
+
+    @classmethod
+    def parse(cls, key: str, settings: S3Settings) -> S3Path:
+        return cls(PurePosixPath(key), settings)
 
     def __str__(self) -> str:
         return f"s3://{self.key}"
@@ -97,14 +95,6 @@ class S3Path:
         return self.key.name
 
     @property
-    def stem(self) -> str:
-        return self.key.stem
-
-    @property
-    def parts(self) -> tuple[str, ...]:
-        return self.key.parts
-
-    @property
     def parent(self) -> S3Path:
         return S3Path(self.key.parent, self.settings)
 
@@ -114,43 +104,24 @@ class S3Path:
     def absolute(self) -> S3Path:
         return self
 
-    def relative_to(self, other: S3Path) -> PurePosixPath:
-        return self.key.relative_to(other.key)
-
     def exists(self) -> bool:
         return bool(self._info().type.name != "NotFound")
 
     def is_dir(self) -> bool:
         return bool(self._info().type.name == "Directory")
 
-    def is_file(self) -> bool:
-        return bool(self._info().is_file)
-
-    def stat(self) -> ObjectStat:
-        info = self._info()
-        if not info.is_file:
-            raise FileNotFoundError(f"no such object: {self}")
-        return ObjectStat(info.size, info.mtime_ns)
-
     def iterdir(self) -> Iterator[S3Path]:
-        return self.glob("*")
+        return (self / name for name in {info.base_name for info in self._list(recursive=False)})
 
-    def glob(self, pattern: str) -> Iterator[S3Path]:
-        """Yield the matching objects and prefixes, from a single listing."""
+    def list_files(self) -> dict[str, int]:
+        """Return the size of each object below this prefix, by its relative name."""
+        found = self._list(recursive=True)
+        return {info.path.removeprefix(f"{self.key}/"): info.size for info in found if info.is_file}
+
+    def _list(self, recursive: bool) -> Any:
         from pyarrow.fs import FileSelector
 
-        base = self.key
-        patterns = pattern.split("/")
-        while len(patterns) > 1 and not set(patterns[0]) & set("*?["):
-            base /= patterns.pop(0)
-        selector = FileSelector(str(base), allow_not_found=True, recursive=len(patterns) > 1)
-        for name in sorted({info.path for info in self.filesystem.get_file_info(selector)}):
-            key = PurePosixPath(name)
-            if _matches(key.parts[len(base.parts) :], patterns):
-                yield S3Path(key, self.settings)
-
-    def rglob(self, pattern: str) -> Iterator[S3Path]:
-        return self.glob(f"**/{pattern}")
+        return self.filesystem.get_file_info(FileSelector(str(self.key), True, recursive))
 
     def mkdir(self, mode: int = 0o777, parents: bool = False, exist_ok: bool = False) -> None:
         """Do nothing: a prefix exists once it has an object."""
@@ -164,9 +135,6 @@ class S3Path:
     def read_bytes(self) -> bytes:
         with self.open("rb") as file:
             return file.read()
-
-    def read_text(self, encoding: str = "utf-8") -> str:
-        return self.read_bytes().decode(encoding)
 
     def write_bytes(self, data: bytes) -> None:
         def upload() -> None:
@@ -190,11 +158,3 @@ class S3Path:
 
     def _info(self) -> Any:
         return self.filesystem.get_file_info(str(self.key))
-
-
-def _matches(names: Sequence[str], patterns: Sequence[str]) -> bool:
-    if not names or not patterns:
-        return not names and not patterns
-    if patterns[0] == "**":
-        return _matches(names, patterns[1:]) or _matches(names[1:], patterns)
-    return fnmatchcase(names[0], patterns[0]) and _matches(names[1:], patterns[1:])

@@ -1,4 +1,4 @@
-"""The one place that builds a Spark session, and what a streaming job does with one: its checkpoint, its end.
+"""The one place that builds a Spark session, and what a job does with one.
 
 A batch is never interrupted: `stop()` in the middle of one may break in Spark's own threads. A job that is
 asked to end refuses the next batch at its first line (`Ending.check`) and stops the query between batches.
@@ -6,16 +6,16 @@ asked to end refuses the next batch at its first line (`Ending.check`) and stops
 
 from __future__ import annotations
 
-import datetime as dt
 import json
 import os
 import re
 import shutil
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,6 @@ from spark.errors import LOSS as LOSS
 from spark.errors import UNREADABLE as UNREADABLE
 from spark.errors import USAGE as USAGE
 from spark.errors import Refused as Refused
-from spark.storage import Location, exclusive
 
 ROOT = Path(__file__).parent.parent
 
@@ -43,6 +42,10 @@ SETTINGS: Mapping[str, str] = {
     "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
     "spark.sql.parquet.compression.codec": "zstd",
     "spark.sql.sources.partitionOverwriteMode": "dynamic",
+    # A cycle of the pipeline generates more classes than the default of 100, and would compile them again.
+    "spark.sql.codegen.cache.maxEntries": "2000",
+    # Recording the call site of each expression takes several round trips to the JVM.
+    "spark.python.sql.dataFrameDebugging.enabled": "false",
 }
 # Where the executors are on this machine too. On a cluster they must find the driver by its name.
 LOCAL: Mapping[str, str] = {
@@ -51,6 +54,7 @@ LOCAL: Mapping[str, str] = {
     "spark.ui.enabled": "false",
     "spark.sql.shuffle.partitions": "2",
 }
+MAX_ASSUMED_CORES = 16
 
 
 def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = None) -> SparkSession:
@@ -75,10 +79,63 @@ def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = 
     return session
 
 
+@contextmanager
+def job_session(app: str, master: str | None, conf: Mapping[str, str]) -> Iterator[SparkSession]:
+    """Yield the session that this process has, and leave it as it was; or build one, and stop it."""
+    if session := running_session():
+        with temporary_settings(session, conf):
+            yield session
+        return
+    session = build(app, master, conf)
+    try:
+        yield session
+    finally:
+        with suppress(Py4JError, OSError):  # the JVM may have died
+            session.stop()
+
+
+def running_session() -> SparkSession | None:
+    with suppress(PySparkException):
+        return SparkSession.active()
+    return None
+
+
+@contextmanager
+def temporary_settings(session: SparkSession, values: Mapping[str, object]) -> Iterator[None]:
+    """Change the settings that *session* allows to be changed, and restore them afterwards."""
+    earlier = {key: session.conf.get(key, None) for key in values if session.conf.isModifiable(key)}
+    try:
+        for key in earlier:
+            session.conf.set(key, str(values[key]))
+        yield
+    finally:
+        with suppress(Py4JError, OSError):
+            for key, value in earlier.items():
+                if value is None:
+                    session.conf.unset(key)
+                else:
+                    session.conf.set(key, value)
+
+
+def settings_of(session: SparkSession) -> dict[str, str]:
+    """Return the settings that have been set. Spark 3.5 has no `conf.getAll`."""
+    found = getattr(session.conf, "getAll", None)
+    return dict(session.sql("SET").collect() if found is None else found)
+
+
+def parallelism(session: SparkSession) -> int:
+    """Return how many tasks can run at once. Spark Connect does not say, so its shuffle setting stands in."""
+    try:
+        return session.sparkContext.defaultParallelism
+    except (AttributeError, NotImplementedError, PySparkException):
+        partitions = session.conf.get("spark.sql.shuffle.partitions") or ""
+        return min(int(partitions), MAX_ASSUMED_CORES) if partitions.isdecimal() else MAX_ASSUMED_CORES
+
+
 def submitted(master: str | None, conf: Mapping[str, str]) -> dict[str, str]:
     """Return the settings of the running session or JVM. Start the JVM unless spark-submit has."""
     if active := SparkSession.getActiveSession():
-        return dict(active.conf.getAll)
+        return settings_of(active)
     # LOCAL has to wait, because PYSPARK_SUBMIT_ARGS may name another master.
     launch = {key: value for key, value in settings(master, conf).items() if key not in LOCAL}
     SparkContext._ensure_initialized(conf=SparkConf(loadDefaults=False).setAll(list(launch.items())))
@@ -99,7 +156,7 @@ def connect(master: str | None, conf: Mapping[str, str]) -> SparkSession:
         session = SparkSession.builder.config(map=dict(conf)).getOrCreate()
     except ImportError as error:
         raise Refused(f"Spark Connect needs pip install 'pyspark[connect]': {error}") from error
-    theirs = session.conf.getAll
+    theirs = settings_of(session)
     for key, value in SETTINGS.items():
         if key not in theirs and session.conf.isModifiable(key):
             session.conf.set(key, value)
@@ -156,33 +213,13 @@ def pairs(texts: list[str]) -> dict[str, str]:
     return dict(text.split("=", 1) for text in texts)
 
 
-@contextmanager
-def alone(checkpoint: Location) -> Iterator[None]:
-    """Two jobs on one checkpoint would undo each other's batches. Raises Refused."""
-    checkpoint.mkdir(parents=True, exist_ok=True)
-    with exclusive(
-        checkpoint.with_name(f"{checkpoint.stem}.lock"), f"another job is at work on {checkpoint}"
-    ):
-        yield
-
-
-def wait_for_compaction(locks: ExitStack, out: Location) -> None:
-    """Keep compaction away from the tables in *out* until *locks* is closed."""
-    while True:
-        try:
-            locks.enter_context(alone(out / "_compact"))
-            return
-        except Refused as busy:
-            print(f"waiting for spark.compact: {busy}", file=sys.stderr, flush=True)
-            time.sleep(5)
-
-
-def announce(said: Mapping[str, Any], *more: str) -> None:
+def announce(said: Mapping[str, Any], *more: str, as_json: bool = True) -> None:
     """One batch: JSON on stdout for machines, a line on stderr for a person with *more* at its end.
 
     *said* has `batch`, `rows` and `seconds`; `kind`, `age` and `bad` are told where it has them.
     """
-    print(json.dumps(said), flush=True)
+    if as_json:
+        print(json.dumps(said), flush=True)
     rows, seconds = said["rows"], said["seconds"]
     name = f"{said['kind']} batch" if "kind" in said else "batch"
     rate = f" ({rows / seconds:,.0f}/s)" if seconds else ""
@@ -248,6 +285,17 @@ class Ending:
             signal.signal(number, self.hear)
         return self
 
+    @contextmanager
+    def listening(self) -> Iterator[Ending]:
+        """Listen until the block ends. Other threads cannot handle signals, so there this does nothing."""
+        is_main = threading.current_thread() is threading.main_thread()
+        earlier = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT) if is_main}
+        try:
+            yield self.listen() if is_main else self
+        finally:
+            for number, handler in earlier.items():
+                signal.signal(number, handler or signal.SIG_DFL)
+
     def wait(self, seconds: float) -> bool:
         """Until it is asked for, but at most *seconds*; whether it was."""
         ends = time.monotonic() + seconds
@@ -268,50 +316,6 @@ class Ending:
 
 class Asked(Exception):
     """The job was asked to end; the query fails with it, and that is no failure."""
-
-
-class Checkpoint:
-    """What Spark keeps of one streaming query, read from its files."""
-
-    def __init__(self, path: Location) -> None:
-        self.path = path
-
-    def exists(self) -> bool:
-        """Whether a batch was ever planned. Spark writes `metadata` before: a job may be killed there."""
-        return self.newest() is not None
-
-    @property
-    def query(self) -> str:
-        """The query's id: the same as long as the checkpoint is; empty before Spark made it."""
-        file = self.path / "metadata"
-        return str(json.loads(file.read_text())["id"]) if file.is_file() else ""
-
-    def newest(self) -> int | None:
-        """The newest batch that was planned."""
-        return self._newest("offsets")
-
-    def done(self) -> int | None:
-        """The newest batch that is done."""
-        return self._newest("commits")
-
-    def _newest(self, folder: str) -> int | None:
-        found = self.path.glob(f"{folder}/*")
-        return max((int(path.name) for path in found if path.name.isdecimal()), default=None)
-
-    def planned_at(self, number: int) -> dt.datetime:
-        """When batch *number* was planned; the same if it is done again."""
-        stamp = json.loads(self._lines(number)[1])["batchTimestampMs"]
-        return dt.datetime.fromtimestamp(stamp / 1000, dt.UTC)
-
-    def end(self, number: int) -> dict[str, Any] | None:
-        """The offset of the first source at the end of batch *number*; None if that is not known any more."""
-        try:
-            return dict(json.loads(self._lines(number)[2]))
-        except FileNotFoundError:
-            return None
-
-    def _lines(self, number: int) -> list[str]:
-        return (self.path / "offsets" / str(number)).read_text().splitlines()
 
 
 TOO_LITTLE_MEMORY = (

@@ -22,7 +22,7 @@ from spark.log.listing import NODE, VERSION, Log, LogUnreadable, Positions
 from spark.log.plan import ends
 from spark.s3 import S3Path
 from spark.schema import KINDS
-from spark.storage import Location, locate, relative_name, sync, write_whole
+from spark.storage import Location, list_files, locate, relative_name, sync, write_whole
 
 
 class Shipper:
@@ -40,8 +40,8 @@ class Shipper:
     def copy_new_segments(self) -> None:
         log = self._log
         if self._copied is None:
-            present = self._target.glob(f"{VERSION}/closed/kind={log.kind}/*/*/*")
-            self._copied = {relative_name(path, self._target) for path in present}
+            folder = f"{VERSION}/closed/kind={log.kind}"
+            self._copied = {f"{folder}/{name}" for name in list_files(self._target / folder)}
         segments = []
         open_nodes = set()
         for segment in log.segments():
@@ -49,7 +49,7 @@ class Shipper:
                 open_nodes.add(segment.node)
             elif segment.node not in open_nodes:  # an earlier segment may still be closing
                 segments.append(segment)
-        names = [relative_name(locate(segment.path), log.root) for segment in segments]
+        names = [relative_name(locate(str(segment.path)), log.root) for segment in segments]
         self._copied.intersection_update(names)
         for name in names:
             if name not in self._copied:

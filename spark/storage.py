@@ -1,4 +1,4 @@
-"""Locations of logs and tables: local paths, `file://` URLs and `s3://` URLs."""
+"""Locations of logs and tables: local paths, `s3://` URLs, and URLs of the session's file systems."""
 
 from __future__ import annotations
 
@@ -12,22 +12,38 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path, PurePosixPath
-from typing import BinaryIO
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
 from urllib.parse import unquote
 
 from spark.errors import Refused
+from spark.hadoop import HadoopPath
 from spark.s3 import S3Path, S3Settings
 
-Location = Path | S3Path
+Location = Path | S3Path | HadoopPath
 
 ANY_URL = re.compile(r"[a-z][a-z0-9+.-]+:/", re.IGNORECASE)
 FILE_URL = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
 S3_URL = re.compile(r"s3://([a-z0-9][a-z0-9._-]*(?:/[^?#%]*)?)", re.IGNORECASE)
+# Azure puts the container before an @. A password or a query may be a secret, which logs would show.
+HADOOP_URL = re.compile(r"(?!(?:file|s3|https?):)[a-z][a-z0-9+.-]+:/(?:/[\w-]+@)?[^?#@]*", re.IGNORECASE)
 
 
 class UnsupportedLocation(Refused, argparse.ArgumentTypeError):
     """A location that cannot be used. argparse shows the message when `locate` is an argument's type."""
+
+
+class Download(NamedTuple):
+    """A file that Spark has read."""
+
+    url: str
+    content: bytes
+
+    def __str__(self) -> str:
+        return self.url
+
+    def read_bytes(self) -> bytes:
+        return self.content
 
 
 def locate(where: str | Location) -> Location:
@@ -38,10 +54,16 @@ def locate(where: str | Location) -> Location:
         return Path(where).absolute()
     if match := FILE_URL.fullmatch(where):
         return Path(unquote(match[1]))
-    if (match := S3_URL.fullmatch(where)) and ".." not in match[1].split("/"):
-        return S3Path(PurePosixPath(match[1]), _s3_settings())
+    if ".." not in where.split("/"):
+        if match := S3_URL.fullmatch(where):
+            return S3Path.parse(match[1], _s3_settings())
+        if HADOOP_URL.fullmatch(where):
+            return HadoopPath(where.rstrip("/"))
     shown = re.sub(r"(?<=//).*(?=@)|(?<=\?).*", "...", where)  # these parts may hold credentials
-    raise UnsupportedLocation(f"unsupported URL {shown!r}: use a path, file:///folder or s3://bucket/prefix")
+    raise UnsupportedLocation(
+        f"unsupported URL {shown!r}: use a path, file:///folder, or a URL without credentials such as "
+        "s3://bucket/prefix"
+    )
 
 
 def _s3_settings() -> S3Settings:
@@ -55,28 +77,46 @@ def _s3_settings() -> S3Settings:
 
 
 def hadoop_path(path: Location) -> str:
-    """Return a local *path* for the JVM, whose working folder and default file system may differ."""
-    if isinstance(path, S3Path):
-        raise Refused(f"this operation uses Spark's own file access and needs a local folder, not {path}")
-    return f"file://{path.absolute()}"
+    """Return *path* for the JVM, whose working folder and default file system may differ."""
+    return f"file://{path.absolute()}" if isinstance(path, Path) else str(path)
+
+
+def hadoop_pattern(path: Location) -> str:
+    """Return *path* for Spark's readers, which expand wildcards."""
+    return re.sub(r"[\\*?\[\]{}]", r"\\\g<0>", hadoop_path(path))
 
 
 def relative_name(path: Location, folder: Location) -> str:
     """Return the part of *path* below *folder*."""
-    return str(PurePosixPath(*path.parts).relative_to(PurePosixPath(*folder.parts)))
+    return str(path).removeprefix(f"{folder}/")
 
 
-def open_binary(path: str | Location) -> BinaryIO:
+def list_names(folder: Location) -> list[str]:
+    """Return the names in *folder*, or none if it does not exist."""
+    return sorted(path.name for path in folder.iterdir()) if folder.is_dir() else []
+
+
+def list_files(folder: Location) -> dict[str, int]:
+    """Return the size of each file below *folder*, by its relative name."""
+    if not isinstance(folder, Path):
+        return folder.list_files()
+    sizes = {}
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(FileNotFoundError):
+                sizes[relative_name(Path(parent, name), folder)] = os.path.getsize(f"{parent}/{name}")
+    return sizes
+
+
+def open_binary(path: str | Location | Download) -> BinaryIO:
     """Open a file for many small reads. An object is downloaded first."""
-    if isinstance(path, S3Path):
-        return io.BytesIO(path.read_bytes())
-    return open(path, "rb")
+    return open(path, "rb") if isinstance(path, str | Path) else io.BytesIO(path.read_bytes())
 
 
 def write_whole(path: Location, text: str | bytes) -> None:
     """Create or replace a file atomically."""
     data = text.encode() if isinstance(text, str) else text
-    if isinstance(path, S3Path):
+    if not isinstance(path, Path):
         path.write_bytes(data)
         return
     part = path.with_name(f".{path.name}.{os.getpid()}.part")
@@ -87,17 +127,31 @@ def write_whole(path: Location, text: str | bytes) -> None:
     part.replace(path)
 
 
-def move(source: Location, target: Location) -> None:
+def write_durably(path: Location, text: str) -> None:
+    """Write a whole file, with its folders, so that it survives a power loss."""
+    make_folder(path.parent)
+    write_whole(path, text)
+    sync(path.parent)
+
+
+def make_folder(folder: Location) -> None:
+    """Create *folder* and its parents, so that they survive a power loss."""
+    if not isinstance(folder, Path):
+        folder.mkdir()
+    elif not folder.is_dir():
+        make_folder(folder.parent)
+        folder.mkdir(exist_ok=True)
+        sync(folder.parent)
+
+
+def move(source: Any, target: Location) -> None:
     """Move a file within one storage, replacing *target*."""
-    if isinstance(source, S3Path) and isinstance(target, S3Path):
-        source.replace(target)
-    else:
-        os.replace(str(source), str(target))
+    source.replace(target)
 
 
 def sync(path: Location) -> None:
-    """Make a file, or the names in a folder, survive a power loss. Objects already do."""
-    if isinstance(path, S3Path):
+    """Make a file, or the names in a folder, survive a power loss. Remote files already do."""
+    if not isinstance(path, Path):
         return
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -111,22 +165,30 @@ def remove_tree(folder: Location) -> None:
     with suppress(FileNotFoundError):
         if isinstance(folder, S3Path):
             folder.filesystem.delete_dir(str(folder.key))
+        elif isinstance(folder, HadoopPath):
+            folder.unlink()
         else:
             shutil.rmtree(folder)
 
 
 @contextmanager
-def exclusive(lock: Location, refusal: str) -> Iterator[None]:
-    """Hold the lock file *lock*, or raise Refused(*refusal*).
+def exclusive(lock: Location, refusal: str | None = None) -> Iterator[None]:
+    """Hold the lock file *lock*. If it is taken, raise Refused(*refusal*), or wait if there is no refusal.
 
-    S3 has no locks, so a temporary file stands in, which excludes only this user's jobs on this machine.
+    Remote storage has no locks, so a temporary file stands in. It excludes this user's jobs on this machine.
     """
-    if isinstance(lock, S3Path):
-        digest = hashlib.sha256(f"{lock.settings.endpoint} {lock}".encode()).hexdigest()[:32]
+    if isinstance(lock, Path):
+        make_folder(lock.parent)
+    else:
+        endpoint = lock.settings.endpoint if isinstance(lock, S3Path) else None
+        digest = hashlib.sha256(f"{endpoint} {lock}".encode()).hexdigest()[:32]
         lock = Path(tempfile.gettempdir(), f"pybroker-{os.getuid()}-{digest}.lock")
     with lock.open("ab") as file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(file, fcntl.LOCK_EX | (fcntl.LOCK_NB if refusal else 0))
         except BlockingIOError:
-            raise Refused(refusal) from None
-        yield
+            raise Refused(str(refusal)) from None
+        try:
+            yield
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)  # a forked child may still have the file open

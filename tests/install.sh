@@ -31,6 +31,7 @@ missing_packages() {
     has chromium || has chromium-browser || has google-chrome || echo chromium
     has java || [ -x "${JAVA_HOME:-}/bin/java" ] || echo default-jre-headless
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || echo libfaketime
+    [ "$full" != --full ] || has mvn || echo maven
     if needs_wine; then
         has wine || printf '%s\n' wine wine64
     fi

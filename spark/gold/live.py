@@ -18,14 +18,17 @@ from pyspark.sql.streaming.listener import StreamingQueryListener
 
 from spark.schema import bronze_columns, ddl
 from spark.session import DONE, UNREADABLE, Ending, Refused, announce, watch
-from spark.tables import open_table
+from spark.tables import BRONZE_TABLES
+from spark.tables.lake import FolderLake, Lake
 
 
-def run(session: SparkSession, out: Path, ending: Ending, trigger: str | None, watermark: str) -> int:
+def run(lake: Lake, ending: Ending, trigger: str | None, watermark: str) -> int:
     """Until *ending*, or, without *trigger*, until all that is there was read."""
-    if open_table(out, "bronze/messages").layout != "parquet":
-        session.stop()
-        raise Refused("--live follows the files of a parquet table; this one is a delta table")
+    session, out = lake.session, lake.root
+    if not isinstance(lake, FolderLake) or not isinstance(out, Path):
+        raise Refused("--live needs tables in a local or mounted folder")
+    if (found := lake.table(BRONZE_TABLES["messages"]).format) != "parquet":
+        raise Refused(f"--live follows the files of a parquet table; this one is a {found} table")
     listener = Told()
     session.streams.addListener(listener)
     try:
@@ -35,7 +38,6 @@ def run(session: SparkSession, out: Path, ending: Ending, trigger: str | None, w
             listener.tell(dict(progress))
     finally:
         session.streams.removeListener(listener)
-        session.stop()
     for text in failed:
         print(f"spark.report: {text}", file=sys.stderr)
     return UNREADABLE if failed else DONE

@@ -1,217 +1,263 @@
-"""Computes the tables of gold for the hours that changed, and the books of the audit.
+"""Compute the gold tables for the hours that changed, and keep the audit.
 
-    OUT/gold/rates, topic_hours, client_hours, top, latency, drops, late, blocks    by date and hour
-    OUT/gold/decoding, unmatched, series, values                                    by date and hour
-    OUT/gold/topics, clients                                                        by date
-    OUT/gold/audit                                                                  one file
+An hour has changed if a job says so, or if its files are not those that gold was made from. Only the hours
+of the report's period are listed for that, so the cost does not grow with older history.
 
-Parquet, one sorted file an hour or day, replaced as a whole: made twice from the same rows it has the same
-bytes, and what comes late changes the hour that it belongs to and no other.
+`gold/_days/<date>.json` has the digest, the accounts and the decoding balance of each hour. The progress
+has each day's total, from which the audit covers all days without reading them.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Callable
-from functools import cached_property, partial
-from pathlib import Path
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from dataclasses import asdict
 from typing import Any
 
-from pyarrow import parquet
-from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.pandas.types import from_arrow_schema
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import ArrayType
 
-from spark.gold import audit, daily, decoding, hourly
-from spark.gold.hours import (
-    Marks,
-    after,
-    before,
-    days_of,
-    hour_of,
-    key_of,
-    marks,
-    read_marks,
-    touched,
-    within,
-    write_marks,
-)
-from spark.gold.rows import rows
-from spark.schema import KINDS, Column
-from spark.silver.progress import Offsets, reached
-from spark.silver.scan import files_by_hour
-from spark.silver.staging import POINTS_TABLE, QUARANTINE_TABLE, SHARED_TABLES, UNMATCHED_TABLE
-from spark.silver.tables import has_current_format, points_table, rules_in, version_folders
-from spark.storage import Location, hadoop_path
-from spark.tables import hour_in, open_table, read_files
-from spark.tasks import run_jobs
+from spark.bronze import ingest_progress, ingest_table
+from spark.gold import audit, delivery, traffic, values
+from spark.gold.audit import Account
+from spark.gold.tables import GOLD_TABLES
+from spark.hours import by_days, days_of, hours_of, is_within, key_of, moved
+from spark.progress import Progress, before, furthest
+from spark.schema import KINDS
+from spark.silver.tables import Silver, decode_progress
+from spark.storage import write_durably
+from spark.tables import GAPS_TABLE, LINES_TABLE
+from spark.tables.base import Table, struct_type
+from spark.tables.lake import Lake
 
-HOUR, DAY = ("date", "hour"), ("date",)
-LATE_TYPES = {"received_at": "timestamp", "event_time": "timestamp", "date": "date", "hour": "int"}
-DROPPED_WITHIN = 1  # hours after its message that a dropped delivery still finds it
+DAYS_AT_ONCE = 31
+
+
+def deletions(lake: Lake, kind: str) -> Progress:
+    """The progress of `spark.delete`. Its position lies after the last record of the deleted days."""
+    return Progress(lake.root / "bronze" / f"_deleted-{kind}")
+
+
+def writers(lake: Lake) -> dict[str, Progress]:
+    """Return the progress of each job that changes bronze or silver."""
+    jobs = {f"ingest {kind}": ingest_progress(lake, kind) for kind in KINDS}
+    jobs |= {f"delete {kind}": deletions(lake, kind) for kind in KINDS}
+    return jobs | {"decode": decode_progress(lake)}
 
 
 class Gold:
-    """The tables below OUT/gold. `refresh` first; `read` and `files` give one of them.
+    """The caller holds the lock DERIVED."""
 
-    *session* is asked for one when there is something to compute, and not before: a JVM takes seconds.
-    """
-
-    def __init__(self, session: Callable[[], SparkSession], out: Location) -> None:
-        out = out.absolute()  # executors have another working folder
-        self._session, self.out, self.path = session, out, out / "gold"
-        self.books: list[audit.Account] = []
-        self.balances: dict[str, dict[str, Any]] = {}  # rows of gold/decoding, by hour
+    def __init__(self, lake: Lake) -> None:
+        self.lake = lake
+        self.silver = Silver(lake)
+        self.bronze = {kind: ingest_table(lake, kind) for kind in KINDS}
+        self.books: list[dict[str, Any]] = []  # the rows of gold/audit
+        self.balances: dict[str, dict[str, Any]] = {}  # the rows of gold/decoding in the period, by hour
+        self.failed_hours: list[str] = []  # of decoding, in any period
         self.computed: set[str] = set()
-
-    @cached_property
-    def session(self) -> SparkSession:
-        return self._session()
+        self._lines = lake.table(LINES_TABLE, like=self.bronze["messages"])
+        self._progress = Progress(lake.root / "gold" / "_computed")
+        self._jobs = writers(lake)
 
     @property
     def ok(self) -> bool:
-        return all(account.ok for account in self.books) and all(row["ok"] for row in self.balances.values())
+        return all(book["ok"] for book in self.books) and not self.failed_hours
 
-    def read(self, name: str, days: set[str] | None = None) -> DataFrame | None:
-        """None where it has no rows yet. Files outside *days* may be left out."""
-        path = self.path / name
-        if isinstance(path, Path):
-            return self.session.read.parquet(hadoop_path(path)) if any(path.rglob("part-*")) else None
-        files = self.files(name) or list(path.glob("part-*"))
-        if days is not None:
-            files = [file for file in files if any(f"date={day}" in file.parts for day in days)]
-        if not files:
-            return None
-        with files[0].open("rb") as stream:
-            fields = from_arrow_schema(parquet.read_schema(stream))
-        parts = HOUR[: len(files[0].relative_to(path).parts) - 1]
-        columns = [Column("", field.name, field.dataType.simpleString()) for field in fields]
-        columns += [Column("", part, LATE_TYPES[part]) for part in parts]
-        return read_files(self.session, files, columns, parts)
-
-    def files(self, name: str) -> list[Location]:
-        """Of a table by hour or by day; in order of time."""
-        path = self.path / name
-        return sorted([*path.glob("date=*/part-*"), *path.glob("date=*/hour=*/part-*")])
+    def table(self, name: str) -> Table:
+        return self.lake.table(GOLD_TABLES[name], like=self.bronze["messages"])
 
     def refresh(self, since: str | None = None, until: str | None = None) -> None:
-        """Every hour of the period whose files are not those that gold was made from; then the audit."""
-        file = self.path / "_made_from.json"
-        end = reached(points_table(self.out).progress())[2]  # before listing: decode may be running
-        old, new = read_marks(file), self.sources()
-        new |= {
-            source: {} for source in old if source.startswith("silver/") and old[source] and source not in new
+        notes = self._progress.notes
+        totals: dict[str, Any] = notes.setdefault("days", {})
+        jobs = self._jobs
+        changes = [job.changes_since(notes.get(name)) for name, job in jobs.items()]
+        touched = {hour for hours, _ in changes for hour in hours}
+        if self._progress.exists and all(is_complete for _, is_complete in changes):
+            start = since and min([since, *touched])
+            stop = until and max([until, *(moved(hour, 1) for hour in touched)])
+        else:
+            start = stop = None
+        digests = self._digests(start, stop)
+        days = days_of(digests) | {day for day in totals if is_within(day, start, stop)}
+        entries = {hour: entry for day in days for hour, entry in self._load(day).items()}
+        known = {hour for hour in entries if is_within(hour, start, stop)}
+        if not self._progress.exists:  # an earlier release may have written hours that are gone
+            known |= self.table("rates").partitions().keys()
+        stale = {
+            hour
+            for hour in known | digests.keys()
+            if entries.get(hour, {}).get("digest") != digests.get(hour)
         }
-        done: Marks = {}
-        changed: dict[str, set[str]] = {"messages": set(), "events": set(), "silver": set()}
-        for source, hours in new.items():
-            was = old.get(source, {})
-            mine = within(touched(was, hours), since, until)
-            changed[source.removeprefix("bronze/") if source.startswith("bronze/") else "silver"] |= mine
-            kept = {hour: digest for hour, digest in was.items() if hour not in mine}
-            done[source] = kept | {hour: hours[hour] for hour in mine if hour in hours}
-        self.computed = set().union(*changed.values())
-        self.compute(changed["messages"], changed["events"], changed["silver"])
-        # Messages that were pending may be decoded by now, although the files of their hour were listed.
-        position = json.dumps([end, has_current_format(self.out)], sort_keys=True)
-        pending = old.get("pending", {})
-        stale = within((hour for hour in pending if pending[hour] != position), since, until)
-        balanced = changed["messages"] | changed["silver"] | stale
-        self.of_decoding(balanced, end)
-        self.audit()
-        waiting = (hour for hour, row in self.balances.items() if row["pending"])
-        done["pending"] = {hour: position if hour in balanced else pending.get(hour, "") for hour in waiting}
-        self.path.mkdir(parents=True, exist_ok=True)
-        write_marks(file, done)
-
-    def compute(self, messages: set[str], events: set[str], silver: set[str]) -> None:
-        """The tables that are made from the given hours of each source, and no others."""
-        if not (messages or events or silver):
-            return
-        bronze = {kind: files_by_hour(open_table(self.out, f"bronze/{kind}")) for kind in KINDS}
-
-        def files(kind: str, keys: set[str]) -> list[Location]:
-            return [file for key in sorted(keys) for file in bronze[kind].get(hour_of(key), ())]
-
-        jobs = []
-        for kind, keys, write in (
-            ("messages", messages, hourly.write_traffic),
-            ("events", events, hourly.write_latency),
-        ):
-            for key in sorted(keys):
-                jobs.append(partial(write, self.path, hour_of(key), files(kind, {key})))
-            for key in sorted(keys):
-                jobs.append(partial(hourly.write_blocks, self.path, hour_of(key), kind, files(kind, {key})))
-        for key in sorted(events | after(messages, DROPPED_WITHIN)):
-            earlier = files("messages", before([key], DROPPED_WITHIN) - {key})
-            sources = (files("events", {key}), files("messages", {key}), earlier)
-            jobs.append(partial(hourly.write_drops, self.path, hour_of(key), *sources))
-        rules: dict[str, dict[str, list[Location]]] = {key: {} for key in sorted(silver)}
-        for name in self.silver_tables() if silver else ():
-            for hour, found in files_by_hour(open_table(self.out, f"silver/{name}")).items():
-                if key_of(hour) in rules:
-                    rules[key_of(hour)].setdefault(name.partition("/")[0], []).extend(found)
-        jobs += [partial(hourly.write_late, self.path, hour_of(key), each) for key, each in rules.items()]
-        run_jobs(self.session, jobs)
-        jobs = [partial(daily.write_topics, self.path, day) for day in sorted(days_of(messages))]
-        for day in sorted(days_of(messages | events)):
-            hours = {key_of((day, hour)) for hour in range(24)}
-            jobs.append(partial(daily.write_clients, self.path, day, files("events", hours)))
-        run_jobs(self.session, jobs)
-
-    def sources(self) -> Marks:
-        tables = [open_table(self.out, f"bronze/{kind}") for kind in KINDS]
-        tables += [open_table(self.out, f"silver/{name}") for name in self.silver_tables()]
-        tables += [open_table(self.out, name) for name in SHARED_TABLES]
-        return {table.name: marks(table) for table in tables}
-
-    def silver_tables(self) -> list[str]:
-        """The tables of all rules, as paths below OUT/silver."""
-        found = []
-        for rule in rules_in(self.out):
-            found += [f"{rule}/schema={number}" for number in version_folders(self.out, rule)] or [rule]
-        return found
-
-    def of_decoding(self, hours: set[str], end: Offsets) -> None:
-        if not hours:
-            return
-        if not has_current_format(self.out):
-            end = {}  # 0.1.0 did not record unmatched messages, so all are pending until the upgrade
-        sources = {
-            "bronze": ["bronze/messages"],
-            "decoded": [f"silver/{name}" for name in self.silver_tables()],
-            "quarantined": [QUARANTINE_TABLE],
-            "unmatched": [UNMATCHED_TABLE],
-            "points": [POINTS_TABLE],
-        }
-        files = {hour_of(key): {role: [] for role in sources} for key in sorted(hours)}
-        for role, names in sources.items():
-            for name in names:
-                for hour, found in files_by_hour(open_table(self.out, name)).items():
-                    if hour in files:
-                        files[hour][role] += found
-        jobs = [partial(decoding.compute_hour, self.path, hour, found, end) for hour, found in files.items()]
-        run_jobs(self.session, jobs)
-
-    def audit(self) -> None:
-        """The books of all nodes and epochs, whatever the period: what is missing may be anywhere."""
-        places = ("kind", "node", "epoch", "offset", "lost")
-        lines, gaps = (
-            open_table(self.out, "quarantine/lines"),
-            open_table(self.out, "log_gaps", partitions=()),
-        )
-        self.books = []
-        for kind in KINDS:
-            counts = audit.merged(rows(self.files(f"blocks/{kind}"), *audit.COLUMNS))
-            bad = (
-                {**row, "absent": row["bad"].startswith("missing")}
-                for row in rows(lines.files(), *places, "bad")
-                if row["kind"] == kind
-            )
-            lost = (row for row in rows(gaps.files(), *places) if row["kind"] == kind)
-            self.books += audit.accounts(kind, counts, bad, lost)
-        audit.write(self.path / "audit", self.books)
+        stale |= (touched | (known - entries.keys())) & (known | digests.keys())
+        stale |= {
+            moved(hour, 1) for hour in stale
+        } & digests.keys()  # a drop may follow its message by an hour
+        for hours in by_days(stale, DAYS_AT_ONCE):
+            computed = self._compute(hours)
+            for hour in hours:
+                entries.pop(hour, None)
+                if hour in digests:
+                    entries[hour] = computed[hour] | {"digest": digests[hour]}
+            self._save(days_of(hours), entries)
+        self.computed = stale
+        by_day = defaultdict(list)
+        for hour in entries:
+            by_day[hour[:10]].append(hour)
+        for day in days:
+            totals.pop(day, None)
+        totals |= {day: _total({hour: entries[hour] for hour in hours}) for day, hours in by_day.items()}
         self.balances = {
-            key_of(hour_in(file)): row
-            for file in self.files("decoding")
-            for row in rows([file], *decoding.COUNTS, "ok")
+            hour: entry["balance"]
+            for hour, entry in entries.items()
+            if entry["balance"] and is_within(hour, since, until)
         }
+        self._audit(totals.values())
+        notes |= {name: job.mark for name, job in jobs.items()}
+        self._progress.save()
+        (self.lake.root / "gold" / "_made_from.json").unlink(missing_ok=True)  # of earlier releases
+
+    def _digests(self, since: str | None, until: str | None) -> dict[str, str]:
+        parts = defaultdict(list)
+        for table in (*self.bronze.values(), self._lines, *self.silver.all_tables()):
+            for hour, partition in table.partitions(since, until).items():
+                parts[hour].append([table.name, partition.digest])
+        return {
+            hour: hashlib.sha256(json.dumps(each).encode()).hexdigest()[:16] for hour, each in parts.items()
+        }
+
+    def _load(self, day: str) -> dict[str, Any]:
+        """A day that cannot be read is computed again."""
+        try:
+            return dict(json.loads((self.lake.root / "gold" / "_days" / f"{day}.json").read_bytes()))
+        except (FileNotFoundError, ValueError):
+            return {}
+
+    def _save(self, days: Iterable[str], entries: dict[str, Any]) -> None:
+        for day in days:
+            file = self.lake.root / "gold" / "_days" / f"{day}.json"
+            if hours := {hour: entries[hour] for hour in hours_of([day]) if hour in entries}:
+                write_durably(file, json.dumps(hours))
+            else:
+                file.unlink(missing_ok=True)
+
+    def ingested(self, kind: str, hours: Collection[str] | None) -> DataFrame | None:
+        """Return the rows of bronze, without a batch that is still being written."""
+        rows = self.bronze[kind].find(hours)
+        end = furthest(
+            self._jobs[f"ingest {kind}"].position, self.silver.progress.position if kind == "messages" else {}
+        )
+        return rows if rows is None or not end else rows.where(before(end))
+
+    def _write(self, name: str, keys: Collection[str], rows: DataFrame | None) -> None:
+        table = self.table(name)
+        table.overwrite(keys, rows and rows.hint("rebalance", *table.definition.partitions))
+
+    def _compute(self, hours: set[str]) -> dict[str, Any]:
+        """Write all tables for *hours*. Return the accounts and the balance of each."""
+        messages, events = (self.ingested(kind, hours) for kind in KINDS)
+        self._compute_traffic(hours, messages)
+        self._compute_delivery(hours, messages, events)
+        balances = self._compute_values(hours, messages)
+        accounts = defaultdict(list)
+        for kind, rows in (("messages", messages), ("events", events)):
+            self._write(f"blocks/{kind}", hours, rows and audit.blocks(rows))
+            for row in self.table(f"blocks/{kind}").read(hours).toLocalIterator() if rows else ():
+                accounts[key_of(row["date"], row["hour"])].append(Account.of_block(kind, row))
+        if (lines := self._lines.find(hours)) is not None:
+            for row in lines.withColumn("is_absent", F.col("bad").startswith("missing")).toLocalIterator():
+                accounts[key_of(row["date"], row["hour"])].append(Account.of_bad_line(row))
+        return {
+            hour: {"accounts": list(map(asdict, audit.merged(accounts[hour]))), "balance": balances.get(hour)}
+            for hour in hours
+        }
+
+    def _compute_traffic(self, hours: set[str], messages: DataFrame | None) -> None:
+        minutes = messages and traffic.client_minutes(messages)
+        self._write("rates", hours, minutes and traffic.rates(minutes))
+        self._write("client_hours", hours, minutes and traffic.client_hours(minutes))
+        self._write("topic_hours", hours, messages and traffic.topic_hours(messages))
+        topics, clients = self.table("topic_hours"), self.table("client_hours")
+        self._write("top", hours, messages and traffic.top(topics.read(hours), clients.read(hours)))
+        days = days_of(hours)
+        whole = hours_of(days)
+        self._write("topics", days, (rows := topics.find(whole)) and traffic.topics(rows))
+        events = self.ingested("events", whole) or self.bronze["events"].read(())
+        self._write("clients", days, traffic.clients(clients.read(whole), events))
+
+    def _compute_delivery(
+        self, hours: set[str], messages: DataFrame | None, events: DataFrame | None
+    ) -> None:
+        present = [rows for rows in (messages, events) if rows is not None]
+        drops = delivery.overflow(*present) if present else None
+        # Most logs have no deliveries, and one look is cheaper than the queries that would find none.
+        seen = {row[0] for row in events.select("event").distinct().collect()} if events else set()
+        if events and drops and "dropped" in seen:
+            earlier = self.bronze["messages"].read(hours | {moved(hour, -1) for hour in hours})
+            drops = drops.unionByName(delivery.drops(events, earlier))
+        self._write("drops", hours, drops)
+        self._write(
+            "latency", hours, events and delivery.latency(events) if seen & {"delivered", "acked"} else None
+        )
+
+    def _compute_values(self, hours: set[str], messages: DataFrame | None) -> dict[str, Any]:
+        """Return the decoding balance of each hour."""
+        silver = self.silver
+        is_decoded = before(silver.progress.position)
+
+        def find(table: Table) -> DataFrame | None:
+            return (rows := table.find(hours)) and rows.where(is_decoded)
+
+        rules = {name: rows for name, table in silver.rule_tables().items() if (rows := find(table))}
+        self._write("late", hours, delivery.late(rules.items()))
+        unmatched, points = find(silver.unmatched), find(silver.points)
+        self._write("unmatched", hours, unmatched and values.unmatched(unmatched))
+        keys = (*values.HOUR, *values.SERIES, "topic")
+        by_topic = points and values.intervals(values.measurements(points), keys).persist()
+        try:
+            self._write("values", hours, by_topic and values.values(by_topic))
+            self._write("series", hours, by_topic and values.series(by_topic))
+        finally:
+            if by_topic is not None:
+                by_topic.unpersist()
+        roles = {"bronze": messages, "quarantined": find(silver.quarantine), "unmatched": unmatched}
+        roles |= {"points": points, "empty": find(silver.empty)}
+        sources = {role: [rows] for role, rows in roles.items() if rows} | {"decoded": list(rules.values())}
+        balance = values.balance(sources, is_decoded) if any(sources.values()) else None
+        self._write("decoding", hours, balance)
+        found = self.table("decoding").read(hours).collect() if balance else []
+        return {
+            key_of(row["date"], row["hour"]): {name: row[name] for name in (*values.COUNTS, "ok")}
+            for row in found
+        }
+
+    def _deleted_before(self, kind: str, node: str) -> tuple[int, int]:
+        return self._jobs[f"delete {kind}"].position.get(node, (0, 0))
+
+    def _audit(self, totals: Collection[Any]) -> None:
+        accounts = [account for total in totals for account in total["accounts"]]
+        if (gaps := self.lake.table(GAPS_TABLE, like=self.bronze["messages"]).find()) is not None:
+            for kind, node, epoch, offset, lost in gaps.select(
+                "kind", "node", "epoch", "offset", "lost"
+            ).collect():
+                if (epoch, offset) >= self._deleted_before(kind, node):
+                    accounts.append(Account(kind, node, epoch, lost_in_log=lost or 0))
+        merged = sorted(audit.merged(accounts), key=lambda each: list(KINDS).index(each.kind))
+        self.books = [each.report(self._deleted_before(each.kind, each.node)) for each in merged]
+        self.failed_hours = sorted(hour for total in totals for hour in total["failed"])
+        digest = hashlib.sha256(json.dumps(self.books).encode()).hexdigest()
+        if digest != self._progress.notes.get("audit"):
+            schema = struct_type(self.lake.session, GOLD_TABLES["audit"].columns)
+            text = F.lit(json.dumps(self.books))
+            rows = self.lake.session.range(0, 1, 1, 1).select(F.inline(F.from_json(text, ArrayType(schema))))
+            self.table("audit").overwrite([""], rows)
+            self._progress.notes["audit"] = digest
+
+
+def _total(entries: dict[str, Any]) -> dict[str, Any]:
+    accounts = audit.merged(account for entry in entries.values() for account in entry["accounts"])
+    failed = [hour for hour, entry in entries.items() if entry["balance"] and not entry["balance"]["ok"]]
+    return {"accounts": list(map(asdict, accounts)), "failed": failed}

@@ -33,12 +33,6 @@ def middle(bucket: int) -> float:
     return math.copysign(size, bucket)
 
 
-def value_of(bucket: Column) -> Column:
-    """`middle` as a column."""
-    size = F.when(F.abs(bucket) == 1, 1.0).otherwise(F.pow(F.lit(GAMMA), F.abs(bucket) - 1) * 2 / (GAMMA + 1))
-    return F.when(bucket == 0, 0.0).otherwise(F.signum(bucket) * size)
-
-
 def sketches(rows: DataFrame, keys: Sequence[str], value: Column, name: str) -> DataFrame:
     """(*keys, name): one sketch of *value*, which is not null, for each key. Counts first, collects after."""
     counts = rows.select(*keys, bucket_of(value).alias("bucket")).groupBy(*keys, "bucket").count()
@@ -56,36 +50,22 @@ def collected(counts: DataFrame, keys: Sequence[str], name: str) -> DataFrame:
     return counts.groupBy(*keys).agg(F.array_sort(F.collect_list(pair)).cast(TYPE).alias(name))
 
 
-def quantile(sketch: Column, share: float) -> Column:
+def quantile(sketch: str, share: float) -> Column:
     """The value under which *share* of the values are; null for no sketch or an empty one."""
-    total = F.aggregate(sketch, F.lit(0).cast("bigint"), lambda sum_, pair: sum_ + pair["count"])
-    rank = F.greatest(F.ceil(total * share), F.lit(1))
-    start = F.struct(F.lit(0).cast("bigint").alias("sum"), F.lit(None).cast("int").alias("bucket"))
-
-    def step(at: Column, pair: Column) -> Column:
-        seen = at["sum"] + pair["count"]
-        here = F.coalesce(at["bucket"], F.when(seen >= rank, pair["bucket"]))
-        return F.struct(seen.alias("sum"), here.alias("bucket"))
-
-    return F.round(value_of(F.aggregate(sketch, start, step)["bucket"]), 3)
+    rank = f"greatest(ceil(aggregate({sketch}, 0L, (total, pair) -> total + pair.count) * {share}D), 1)"
+    start = f"struct({rank} AS left, int(NULL) AS bucket)"
+    step = "(at, pair) -> if(at.left > 0, struct(at.left - pair.count AS left, pair.bucket AS bucket), at)"
+    size = f"if(abs(at.bucket) = 1, 1D, pow({GAMMA}D, abs(at.bucket) - 1) * 2 / {GAMMA + 1}D)"
+    return F.expr(f"aggregate({sketch}, {start}, {step}, at -> round(signum(at.bucket) * {size}, 3))")
 
 
 def quantiles(prefix: str, sketch: str) -> list[Column]:
     """`<prefix>p50`, `<prefix>p95`, `<prefix>p99` of the column *sketch*."""
-    return [quantile(F.col(sketch), percent / 100).alias(f"{prefix}p{percent}") for percent in (50, 95, 99)]
-
-
-def add(sketches: Sequence[Sequence[tuple[int, int]]]) -> dict[int, int]:
-    """Sketches added, in plain Python, for the page: {bucket: count}."""
-    total: dict[int, int] = {}
-    for sketch in sketches:
-        for bucket, count in sketch:
-            total[bucket] = total.get(bucket, 0) + count
-    return total
+    return [quantile(sketch, percent / 100).alias(f"{prefix}p{percent}") for percent in (50, 95, 99)]
 
 
 def quantile_of(sketch: dict[int, int], share: float) -> float | None:
-    """As `quantile`, of what `add` made."""
+    """As `quantile`, of {bucket: count}."""
     rank, seen = max(1, math.ceil(sum(sketch.values()) * share)), 0
     for bucket in sorted(sketch):
         seen += sketch[bucket]

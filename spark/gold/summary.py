@@ -1,312 +1,322 @@
-"""What a report says, from the tables of gold: one dictionary of plain values, small whatever gold's size."""
+"""Query the gold tables for a report. The result is a dictionary of plain values, of bounded size."""
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
+from functools import reduce
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
-from spark.gold import timeline
-from spark.gold.decoding import COUNTS
-from spark.gold.hours import key_of, within
+from spark.gold.plots import FEATURED_SERIES, MAX_SERIES, Axis, Plots
 from spark.gold.refresh import Gold
-from spark.gold.rows import added, best, moment, pieces, rows, sketches
 from spark.gold.sketch import middle, quantile_of
-from spark.gold.values import FEATURED_SERIES, MAX_SERIES, Plots
-from spark.silver.scan import row_groups
-from spark.silver.worker import NUMBER_IN_REASON
-from spark.storage import Location
-from spark.tables import hour_in, open_table
+from spark.gold.values import COUNTS
+from spark.session import temporary_settings
+from spark.silver.doubts import Doubt, advice, find_doubts
+from spark.silver.job import CATCH_ALL, COUNTED_REASON
+from spark.tables.base import Table
 
 STEPS = (1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440)  # minutes of one point of a plot
 POINTS = 240  # of a plot at most
 DETAILED_MINUTES = 20  # shorter periods get rates with steps of less than a minute
+DETAILED_FILES = 2000  # of silver/points; with more, plots come from gold/values
 ROOTS = 6  # of a plot; the others are added up
 LISTED = 12  # rows of a table
 REASONS = 100  # of drops
 OTHERS = "(others)"
-SHARES = (0.5, 0.95, 0.99)
-ENDS = ("first", "last")
-TROUBLE = ("messages", "bytes", "connections", "refused", "takeovers", "keep_alive_losses")  # of clients
-PLACE = ("worst_latency", "worst_node", "worst_epoch", "worst_offset", "minute")  # no ties
+TOTALS = ("messages", "bytes", "qos0", "qos1", "qos2", "retained", "dup")
+CLIENT_SUMS = (
+    *("messages", "bytes", "connections", "refused", "takeovers", "keep_alive_losses"),
+    *("connection_seconds", "session_seconds"),
+)
+WORST = ("worst_latency", "worst_node", "worst_epoch", "worst_offset", "minute")
+# Doubts are drawn from the newest hours of the period, up to these limits.
+DOUBT_MESSAGES = 200_000
+DOUBT_HOURS = 7 * 24
+DOUBT_SAMPLES = 60  # of each topic
+DOUBT_PAYLOAD_CHARACTERS = 65_536
+MAX_DOUBTS = 200
+
+Row = dict[str, Any]
+Sketch = dict[int, int]
 
 
 def summary(
     gold: Gold, since: str | None, until: str | None, search: str = "", explorer: bool = False
-) -> dict[str, Any]:
+) -> Row:
     """Return the report for a period, as `--format json` prints it. *explorer* adds the page's series."""
-    tables = Tables(gold, since, until)
-    plots = tables.plots(search, MAX_SERIES if explorer else FEATURED_SERIES)
-    period = tables.period()
-    step = step_of(minutes_of(period))
-    rates = tables.rates(step)
+    queries = Queries(gold, since, until)
+    found = queries.lists()
+    overview = {name: value for row in found["overview"] for name, value in row.items()}
+    period = {end: moment(overview.get(end)) for end in ("first", "last")}
+    minutes = overview["last"] // 60_000_000 - overview["first"] // 60_000_000 + 1 if period["first"] else 0
+    step = step_of(minutes)
+    ranked = [row["root"] for row in found["roots"]]
+    roots = ranked if len(ranked) <= ROOTS else [*ranked[: ROOTS - 1], OTHERS]
+    plots = Plots(queries.find("values"), queries.points, search, MAX_SERIES if explorer else FEATURED_SERIES)
+    is_short = 0 < minutes <= DETAILED_MINUTES
+    counted = (*TOTALS, "topics", "publishers", "dropped", "quarantined")
+    late = _sketches(found["lateness"], "rule")
     return {
         "period": {**period, "step_minutes": step},
-        "totals": tables.totals(),
-        "rates": rates,
-        "detailed_rates": tables.detailed_rates(period, rates["roots"]),
-        "values": None if period["first"] is None else plots.featured(),
+        "totals": {name: overview.get(name) or 0 for name in counted},
+        "rates": {"roots": roots, "points": queries.rates(step, roots)},
+        "detailed_rates": queries.detailed_rates(overview["first"], overview["last"], roots)
+        if is_short
+        else None,
+        "values": plots.featured() if minutes else None,
         **({"explorer": plots.explorer()} if explorer else {}),
-        "unmatched": tables.unmatched(),
-        "decoding": tables.decoding(),
-        "latency": tables.latency(step),
-        "top": tables.top(),
-        "sizes": tables.sizes(),
-        "drops": tables.drops(),
-        "late": tables.late(),
-        "clients": tables.clients(),
-        "dead": tables.dead(),
-        "quarantine": tables.quarantine(),
-        "audit": [account.row() for account in gold.books],
+        "doubts": queries.doubts(),
+        "unmatched": found["unmatched"],
+        "decoding": {name: sum(row[name] for row in gold.balances.values()) for name in COUNTS}
+        | {"failed_hours": gold.failed_hours},
+        "latency": queries.latency(step) | {"worst": next(iter(_with_times(found["worst"], "minute")), None)},
+        "top": {by: found[f"top {by}"] for by in ("topic", "client")},
+        "sizes": sizes(_sketches(found["sizes"]).get((), {})),
+        "drops": found["drops"],
+        "late": [row | shares(late.get((row["rule"],), {})) for row in found["late"]],
+        "clients": found["clients"],
+        "dead": _with_times(found["dead"], "last"),
+        "quarantine": found["quarantine"],
+        "audit": gold.books,
         "ok": gold.ok,
     }
 
 
-def minutes_of(period: dict[str, Any]) -> int:
-    """From the minute of the first message to that of the last."""
-    if period["first"] is None:
-        return 0
-    first, last = (datetime.fromisoformat(period[name]).replace(second=0, microsecond=0) for name in ENDS)
-    return (last - first) // timedelta(minutes=1) + 1
-
-
 def step_of(minutes: int) -> int:
-    """The least of STEPS that makes POINTS or fewer of *minutes*."""
+    """Return the least of STEPS that divides *minutes* into at most POINTS."""
     most = STEPS[-1] * POINTS
     return next((step for step in STEPS if minutes / step <= POINTS), STEPS[-1] * math.ceil(minutes / most))
 
 
-class Tables:
-    """What the tables of gold say of one period."""
+class Queries:
+    """Queries of one period. Tables by day give every day that the period touches."""
 
     def __init__(self, gold: Gold, since: str | None, until: str | None) -> None:
-        self.gold, self.since, self.until = gold, since, until
+        self._gold = gold
+        self._period = (since, until)
+        self._found: dict[str, DataFrame | None] = {}
 
-    def files(self, name: str) -> list[Location]:
-        """Of whole hours; of a table by day, of every day that the period touches."""
-        return [file for file in self.gold.files(name) if self.inside(file)]
+    def find(self, name: str) -> DataFrame | None:
+        if name not in self._found:
+            self._found[name] = self._rows_of(self._gold.table(name))
+        return self._found[name]
 
-    def inside(self, file: Location) -> bool:
-        if any(part.startswith("hour=") for part in file.parts[-3:]):
-            return bool(within([key_of(hour_in(file))], self.since, self.until))
-        since = None if self.since is None else f"{self.since[:10]}T00"
-        return bool(within([f"{day_of(file)}T00"], since, self.until))
+    def points(self) -> DataFrame | None:
+        partitions = self._gold.silver.points.partitions(*self._period)
+        is_small = sum(each.files for each in partitions.values()) <= DETAILED_FILES
+        return self._gold.silver.points.find(partitions) if is_small else None
 
-    def unread(self) -> list[Location]:
-        """Files of quarantine/payloads."""
-        return self.source_files("quarantine/payloads")
-
-    def source_files(self, name: str) -> list[Location]:
-        return [file for file in open_table(self.gold.out, name).files() if self.inside(file)]
-
-    def detailed_rates(self, period: dict[str, Any], roots: list[str]) -> dict[str, Any] | None:
-        if not 0 < minutes_of(period) <= DETAILED_MINUTES:
-            return None
-        ends = (timeline.microseconds(period[name]) for name in ENDS)
-        return timeline.detailed_rates(self.source_files("bronze/messages"), *ends, roots)
-
-    def values(self, period: dict[str, Any]) -> dict[str, Any] | None:
-        return None if period["first"] is None else self.plots().featured()
-
-    def plots(self, search: str = "", limit: int = FEATURED_SERIES) -> Plots:
-        return Plots(self.files("values"), self.source_files("silver/points"), search, limit)
-
-    def unmatched(self) -> list[dict[str, Any]]:
-        found = added(
-            self.pieces("unmatched", "topic", "messages", "bytes"), ["topic"], ["messages", "bytes"]
-        )
-        return best(found, [("messages", "descending"), ("topic", "ascending")], LISTED)
-
-    def decoding(self) -> dict[str, Any]:
-        """The counts of the period, and all hours that do not balance."""
-        balances = self.gold.balances
-        hours = within(balances, self.since, self.until)
-        counts = {name: sum(balances[hour][name] for hour in hours) for name in COUNTS}
-        return counts | {"failed_hours": sorted(hour for hour, row in balances.items() if not row["ok"])}
-
-    def pieces(self, name: str, *columns: str) -> Iterator[pa.Table]:
-        return pieces(self.files(name), *columns)
-
-    def period(self) -> dict[str, Any]:
-        found = [(pc.min(each["first"]), pc.max(each["last"])) for each in self.pieces("topic_hours", *ENDS)]
-        if not found:
-            return dict.fromkeys(ENDS)
-        first, last = min(one.as_py() for one, _ in found), max(one.as_py() for _, one in found)
-        return {"first": moment(first), "last": moment(last)}
-
-    def totals(self) -> dict[str, Any]:
-        names = ("messages", "bytes", "qos0", "qos1", "qos2", "retained", "dup")
-        found = dict.fromkeys(names, 0)
-        for piece in self.pieces("rates", *names):
-            for name in names:
-                found[name] += pc.sum(piece[name]).as_py() or 0
-        found["topics"] = self.distinct("topic_hours", "topic")
-        found["publishers"] = self.distinct("client_hours", "client_id")
-        drops = self.pieces("drops", "count")
-        found["dropped"] = sum(pc.sum(piece["count"]).as_py() or 0 for piece in drops)
-        found["quarantined"] = sum(group.rows for group in row_groups(self.unread(), ()))
+    def lists(self) -> dict[str, list[Row]]:
+        """Run the queries whose results are short lists, as one Spark job."""
+        queries = list(self._list_queries())
+        found: dict[str, list[Row]] = {name: [] for name, _ in queries}
+        row = "to_json(struct(*), map('ignoreNullFields', 'false'))"
+        parts = [rows.selectExpr(f"'{name}'", row) for name, rows in queries if rows is not None]
+        for name, text in reduce(DataFrame.union, parts).collect() if parts else ():
+            found[name].append(json.loads(text))
         return found
 
-    def distinct(self, table: str, column: str) -> int:
-        """Different values; one row in memory for each of them."""
-        each = added(self.pieces(table, column), [column])
-        return sum(len(table) - table[column].null_count for table in each)
+    def _list_queries(self) -> Iterator[tuple[str, DataFrame | None]]:
+        rates, topics, top, drops = map(self.find, ("rates", "topic_hours", "top", "drops"))
+        quarantine = self._rows_of(self._gold.silver.quarantine)
+        ends = ("unix_micros(min(first)) AS first", "unix_micros(max(last)) AS last")
+        yield "overview", rates and rates.selectExpr(*_sums(*TOTALS))
+        yield "overview", topics and topics.selectExpr(*ends, "count(DISTINCT topic) AS topics")
+        clients = self.find("client_hours")
+        yield "overview", clients and clients.selectExpr("count(DISTINCT client_id) AS publishers")
+        yield "overview", drops and drops.selectExpr("sum(count) AS dropped")
+        yield "overview", quarantine and quarantine.selectExpr("count(*) AS quarantined")
+        yield "roots", _largest(rates, ["root"], ["messages"], ROOTS + 1)
+        yield "unmatched", _largest(self.find("unmatched"), ["topic"], ["messages", "bytes"])
+        for by in ("topic", "client"):
+            ranked = top and top.where(f"measure = 'messages' AND by = '{by}'")
+            yield f"top {by}", _largest(ranked, ["name"], ["messages", "bytes"])
+        yield "sizes", _buckets(topics, "size_sketch")
+        yield "drops", _largest(drops, ["reason", "root"], ["count", "bytes"], REASONS)
+        reasons = quarantine and quarantine.selectExpr("rule", f"{COUNTED_REASON} AS reason", "1L AS count")
+        yield "quarantine", _largest(reasons, ["rule", "reason"], ["count"])
+        late = self.find("late")
+        measures = map(
+            F.expr, (*_sums("messages", "over_watermark", "future"), "max(latest_ms) AS latest_ms")
+        )
+        yield "late", late and late.groupBy("rule").agg(*measures).orderBy("rule").limit(1000)
+        yield "lateness", _buckets(late, "lateness_sketch", "rule")
+        latency = self.find("latency")
+        worst = latency and latency.selectExpr(*WORST[:-1], "unix_micros(minute) AS minute")
+        yield "worst", worst and worst.orderBy(*map(F.desc, WORST)).limit(1)
+        yield "clients", (days := self.find("clients")) and _restless_clients(days)
+        yield "dead", (days := self.find("topics")) and _silent_topics(days)
 
-    def rates(self, step: int) -> dict[str, Any]:
-        """{"roots": names, "points": [{"at": ms since 1970, "messages": {root: n}, "bytes": n}]}."""
-        totals = added(self.pieces("rates", "root", "messages"), ["root"], ["messages"])
-        order = [("messages", "descending"), ("root", "ascending")]
-        ranked = [row["root"] for row in best(totals, order, ROOTS + 1)]
-        roots = ranked if len(ranked) <= ROOTS else [*ranked[: ROOTS - 1], OTHERS]
-        names = pa.array(roots, pa.string())
+    def rates(self, step: int, roots: list[str]) -> list[Row]:
+        if (rates := self.find("rates")) is None:
+            return []
+        rows = rates.selectExpr(f"{_step('minute', step)} AS at", "root", "messages", "bytes")
+        points: dict[int, Row] = {}
+        for at, root, messages, size in _by_root(rows, roots):
+            point = points.setdefault(at, {"at": at, "messages": {}, "bytes": 0})
+            point["messages"][root] = messages
+            point["bytes"] += size
+        return list(points.values())
 
-        def named(piece: pa.Table) -> pa.Table:
-            root = pc.if_else(pc.is_in(piece["root"], value_set=names), piece["root"], OTHERS)
-            at = by_step(piece["minute"], step)
-            return pa.table({"at": at, "root": root, "messages": piece["messages"], "bytes": piece["bytes"]})
+    def detailed_rates(self, first: int, last: int, roots: list[str]) -> Row:
+        """Count messages in intervals shorter than the minutes of gold/rates."""
+        axis = Axis.covering(first, last)
+        bronze = self._gold.bronze["messages"]
+        rows = bronze.read(bronze.partitions(*self._period))
+        rows = rows.where(f"topic IS NOT NULL AND unix_micros(received_at) BETWEEN {first} AND {last}")
+        number = f"(unix_micros(received_at) - {first}) DIV {axis.width} AS at"
+        rows = rows.selectExpr(number, "get(levels, 0) AS root", "1L AS messages", "size AS bytes")
+        points: list[Row] = [
+            {"at": at, "messages": dict.fromkeys(roots, 0), "bytes": 0} for at in axis.milliseconds()
+        ]
+        for at, root, messages, size in _by_root(rows, roots):
+            points[at]["messages"][root] = messages
+            points[at]["bytes"] += size
+        return {"step_seconds": axis.width / 1e6, "points": points}
 
-        every = map(named, self.pieces("rates", "minute", "root", "messages", "bytes"))
-        points: dict[int, dict[str, Any]] = {}
-        for found in added(every, ["at", "root"], ["messages", "bytes"]):
-            for row in found.sort_by([("at", "ascending"), ("root", "ascending")]).to_pylist():
-                point = points.setdefault(row["at"], {"at": row["at"], "messages": {}, "bytes": 0})
-                point["messages"][row["root"]] = row["messages"]
-                point["bytes"] += row["bytes"]
-        return {"roots": roots, "points": list(points.values())}
-
-    def latency(self, step: int) -> dict[str, Any]:
-        """{"points": [...], "all": [...], "worst": ...}: percentiles in microseconds, by kind of delivery."""
-        points: dict[int, dict[str, Any]] = {}
+    def latency(self, step: int) -> Row:
+        """Return percentiles in microseconds by kind of delivery: over time in `points`, by QoS in `all`."""
+        points: dict[int, Row] = {}
         every = []
-        for kind in ("delivered", "acked"):
-            sketch = f"{kind}_sketch"
+        rows = self.find("latency")
+        for kind in ("acked", "delivered") if rows else ():
+            timed = rows and rows.withColumn("at", F.expr(_step("minute", step)))
+            buckets = _buckets(timed, f"{kind}_sketch", "at", "qos")
+            found = [row.asDict() for row in buckets.collect()] if buckets else []
+            for (at,), sketch in _sketches(found, "at").items():
+                points.setdefault(at, {"at": at})[kind] = percentiles(sketch)
+            by_qos = sorted(_sketches(found, "qos").items())
+            every += [{"kind": kind, "qos": qos, **percentiles(sketch)} for (qos,), sketch in by_qos]
+        return {"points": [points[at] for at in sorted(points)], "all": every}
 
-            def timed(piece: pa.Table) -> pa.Table:
-                return piece.append_column("at", by_step(piece["minute"], step))
+    def doubts(self) -> list[Row]:
+        """Look at the newest payloads of each topic that the catch-all rule decoded."""
+        table = self._gold.silver.rule_table(CATCH_ALL)
+        hours = []
+        room = DOUBT_MESSAGES
+        for hour in sorted(table.partitions(*self._period), reverse=True)[:DOUBT_HOURS]:
+            if room > 0:
+                hours.append(hour)
+                room -= self._gold.balances.get(hour, {}).get("decoded", 0)
+        rows = table.find(hours)
+        if rows is None or rows.schema["value"].dataType.simpleString() != "string":
+            return []
+        age = "row_number() OVER (PARTITION BY topic ORDER BY received_at DESC, offset DESC) AS age"
+        rows = rows.where(f"length(value) < {DOUBT_PAYLOAD_CHARACTERS}").selectExpr("topic", "value", age)
+        payloads = F.expr("sort_array(collect_list(struct(age, value)), false).value AS payloads")
+        samples = rows.where(f"age <= {DOUBT_SAMPLES}").groupBy("topic").agg(payloads)
+        found = samples.mapInArrow(_find_doubts, ", ".join(f"{name} string" for name in Doubt._fields))
+        few = found.selectExpr(
+            "*", "row_number() OVER (PARTITION BY kind ORDER BY settings = '', topic) AS rank"
+        )
+        buffers = {"parquet.enableVectorizedReader": "false", "execution.arrow.maxRecordsPerBatch": 64}
+        with temporary_settings(
+            rows.sparkSession, {f"spark.sql.{key}": each for key, each in buffers.items()}
+        ):
+            return advice([Doubt(*row[:-1]) for row in few.where(f"rank <= {MAX_DOUBTS}").collect()])
 
-            by_time = sketches(map(timed, self.pieces("latency", "minute", sketch)), ["at"], sketch)
-            for (at,), buckets in by_time.items():
-                points.setdefault(at, {"at": at})[kind] = percentiles(buckets)
-            by_qos = sketches(self.pieces("latency", "qos", sketch), ["qos"], sketch)
-            every += [
-                {"kind": kind, "qos": qos, **percentiles(buckets)} for (qos,), buckets in by_qos.items()
-            ]
-        every.sort(key=lambda row: (row["kind"], row["qos"]))
-        worst = best(self.pieces("latency", *PLACE), [(name, "descending") for name in PLACE], 1)
-        return {
-            "points": [points[at] for at in sorted(points)],
-            "all": every,
-            "worst": worst[0] if worst else None,
-        }
-
-    def top(self) -> dict[str, list[dict[str, Any]]]:
-        """`topic` and `client`: the loudest, by messages, of the hours' own lists."""
-        columns = ("by", "measure", "name", "messages", "bytes")
-        ranked = (piece.filter(pc.field("measure") == "messages") for piece in self.pieces("top", *columns))
-        found = added(ranked, ["by", "name"], ["messages", "bytes"])
-        order = [("messages", "descending"), ("name", "ascending")]
-
-        def of(by: str) -> list[dict[str, Any]]:
-            return best((each.filter(pc.field("by") == by).drop("by") for each in found), order, LISTED)
-
-        return {by: of(by) for by in ("topic", "client")}
-
-    def sizes(self) -> dict[str, Any]:
-        """Payload sizes in bytes: {"counts": [[from, count]], "p50", ...}; each bar twice the one before."""
-        pieces = self.pieces("topic_hours", "size_sketch")
-        sketch = sketches(pieces, (), "size_sketch").get((), {})
-        bars: dict[int, int] = {}
-        for bucket, count in sketch.items():
-            size = middle(bucket)
-            bar = 0 if size < 1 else 1 << int(math.log2(size) + 1e-6)
-            bars[bar] = bars.get(bar, 0) + count
-        return {"counts": [[bar, bars[bar]] for bar in sorted(bars)], **shares(sketch)}
-
-    def drops(self) -> list[dict[str, Any]]:
-        keys, sums = ("reason", "root"), ("count", "bytes")
-        found = added(self.pieces("drops", *keys, *sums), keys, sums)
-        order = [("count", "descending"), ("reason", "ascending"), ("root", "ascending")]
-        return best(found, order, REASONS)
-
-    def late(self) -> list[dict[str, Any]]:
-        sums = ("messages", "over_watermark", "future")
-        rules: dict[str, dict[str, Any]] = {}
-        for row in rows(self.files("late"), "rule", *sums, "latest_ms"):
-            found = rules.setdefault(row["rule"], dict.fromkeys(sums, 0) | {"latest_ms": row["latest_ms"]})
-            found |= {name: found[name] + row[name] for name in sums}
-            found["latest_ms"] = max(found["latest_ms"], row["latest_ms"])
-        column = "lateness_sketch"
-        every = sketches(self.pieces("late", "rule", column), ["rule"], column)
-        return [{"rule": rule, **rules[rule], **shares(every.get((rule,), {}))} for rule in sorted(rules)]
-
-    def clients(self) -> list[dict[str, Any]]:
-        """Those with the most connections, refusals, takeovers and Keep Alive losses."""
-        names = (*TROUBLE, "connection_seconds", "session_seconds")
-        order = [("trouble", "descending"), ("connections", "descending"), ("client_id", "ascending")]
-
-        def troubled(found: pa.Table) -> pa.Table:
-            trouble = pc.add(pc.add(found["refused"], found["takeovers"]), found["keep_alive_losses"])
-            found = found.append_column("trouble", trouble)
-            return found.filter((pc.field("trouble") > 0) | (pc.field("connections") > 1))
-
-        every = added(self.pieces("clients", "client_id", *names), ["client_id"], names)
-        listed = best(map(troubled, every), order, LISTED)
-        return [{name: row[name] for name in ("client_id", *names)} for row in listed]
-
-    def dead(self) -> list[dict[str, Any]]:
-        """Topics that fell silent and did not return on a later day, newest first."""
-        names = ("topic", "messages", "last", "mean_gap", "largest_gap")
-        order = [("messages", "descending"), ("topic", "ascending")]
-        days: dict[str, list[Location]] = {}
-        for file in self.files("topics"):
-            days.setdefault(day_of(file), []).append(file)
-        found: list[dict[str, Any]] = []
-        later = pa.array([], pa.string())
-        for day in sorted(days, reverse=True):
-            gone = pc.field("dead") & ~pc.field("topic").isin(later)
-            silent = (piece.filter(gone) for piece in pieces(days[day], *names, "dead"))
-            found += [
-                {"date": day} | row for row in best((each.drop("dead") for each in silent), order, LISTED)
-            ]
-            if len(found) >= LISTED:
-                break
-            heard = (piece["topic"].combine_chunks() for piece in pieces(days[day], "topic"))
-            later = pa.chunked_array([later, *heard]).unique()
-        return found[:LISTED]
-
-    def quarantine(self) -> list[dict[str, Any]]:
-        """Rule, reason and count of what came in the period; the places in a reason say nothing here."""
-        every = map(of_reasons, pieces(self.unread(), "rule", "reason"))
-        found = added(every, ["rule", "reason"], ["count"])
-        order = [("count", "descending"), ("rule", "ascending"), ("reason", "ascending")]
-        return best(found, order, LISTED)
+    def _rows_of(self, table: Table) -> DataFrame | None:
+        partitions = table.partitions(*self._period)
+        return table.find(partitions) if partitions else None
 
 
-def day_of(file: Location) -> str:
-    return file.parent.name.removeprefix("date=")
+def _find_doubts(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    schema = pa.schema(dict.fromkeys(Doubt._fields, pa.string()))
+    for batch in batches:
+        found = [
+            each._asdict() for row in batch.to_pylist() for each in find_doubts(row["topic"], row["payloads"])
+        ]
+        yield pa.RecordBatch.from_pylist(found, schema)
 
 
-def of_reasons(piece: pa.Table) -> pa.Table:
-    reason = pc.replace_substring_regex(piece["reason"], NUMBER_IN_REASON, r"\1n")
-    return pa.table(
-        {"rule": piece["rule"], "reason": reason, "count": pa.array([1] * len(piece), pa.int64())}
+def _sums(*names: str) -> list[str]:
+    return [f"sum({name}) AS {name}" for name in names]
+
+
+def _step(column: str, minutes: int) -> str:
+    """Return SQL for the start of the step that contains *column*, in milliseconds."""
+    return f"unix_millis({column}) - pmod(unix_millis({column}), {minutes * 60_000}L)"
+
+
+def _largest(
+    rows: DataFrame | None, keys: list[str], sums: list[str], count: int = LISTED
+) -> DataFrame | None:
+    """Add up *sums* by *keys*, and keep the rows in which the first sum is largest."""
+    return rows and rows.groupBy(*keys).agg(*map(F.expr, _sums(*sums))).orderBy(F.desc(sums[0]), *keys).limit(
+        count
     )
 
 
-def by_step(minutes: pa.ChunkedArray, step: int) -> pa.ChunkedArray:
-    """For each the beginning of the *step* minutes in which it is, in milliseconds since 1970."""
-    wide = step * 60_000_000
-    steps = pc.floor(pc.divide(minutes.cast(pa.int64()).cast(pa.float64()), wide))
-    return pc.multiply(steps.cast(pa.int64()), wide // 1000)
+def _by_root(rows: DataFrame, roots: list[str]) -> list[Any]:
+    root = F.when(F.col("root").isin(roots), F.col("root")).otherwise(OTHERS)
+    return sorted(
+        rows.groupBy("at", root).agg(F.sum("messages"), F.expr("coalesce(sum(bytes), 0)")).collect()
+    )
 
 
-def percentiles(sketch: dict[int, int]) -> dict[str, Any]:
+def _buckets(rows: DataFrame | None, sketch: str, *keys: str) -> DataFrame | None:
+    """Add up the sketches of rows with the same *keys*, into one row per bucket."""
+    pairs = rows and rows.selectExpr(*keys, f"inline({sketch})")
+    return pairs and pairs.groupBy(*keys, "bucket").agg(F.sum("count").alias("count"))
+
+
+def _sketches(buckets: Iterable[Row], *keys: str) -> dict[tuple[Any, ...], Sketch]:
+    found: dict[tuple[Any, ...], Sketch] = {}
+    for row in buckets:
+        sketch = found.setdefault(tuple(row[key] for key in keys), {})
+        sketch[row["bucket"]] = sketch.get(row["bucket"], 0) + row["count"]
+    return found
+
+
+def _restless_clients(days: DataFrame) -> DataFrame:
+    clients = days.groupBy("client_id").agg(*map(F.expr, _sums(*CLIENT_SUMS)))
+    trouble = F.expr("refused + takeovers + keep_alive_losses")
+    restless = clients.where((trouble > 0) | (F.col("connections") > 1))
+    return restless.orderBy(trouble.desc(), F.desc("connections"), "client_id").limit(LISTED)
+
+
+def _silent_topics(days: DataFrame) -> DataFrame:
+    """Return the topics that fell silent and did not return on a later day, newest first."""
+    day = "struct(string(date) date, topic, messages, unix_micros(last) last, mean_gap, largest_gap, dead)"
+    latest = days.groupBy("topic").agg(F.expr(f"max_by({day}, date) AS day")).select("day.*")
+    return (
+        latest.where("dead").drop("dead").orderBy(F.desc("date"), F.desc("messages"), "topic").limit(LISTED)
+    )
+
+
+def moment(microseconds: int | None) -> str | None:
+    """Return a time in UTC, without a zone."""
+    return (
+        None
+        if microseconds is None
+        else (datetime(1970, 1, 1) + timedelta(microseconds=microseconds)).isoformat()
+    )
+
+
+def _with_times(rows: list[Row], name: str) -> list[Row]:
+    return [row | {name: moment(row[name])} for row in rows]
+
+
+def sizes(sketch: Sketch) -> Row:
+    """Return the counts of payload sizes in bars, each twice as wide as the one before, and percentiles."""
+    bars: dict[int, int] = {}
+    for bucket, count in sketch.items():
+        size = middle(bucket)
+        bar = 0 if size < 1 else 1 << int(math.log2(size) + 1e-6)
+        bars[bar] = bars.get(bar, 0) + count
+    return {"counts": [[bar, bars[bar]] for bar in sorted(bars)], **shares(sketch)}
+
+
+def percentiles(sketch: Sketch) -> Row:
     return {"count": sum(sketch.values()), **shares(sketch)}
 
 
-def shares(sketch: dict[int, int]) -> dict[str, float | None]:
-    return {f"p{share * 100:.0f}": quantile_of(sketch, share) for share in SHARES}
+def shares(sketch: Sketch) -> dict[str, float | None]:
+    return {f"p{percent}": quantile_of(sketch, percent / 100) for percent in (50, 95, 99)}

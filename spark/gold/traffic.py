@@ -3,7 +3,7 @@
 Hours are the unit of work: `*_hours` are computed from the rows of an hour, days from their hours. Every
 aggregation is by groups of many keys first and merged after, so that one loud topic or client stays one row.
 
-These queries work on any DataFrame of bronze rows. The report computes the same with `hourly` and `daily`.
+These queries work on any DataFrame of bronze rows.
 """
 
 from __future__ import annotations

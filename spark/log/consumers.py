@@ -25,7 +25,7 @@ def tell(root: Location, name: str, kind: str, at: Mapping[str, Position]) -> No
 def told(root: Location, name: str) -> Positions:
     """What *name* has said last; nothing where it is not known."""
     try:
-        said = json.loads((root / VERSION / "consumers" / f"{name}.json").read_text())
+        said = json.loads((root / VERSION / "consumers" / f"{name}.json").read_bytes())
         return of_offset(said["offsets"])
     except (OSError, ValueError, TypeError, KeyError, AttributeError):
         return {}

@@ -8,8 +8,7 @@ import zlib
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from spark.s3 import S3Path
-from spark.storage import open_binary
+from spark.storage import Download, Location, open_binary
 
 OPENING = re.compile(rb'\{"o":(0|[1-9]\d{0,19}),')
 CLOSING = re.compile(rb',"k":"([0-9a-f]{8})"\}')
@@ -106,7 +105,7 @@ def first_sound(block: bytes) -> tuple[int, int] | None:
     return None
 
 
-def inflate(path: str | S3Path) -> tuple[bytes, str]:
+def inflate(path: str | Location | Download) -> tuple[bytes, str]:
     """What can be read of a gzip file, and why there is no more; "" where it is whole."""
     parts: list[bytes] = []
     stream = zlib.decompressobj(16 + zlib.MAX_WBITS)

@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from spark.log.lines import last_offset, stamp_of
-from spark.s3 import S3Path
-from spark.storage import Location, locate
+from spark.storage import Download, Location, list_files, locate
 
 VERSION = "v1"
 NODE = r"[A-Za-z0-9_-]{1,64}"
@@ -39,7 +38,7 @@ class Segment(NamedTuple):
     epoch: int
     first: int  # offset of its first record
     last: int  # offset of its last record
-    path: str | S3Path
+    path: str | Location | Download
     hour: tuple[str, int]  # date and hour, UTC, in which all its records were received
     crc: int | None = None  # of its bytes before compression; None: the file is open
 
@@ -94,10 +93,12 @@ class Log:
 
     def _list(self, after: Mapping[str, Position]) -> Iterator[Segment]:
         self.check()
-        if isinstance(self.root, S3Path):  # a bucket has only closed segments
-            hours = "date=????-??-??/hour=[0-9][0-9]"
-            for path in self.root.glob(f"{VERSION}/closed/kind={self.kind}/{hours}/*"):
-                yield from self._closed(str(path.parent), [(path.name, path)])
+        if not isinstance(self.root, Path):  # a bucket has only closed segments
+            closed = self.root / VERSION / "closed" / f"kind={self.kind}"
+            for name in list_files(closed):
+                folder, _, file = name.rpartition("/")
+                if re.fullmatch(r"date=\d{4}-\d\d-\d\d/hour=\d\d", folder):
+                    yield from self._closed(folder, [(file, closed / name)])
             return
         yield from self._open()  # before what is closed: a segment that moves meanwhile is seen at least once
         folders = list(self._hours())
@@ -139,7 +140,7 @@ class Log:
     def _list_folder(self, folder: str) -> Iterator[Segment]:
         return self._closed(folder, entries(folder))
 
-    def _closed(self, folder: str, files: Iterable[tuple[str, str | S3Path]]) -> Iterator[Segment]:
+    def _closed(self, folder: str, files: Iterable[tuple[str, str | Location]]) -> Iterator[Segment]:
         date, hour = (part.partition("=")[2] for part in Path(folder).parts[-2:])
         for name, path in files:
             found = CLOSED.fullmatch(name)

@@ -1,13 +1,12 @@
-"""Decide from a segment's name whether it can hold rows that pass Spark's pushed-down filters."""
+"""Decide whether missing offsets could have held rows that pass Spark's pushed-down filters."""
 
 from __future__ import annotations
 
-import datetime as dt
 import operator
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from spark.log.plan import Hole, Step
+from spark.log.plan import Hole
 
 COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {  # by class name, since Spark 4.0 lacks the classes
     "EqualTo": operator.eq,
@@ -19,15 +18,9 @@ COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {  # by class name, since S
 }
 
 
-def may_match(step: Step, filters: Iterable[Any]) -> bool:
+def may_match(hole: Hole, filters: Iterable[Any]) -> bool:
     """A hole has no date and hour, so any filter on those excludes it."""
-    place: dict[str, Any]
-    if isinstance(step, Hole):
-        place = {"node": step.node, "epoch": step.epoch, "date": None, "hour": None}
-    else:
-        date, hour = step.segment.hour
-        place = {"node": step.segment.node, "epoch": step.segment.epoch}
-        place |= {"date": dt.date.fromisoformat(date), "hour": hour}
+    place = {"node": hole.node, "epoch": hole.epoch, "date": None, "hour": None}
     for each in filters:
         compare = COMPARISONS.get(type(each).__name__)
         if compare and (column := ".".join(each.attribute)) in place:

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING
 from spark.log.json_lines import MAX_ARROW_BYTES, parse_lines
 from spark.log.lines import Bad, inflate, lines_from, shown, sift
 from spark.log.listing import Log, Segment
-from spark.log.plan import Hole, Piece, steps
-from spark.s3 import S3Path
+from spark.log.plan import Hole, Piece, Step, steps
 from spark.schema import BINARY, DATA_LOSS, KINDS, ORIGIN, PLACE, Column
 from spark.storage import open_binary
 
@@ -34,16 +33,24 @@ class Rows:
     def __init__(self, log: Log, *, decode: bool = True, fail_on_data_loss: bool = True) -> None:
         self.log, self.decode, self.fail_on_data_loss = log, decode, fail_on_data_loss
 
-    def read(self, piece: Piece) -> Iterator[pa.RecordBatch]:
-        """Every record of *piece*, and a row for what is bad; raises Lost where the file is gone."""
-        try:
-            data, bad = self._load(piece)
-        except FileNotFoundError:
-            yield from self._read_moved(piece)
-        else:
-            yield from self._rows(piece, data, bad)
+    def read(self, step: Step) -> Iterator[pa.RecordBatch]:
+        """Every record of *step*, and a row for what is bad; raises Lost where the file is gone."""
+        for part, data, bad in self.lines(step):
+            if isinstance(part, Hole):
+                yield self.hole(part)
+            else:
+                yield from self._rows(part, data, bad)
 
-    def _read_moved(self, piece: Piece) -> Iterator[pa.RecordBatch]:
+    def lines(self, step: Step) -> list[tuple[Step, bytes, list[Bad]]]:
+        """Return the parts of *step*, each with its verified lines and its damaged ones. Raise Lost."""
+        if isinstance(step, Hole):
+            return [(step, b"", [])]
+        try:
+            return [(step, *self._load(step))]
+        except FileNotFoundError:
+            return self._moved_lines(step)
+
+    def _moved_lines(self, piece: Piece) -> list[tuple[Step, bytes, list[Bad]]]:
         """The segment was closed after the plan was made, as one or as several: the records are elsewhere."""
         node, epoch = piece.segment.node, piece.segment.epoch
         where = {node: (epoch, piece.low)}, {node: (epoch, piece.high)}
@@ -53,10 +60,8 @@ class Rows:
         except FileNotFoundError:
             loaded = []
         if sum(part.count for part, _, _ in loaded) != piece.count:
-            yield self._lost(piece)
-            return
-        for part, data, bad in loaded:
-            yield from self._rows(part, data, bad)
+            return [(self._lost(piece), b"", [])]
+        return loaded
 
     def _rows(self, piece: Piece, data: bytes, bad: list[Bad]) -> Iterator[pa.RecordBatch]:
         segment = piece.segment
@@ -84,7 +89,7 @@ class Rows:
         segment, trouble = piece.segment, ""
         if segment.gz:
             data, trouble = inflate(segment.path)
-        elif piece.whole or isinstance(segment.path, S3Path):
+        elif piece.whole or not isinstance(segment.path, str):
             with open_binary(segment.path) as file:
                 data = file.read()
         else:
@@ -173,7 +178,7 @@ class Rows:
         none = {field.name: pa.nulls(len(bad), field.type) for field in schema}
         return pa.RecordBatch.from_arrays([{**none, **columns}[n] for n in schema.names], schema=schema)
 
-    def _lost(self, piece: Piece) -> pa.RecordBatch:
+    def _lost(self, piece: Piece) -> Hole:
         segment = piece.segment
         why = (
             f"{DATA_LOSS}node {segment.node} epoch {segment.epoch}: offsets {piece.low} to {piece.high - 1} "
@@ -181,7 +186,7 @@ class Rows:
         )
         if self.fail_on_data_loss:
             raise Lost(why)
-        return self.hole(Hole(segment.node, segment.epoch, piece.low, piece.high, why))
+        return Hole(segment.node, segment.epoch, piece.low, piece.high, why)
 
 
 def joined(lines: list[bytes]) -> bytes:

@@ -12,13 +12,20 @@ from itertools import pairwise
 from typing import Any
 
 import pyarrow as pa
-from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
 from pyspark.sql.types import StructType
 
 from broker.errors import MqttError
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, check_topic_name
-from spark.compat import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
+from spark.compat import (
+    DataSourceReader,
+    DataSourceStreamReader,
+    InputPartition,
+    ReadAllAvailable,
+    ReadLimit,
+    ReadMaxRows,
+    SupportsTriggerAvailableNow,
+)
 from spark.log.rows import arrow_schema
 from spark.mqtt.options import between, read_options, switch
 from spark.mqtt.replay import Entry, Extent, RemoteLog

@@ -10,8 +10,7 @@ from typing import Any
 
 from spark.page import explorer, plots
 from spark.page import numbers as n
-from spark.page.series import figure
-from spark.page.text import balance, reason
+from spark.page.text import DOUBT_ADVICE, VALUES, balance, reason, topics_of
 
 COLORS = ("c1", "c2", "c3", "c4", "c5", "c6")
 REST = "c7"  # of what is added up as others
@@ -174,17 +173,30 @@ def values(report: dict[str, Any]) -> str:
         shown, total = len(report["explorer"]["series"]), report["explorer"]["total"]
         if shown < total:
             note += f" These are the {shown:,} most frequent of {total:,} series; --series chooses others."
-        return card(title, note + " Drag to zoom, double-click to reset.", explorer.MARKUP, wide=True)
+        return card(
+            title, note + " Drag to zoom all plots, double-click to reset.", explorer.MARKUP, wide=True
+        )
     if report.get("explorer", {}).get("series"):
-        note += " Install plotly to search all series."
+        note += " Install plotly to search and plot all series."
     found = report.get("values")
     if not found or not found["series"]:
         return card(title, note, empty("No numbers were decoded in this period."), wide=True)
     note += (
         f" Showing {len(found['series'])} of the {n.count(found['total'])} numeric series in silver/points."
     )
-    figures = (figure(each, found["at"], color) for each, color in zip(found["series"], COLORS, strict=False))
-    return card(title, note, f'<div class="two">{"".join(figures)}</div>', wide=True)
+    name = ("series", lambda row: n.name(f"{row['field']} · {row.get('series', row['topic'])}", LONG))
+    return card(title, note, table(found["series"], [name, *VALUES[2:]]), wide=True)
+
+
+def doubts(report: dict[str, Any]) -> str:
+    parts = [
+        f'<div class="doubt"><h3>{escape(topics_of(each))}</h3><p>{escape(each["message"])}</p>'
+        f'<p class="note">For example: <code>{escape(each["sample"])}</code></p>'
+        + (f"<pre>{escape(each['rule'])}</pre>" if each["rule"] else "")
+        + "</div>"
+        for each in report.get("doubts", ())
+    ]
+    return card("Check these topics", DOUBT_ADVICE, "".join(parts), wide=True) if parts else ""
 
 
 def unmatched(report: dict[str, Any]) -> str:
@@ -421,8 +433,13 @@ def audit(report: dict[str, Any]) -> str:
 def book(each: dict[str, Any]) -> str:
     ranges = [(hole["first"], hole["last"]) for hole in each["missing_ranges"]]
     said = [f"{n.count(each['rows'])} rows"]
-    for name, text in (("quarantined", "lines in quarantine"), ("gap_markers", "gaps marked by the log")):
-        if each[name]:
+    texts = {
+        "quarantined": "lines in quarantine",
+        "gap_markers": "gaps marked by the log",
+        "deleted": "deleted",
+    }
+    for name, text in texts.items():
+        if each.get(name):
             lost = f", which stand for {n.count(each['lost'])} records" if name == "gap_markers" else ""
             said.append(f"{n.count(each[name])} {text}{lost}")
     state = "ok" if each["ok"] else "no"
@@ -448,5 +465,5 @@ def epoch(number: int) -> str:
 
 
 CARDS: tuple[Callable[[dict[str, Any]], str], ...] = (
-    *(values, rates, audit, unmatched, latency, sizes, top, drops, quarantine, late, dead, clients),
+    *(values, doubts, rates, audit, unmatched, latency, sizes, top, drops, quarantine, late, dead, clients),
 )

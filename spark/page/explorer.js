@@ -15,38 +15,64 @@
   const byName = new Intl.Collator("en", { numeric: true }).compare;
   const sorted = [...series].sort((a, b) => byName(a.series, b.series) || byName(a.field, b.field));
   let drawn = 0;
+  let zoomed = null;
 
   function element(tag, text = "", className = "") {
     return Object.assign(document.createElement(tag), { textContent: text, className });
   }
 
+  // Plotly shows text dates as they are, and numbers in the reader's zone.
+  const dateOf = (milliseconds) => new Date(milliseconds).toISOString().slice(0, -1);
+
+  // All plots show the same period: the one that the reader chose, or else that of all plotted series.
+  function period() {
+    if (zoomed) return [...zoomed];
+    const first = Math.min(...[...figures.keys()].map((each) => each.start));
+    const last = Math.max(...[...figures.keys()].map((each) => each.start + (each.at.at(-1) ?? 0)));
+    const margin = Math.max((last - first) / 50, 1000);
+    return [dateOf(first - margin), dateOf(last + margin)];
+  }
+
+  function drawAll() {
+    figures.forEach(({ canvas, line }, each) => draw(each, canvas, line));
+  }
+
+  function zoom(change) {
+    if (change["xaxis.range[0]"]) zoomed = [change["xaxis.range[0]"], change["xaxis.range[1]"]];
+    else if (change["xaxis.autorange"]) zoomed = null;
+    else return;
+    drawAll();
+  }
+
   function draw(each, canvas, line) {
-    // Plotly shows text dates as they are, and numbers in the reader's zone.
-    const x = each.at.map((at) => new Date(each.start + at).toISOString().slice(0, -1));
-    const edge = { x, mode: "lines", line: { width: 0 }, hoverinfo: "skip" };
-    const band = each.lows
-      ? [{ ...edge, y: each.lows }, { ...edge, y: each.highs, fill: "tonexty", fillcolor: `${color(line)}30` }]
-      : [];
+    const x = each.at.map((at) => dateOf(each.start + at));
+    const starts = [0, ...(each.gaps ?? [])];
+    const stretches = (values) => starts.map((start, index) => values.slice(start, starts[index + 1]));
+    const joined = (parts) => parts.flatMap((part) => [...part, null]); // a null interrupts a line
+    const outline = (out, back) => joined(stretches(out).map((part, index) => [...part, ...stretches(back)[index].reverse()]));
+    const area = { mode: "none", fill: "toself", fillcolor: `${color(line)}30`, hoverinfo: "skip" };
+    const band = each.lows ? [{ ...area, x: outline(x, x), y: outline(each.highs, each.lows) }] : [];
+    const hasLonePoints = stretches(x).some((part) => part.length === 1);
     const mean = {
-      x,
-      y: each.means,
-      mode: x.length > 150 ? "lines" : "lines+markers",
+      x: joined(stretches(x)),
+      y: joined(stretches(each.means)),
+      mode: x.length > 150 && !hasLonePoints ? "lines" : "lines+markers",
       line: { color: color(line), width: 1.5 },
-      marker: { size: 4 },
+      marker: { size: x.length > 150 ? 3 : 4 },
       hovertemplate: "%{x|%Y-%m-%d %H:%M:%S}<br><b>%{y:.10~g}</b><extra></extra>",
     };
     const axis = { gridcolor: color("rule"), zeroline: false, automargin: true };
     const layout = {
       height: 190,
-      margin: { l: 48, r: 12, t: 8, b: 36 },
+      margin: { l: 64, r: 12, t: 8, b: 36 },
       showlegend: false,
       paper_bgcolor: "rgba(0,0,0,0)",
       plot_bgcolor: "rgba(0,0,0,0)",
       font: { color: color("soft"), family: getComputedStyle(document.body).fontFamily, size: 11 },
-      xaxis: { ...axis, type: "date" },
+      xaxis: { ...axis, type: "date", range: period() },
       yaxis: { ...axis },
     };
-    Plotly.react(canvas, [...band, mean], layout, { responsive: true, displayModeBar: false });
+    Plotly.react(canvas, [...band, mean], layout, { responsive: true, displayModeBar: false, doubleClick: "autosize" });
   }
 
   function add(each) {
@@ -59,6 +85,7 @@
     plots.prepend(figure);
     figures.set(each, { figure, canvas, line });
     draw(each, canvas, line);
+    canvas.on("plotly_relayout", zoom);
   }
 
   function remove(each) {
@@ -71,6 +98,7 @@
   function remember() {
     location.replace(`#${encodeURIComponent(JSON.stringify([...figures.keys()].map(keyOf)))}`);
     for (const box of choices.querySelectorAll("input")) box.checked = figures.has(box.series);
+    drawAll();
   }
 
   function remembered() {
@@ -111,8 +139,9 @@
     [...figures.keys()].forEach(remove);
     remember();
   });
-  dark.addEventListener("change", () => figures.forEach(({ canvas, line }, each) => draw(each, canvas, line)));
+  dark.addEventListener("change", drawAll);
   const earlier = remembered();
   (earlier.length ? earlier : series.slice(0, featured).reverse()).forEach(add);
+  drawAll();
   list();
 })();

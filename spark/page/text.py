@@ -9,6 +9,11 @@ from spark.page import numbers as n
 
 Column = tuple[str, Callable[[dict[str, Any]], str]]
 
+DOUBT_ADVICE = (
+    "These topics have no rule of their own, and may have been misread. To use the rules below, paste them "
+    "into a file that begins with builtin = true, and pass it with --schemas."
+)
+
 
 def text(report: dict[str, Any]) -> str:
     parts = [headline(report), audit(report["audit"])]
@@ -28,13 +33,27 @@ def text(report: dict[str, Any]) -> str:
         ]
         parts.append(section(title, rows, columns))
     parts += [section(title, report_rows(report, key), columns) for title, key, columns in SECTIONS]
+    parts.append(doubts(report.get("doubts", ())))
     return "\n\n".join(part for part in parts if part) + "\n"
+
+
+def doubts(found: Sequence[dict[str, Any]]) -> str:
+    """Return the doubts as TOML comments above their rules, so that the whole can be pasted."""
+    parts = [
+        f"# {topics_of(each)}: {each['message']}\n# For example: {each['sample']}\n{each['rule']}".rstrip()
+        for each in found
+    ]
+    return "\n\n".join([f"# Check these topics. {DOUBT_ADVICE}", *parts]) if parts else ""
+
+
+def topics_of(doubt: dict[str, Any]) -> str:
+    others = doubt["topic_count"] - 1
+    return n.name(doubt["topics"][0], 200) + (f" and {others:,} more" if others else "")
 
 
 def report_rows(report: dict[str, Any], key: str) -> list[dict[str, Any]]:
     if key == "values":
-        found = report["values"]["series"] if report.get("values") else []
-        return [row | {"topic": row.get("series", row["topic"])} for row in found]
+        return report["values"]["series"] if report.get("values") else []
     rows: list[dict[str, Any]] = report["latency"]["all"] if key == "latency" else report.get(key, [])
     return rows
 
@@ -118,6 +137,12 @@ AUDIT: list[Column] = [
     *((name, shown(name)) for name in ("rows", "missing", "duplicates", "quarantined", "lost")),
     ("ok", lambda row: "yes" if row["ok"] else "NO"),
 ]
+VALUES: list[Column] = [
+    ("topic", lambda row: n.name(row.get("series", row["topic"]))),
+    ("field", shown("field", n.name)),
+    ("values", shown("count")),
+    *((name, shown(name, "{:.10g}".format)) for name in ("min", "max")),
+]
 PERCENTILES = ("p50", "p95", "p99")
 SECTIONS: list[tuple[str, str, list[Column]]] = [
     (
@@ -152,15 +177,7 @@ SECTIONS: list[tuple[str, str, list[Column]]] = [
         [("rule", shown("rule", n.name)), ("reason", shown("reason", n.name)), ("count", shown("count"))],
     ),
     ("Unmatched topics", "unmatched", [("topic", shown("topic", n.name)), ("messages", shown("messages"))]),
-    (
-        "Decoded values",
-        "values",
-        [
-            *((name, shown(name, n.name)) for name in ("topic", "field")),
-            ("values", shown("count")),
-            *((name, shown(name, "{:.10g}".format)) for name in ("min", "max")),
-        ],
-    ),
+    ("Decoded values", "values", VALUES),
     (
         "Clients with trouble",
         "clients",

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from spark.storage import Location
+from spark.storage import Location, list_names
 
 Type = str | dict[str, "Type"] | list["Type"]
 
@@ -168,7 +168,8 @@ class Versions:
 
     def newest(self) -> tuple[int, Type]:
         """(n, type); (0, VOID) when there is none."""
-        numbers = [int(path.stem) for path in self.folder.glob("*.ddl") if path.stem.isdigit()]
+        stems = (name.removesuffix(".ddl") for name in list_names(self.folder))
+        numbers = [int(stem) for stem in stems if stem.isdigit()]
         if not numbers:
             return 0, VOID
         return max(numbers), self.read(max(numbers))

@@ -1,148 +1,145 @@
-"""The tables of silver, and what they are made of.
+"""The tables that decoding writes. docs/spark-decoding.md describes them.
 
-OUT/silver/<rule>               one row for each payload that was read
-OUT/silver/points               one row for each field of each payload
-OUT/quarantine/payloads         one row for each payload that was not read, with the reason
-OUT/quarantine/unmatched        one row for each message that no rule matched
-OUT/_schemas/<rule>/<n>.ddl     the history of the type of `value`; the table has the newest
-
-pybroker 0.1.0 wrote one table per type, OUT/silver/<rule>/schema=<n>. The upgrade merges them into the
-newest, which stays where it is.
+`_schemas/<rule>/<n>.ddl` is the history of the type of a rule's values. pybroker 0.1.0 wrote one table per
+type, `silver/<rule>/schema=<n>`. The upgrade merges them into the newest, which stays where it is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import reduce
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.types import ArrayType, DataType, MapType, StructType
 
-from spark.schema import Column
-from spark.silver.ddl import Type, Versions, read_ddl, write_type
-from spark.silver.values import ARROW_TYPES, column_type
-from spark.storage import Location, locate
-from spark.tables import Table, open_table
+from spark.progress import Progress
+from spark.schema import Column, ddl
+from spark.silver.ddl import Type, Versions, write_type
+from spark.silver.frame import converted, spark_type, type_of
+from spark.silver.values import column_type, only_adds_fields
+from spark.storage import Location, list_names, write_durably
+from spark.tables.base import Definition, Table
+from spark.tables.lake import Lake, open_lake
 
+
+def _columns(text: str) -> tuple[Column, ...]:
+    return tuple(Column("", *each.split()) for each in text.split(", "))
+
+
+PLACE = "node string, epoch bigint, offset bigint, received_at timestamp"
+HOUR = "date date, hour int"
+POINTS = _columns(
+    "received_at timestamp, event_time timestamp, topic string, tags map<string,string>, field string, "
+    f"number double, text string, rule string, node string, epoch bigint, offset bigint, {HOUR}"
+)
+POINTS_TABLE = Definition("silver/points", ddl(POINTS))
+QUARANTINE_TABLE = Definition(
+    "quarantine/payloads",
+    f"{PLACE}, topic string, client_id string, rule string, reason string, size int, head binary, {HOUR}",
+)
+UNMATCHED_TABLE = Definition("quarantine/unmatched", f"{PLACE}, topic string, size int, {HOUR}")
+EMPTY_TABLE = Definition("quarantine/empty", f"{PLACE}, topic string, rule string, {HOUR}")
 FORMAT_FILE = "silver/_format"  # absent from the tables of 0.1.0
 
-PLACE = (
-    Column("", "node", "string"),
-    Column("", "epoch", "bigint"),
-    Column("", "offset", "bigint"),
-    Column("", "received_at", "timestamp"),
-)
-HOUR = (Column("", "date", "date"), Column("", "hour", "int"))
-WIDE = (
-    *PLACE,
-    Column("", "event_time", "timestamp"),
-    Column("", "topic", "string"),
-    Column("", "client_id", "string"),
-    Column("", "tags", "map<string,string>"),
-)
-POINTS = (
-    Column("", "received_at", "timestamp"),
-    Column("", "event_time", "timestamp"),
-    Column("", "topic", "string"),
-    Column("", "tags", "map<string,string>"),
-    Column("", "field", "string"),
-    Column("", "number", "double"),
-    Column("", "text", "string"),
-    Column("", "rule", "string"),
-    *PLACE[:3],
-    *HOUR,
-)
-PAYLOADS = (
-    *PLACE,
-    Column("", "topic", "string"),
-    Column("", "client_id", "string"),
-    Column("", "rule", "string"),
-    Column("", "reason", "string"),
-    Column("", "size", "int"),
-    Column("", "head", "binary"),  # the first 256 bytes
-    *HOUR,
-)
-UNMATCHED = (*PLACE, Column("", "topic", "string"), Column("", "size", "int"), *HOUR)
+
+def decode_progress(lake: Lake) -> Progress:
+    """It lies inside silver, so that removing silver decodes everything again."""
+    return Progress(lake.root / "silver" / "_decoded")
 
 
-def names(columns: tuple[Column, ...]) -> list[str]:
-    return [column.name for column in columns]
+class Silver:
+    """The tables of decoding in one lake. They share the format of silver/points."""
+
+    def __init__(self, lake: Lake) -> None:
+        self.lake = lake
+        self.progress = decode_progress(lake)
+        self.points = lake.table(POINTS_TABLE)
+        self.quarantine = lake.table(QUARANTINE_TABLE, like=self.points)
+        self.unmatched = lake.table(UNMATCHED_TABLE, like=self.points)
+        self.empty = lake.table(EMPTY_TABLE, like=self.points)
+
+    def all_tables(self) -> list[Table]:
+        return [self.points, self.quarantine, self.unmatched, self.empty, *self.rule_tables().values()]
+
+    def rule_tables(self) -> dict[str, Table]:
+        return {name: self.rule_table(name) for name in list_names(self.lake.root / "_schemas")}
+
+    def versions(self, rule: str) -> Versions:
+        return Versions(self.lake.root / "_schemas" / rule)
+
+    def old_versions(self, rule: str) -> list[int]:
+        """Return the numbers of the rule's `schema=<n>` folders."""
+        names = list_names(self.lake.root / "silver" / rule)
+        return sorted(int(name.removeprefix("schema=")) for name in names if name.startswith("schema="))
+
+    def rule_table(self, rule: str, old_version: int | None = None) -> Table:
+        """*old_version* chooses among the tables that 0.1.0 wrote."""
+        versions = self.versions(rule)
+        kind = versions.read(old_version) if old_version else versions.newest()[1]
+        folder = old_version or max(self.old_versions(rule), default=None)
+        columns = (
+            f"{PLACE}, event_time timestamp, topic string, client_id string, tags map<string,string>, "
+            f"value {write_type(column_type(kind))}, extra string, {HOUR}"
+        )
+        name = f"silver/{rule}/schema={folder}" if folder else f"silver/{rule}"
+        return self.lake.table(Definition(name, columns), like=self.points)
+
+    def needs_rewrite(self, rule: str, new: Type, is_inferred: bool) -> bool:
+        """Return True if the stored rows must be rewritten to give the rule's values the type *new*."""
+        table = self.rule_table(rule)
+        number, old = self.versions(rule).newest()
+        if not number or not table.exists() or write_type(old) == write_type(new):
+            return False
+        return not (is_inferred and table.can_add_fields and only_adds_fields(old, new))
+
+    def change_type(self, rule: str, new: Type, is_inferred: bool) -> int:
+        """Give the rule's table a new type, and return its version. After a crash, call this again."""
+        table = self.rule_table(rule)
+        versions = self.versions(rule)
+        number, old = versions.newest()
+        if number and write_type(old) == write_type(new):
+            return number
+        if table.exists() and repr(type_of(table.schema()["value"].dataType)) != repr(_stored(table, new)):
+            if self.needs_rewrite(rule, new, is_inferred):
+                table.replace(converted(table.read(), old, new))
+            else:
+                column = table.schema()["value"]
+                table.add_fields(type(column)("value", spark_type(new), True, column.metadata))
+        write_durably(versions.folder / f"{number + 1}.ddl", write_type(new) + "\n")
+        return number + 1
+
+    def all_versions(self, rule: str) -> DataFrame | None:
+        """Return the rows of all tables that 0.1.0 wrote for *rule*, in the newest type."""
+        versions = self.versions(rule)
+        parts = []
+        for number in self.old_versions(rule):
+            table = self.rule_table(rule, number)
+            if (rows := table.find()) is not None:
+                if "extra" not in rows.columns:
+                    rows = rows.select(
+                        *rows.columns[:-2], F.lit(None).cast("string").alias("extra"), "date", "hour"
+                    )
+                old, new = versions.read(number), versions.newest()[1]
+                parts.append(rows if number == versions.newest()[0] else converted(rows, old, new))
+        return reduce(DataFrame.unionByName, parts) if parts else None
 
 
-def wide_columns(value: str) -> tuple[Column, ...]:
-    """Of a wide table whose values have the type *value*, in DDL."""
-    return (*WIDE, Column("", "value", value), Column("", "extra", "string"), *HOUR)
+def _stored(table: Table, kind: Type) -> Type:
+    """Return the type that *table* reports for a column of *kind*. Iceberg has no small integers."""
+    stored = type_of(spark_type(kind))
+    return _with_ints(stored) if table.format == "iceberg" else stored
 
 
-def has_current_format(out: Location) -> bool:
-    return (out / FORMAT_FILE).exists()
-
-
-def version_folders(out: Location, rule: str) -> list[int]:
-    return sorted(int(path.name.removeprefix("schema=")) for path in (out / "silver" / rule).glob("schema=*"))
-
-
-def wide_table(out: Location, rule: str, version: int | None = None, layout: str | None = None) -> Table:
-    """Return the table of *rule*. *version* chooses among the tables that 0.1.0 wrote."""
-    old = version_folders(out, rule)
-    return open_table(out, f"silver/{rule}/schema={version or old[-1]}" if old else f"silver/{rule}", layout)
-
-
-def points_table(out: Location, layout: str | None = None) -> Table:
-    return open_table(out, "silver/points", layout)
-
-
-def payloads_table(out: Location, layout: str | None = None) -> Table:
-    return open_table(out, "quarantine/payloads", layout)
-
-
-def versions(out: Location, rule: str) -> Versions:
-    return Versions(out / "_schemas" / rule)
-
-
-def rules_in(out: Location) -> list[str]:
-    """The rules that have a table."""
-    names = (path.name for path in (out / "silver").glob("*"))
-    return sorted(name for name in names if versions(out, name).newest()[0])
-
-
-def type_of(data: DataType) -> Type:
-    """Convert a Spark type. Types that few Parquet readers know, such as VARIANT, become STRING."""
-    if isinstance(data, StructType):
-        return {each.name: type_of(each.dataType) for each in data}
-    if isinstance(data, ArrayType):
-        return [type_of(data.elementType)]
-    if isinstance(data, MapType):
-        item = type_of(data.valueType)
-        return read_ddl(f"map<string,{write_type(item)}>")
-    name = data.simpleString().upper()
-    return name if name in ARROW_TYPES or name.startswith("DECIMAL") else "STRING"
-
-
-def each_version(session: SparkSession, out: Location, rule: str) -> Iterator[DataFrame]:
-    """One DataFrame for each table of *rule*, oldest first. Only 0.1.0 wrote more than one."""
-    stored = versions(out, rule)
-    for number in [None] if has_current_format(out) else version_folders(out, rule):
-        table = wide_table(out, rule, number)
-        if table.exists():
-            columns = wide_columns(
-                write_type(column_type(stored.read(number) if number else stored.newest()[1]))
-            )
-            yield table.read(session, columns).select(*names(columns))
-
-
-def in_type(rows: DataFrame, newest: Type) -> DataFrame:
-    """By way of JSON, which is how the values came."""
-    if type_of(rows.schema["value"].dataType) == newest:
-        return rows
-    text = F.to_json(F.struct("value"))
-    return rows.withColumn("value", F.from_json(text, f"STRUCT<value: {write_type(newest)}>")["value"])
+def _with_ints(kind: Type) -> Type:
+    if isinstance(kind, dict):
+        return {name: _with_ints(each) for name, each in kind.items()}
+    if isinstance(kind, list):
+        return [_with_ints(kind[0])]
+    return kind.replace("TINYINT", "INT").replace("SMALLINT", "INT")
 
 
 def read_wide(session: SparkSession, out: Location | str, rule: str) -> DataFrame | None:
-    """Return the table of *rule* in either layout, or None if it has no rows yet."""
-    out = locate(out)
-    newest = column_type(versions(out, rule).newest()[1])
-    parts = [in_type(rows, newest) for rows in each_version(session, out, rule)]
-    return reduce(DataFrame.unionByName, parts) if parts else None
+    """Return the table of *rule* below the folder *out*, or None if it has no rows yet."""
+    silver = Silver(open_lake(session, out))
+    if silver.old_versions(rule) and not (silver.lake.root / FORMAT_FILE).exists():
+        return silver.all_versions(rule)
+    return silver.rule_table(rule).find()

@@ -141,6 +141,13 @@ def only_adds_fields(old: Type, new: Type) -> bool:
     return isinstance(old, dict) and all(extends(view(old), view(new)) for view in (known, column_type))
 
 
+def with_added_fields(old: Type, new: Type) -> Type:
+    """Return *old* with the fields that *new* adds to it outside arrays."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return old | {name: with_added_fields(old.get(name, kind), kind) for name, kind in new.items()}
+    return old
+
+
 def to_text(value: Any) -> str:
     if isinstance(value, str | Decimal):
         return str(value)
@@ -253,26 +260,23 @@ def to_number(value: Any, kind: str) -> int | float | Decimal | None:
     raise ValueError(kind)
 
 
-def fit(values: list[Any], kind: Type, inferred: bool) -> tuple[Type, list[Any], list[int]]:
-    """Return the type, the fitted values, and the positions of values that did not fit completely.
-
-    An *inferred* type is widened as needed.
-    """
-    converter = Converter(coerce=not inferred)
-    fitted: list[Any] = []
-    incomplete = set()
-    widened_until = 0
+def fit(values: list[Any], kind: Type, coerce: bool) -> tuple[list[Any], list[int]]:
+    """Return *values* converted to *kind*, and the positions of those that did not fit completely."""
+    converter = Converter(coerce)
+    fitted = []
+    incomplete = []
     for position, value in enumerate(values):
         fitted.append(converter.convert(value, kind))
         if converter.mismatch or converter.unknown:
-            incomplete.add(position)
-            if inferred and (wider := merge(kind, infer(value))) != kind:
-                kind = wider
-                widened_until = position + 1
-    for position in range(widened_until):
-        fitted[position] = converter.convert(values[position], kind)
+            incomplete.append(position)
+    return fitted, incomplete
+
+
+def widened(kind: Type, values: list[Any]) -> Type:
+    """Return the narrowest type that extends *kind* and holds as much of *values* as a table can."""
+    converter = Converter(coerce=False)
+    for value in values:
+        converter.convert(value, kind)
         if converter.mismatch or converter.unknown:
-            incomplete.add(position)
-        else:
-            incomplete.discard(position)
-    return kind, fitted, sorted(incomplete)
+            kind = merge(kind, infer(value))
+    return kind

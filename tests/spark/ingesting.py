@@ -10,6 +10,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from spark import ingest
+from spark.errors import Refused
 
 
 class Ingest:
@@ -25,7 +26,7 @@ class Ingest:
         chosen = ingest.parser().parse_args([*where, "--once", *more])
         try:
             code = ingest.run(chosen, self.spark)
-        except ingest.Refused as refused:
+        except Refused as refused:
             code, self.said = refused.code, str(refused)
             return code
         finally:

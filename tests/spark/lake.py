@@ -1,104 +1,135 @@
-"""One OUT of a test. Bronze is written and silver is read through Arrow, so a session is optional."""
+"""A real message log and the pipeline's tables. Tables in folders are read back without Spark."""
 
-import pyarrow as pa
-from pyarrow import parquet
-from pyspark.sql.pandas.types import from_arrow_schema
+import json
+import sys
+from itertools import count
+from pathlib import Path
+from unittest import mock
 
-from spark.decode import Decoder
-from spark.gold.refresh import Gold
-from spark.gold.summary import Tables
-from spark.schema import bronze_columns
-from spark.silver.ddl import read_ddl
-from spark.silver.progress import reached
-from spark.silver.rules import DEFAULT, read_rules, rules_of
-from spark.silver.tables import points_table, wide_table
-from spark.silver.values import arrow_type
-from spark.tables import Batch, Staged, open_table
-from tests.spark.bronze import said
+import pyarrow.dataset
+from deltalake import DeltaTable
+
+from broker.message_log.line import MessageRecord, Publisher
+from spark.pipeline import Pipeline
+from spark.tools.logfiles import Segments
+from tests.spark.decoding import NOON
+
+
+def toml_of(value):
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{key} = {toml_of(each)}" for key, each in value.items()) + "}"
+    return json.dumps(value)
+
+
+def read_folder(path):
+    """Return the rows of a Parquet or Delta table, by offset."""
+    if (path / "_delta_log").exists():
+        table = pyarrow.table(DeltaTable(path).scan())
+    elif any(path.rglob("*.parquet")):
+        table = pyarrow.dataset.dataset(path, partitioning="hive").to_table()
+    else:
+        return []
+    return sorted(table.to_pylist(), key=lambda row: row.get("offset", 0))
 
 
 class Lake:
-    def __init__(self, spark, out, layout="parquet"):
+    """*settings* are those of `Pipeline`."""
+
+    def __init__(self, spark, folder, table=None, **settings):
         self.spark = spark
-        self.out = out
-        self.layout = layout
-        self.batches = {"messages": 0, "events": 0}
-        self.next_offset = 0
+        self.folder = Path(folder)
+        self.log = self.source = self.folder / "log"
+        self.out = self.folder / "out"
+        self.settings = {"table": table} | (
+            settings if "database" in settings else {"out": self.out} | settings
+        )
+        self._writers = {}
 
-    def put(self, *rows):
-        self.add("messages", rows)
+    def write(self, *records, kind="messages", node="n1"):
+        """Add records to the log, in closed segments."""
+        if (kind, node) not in self._writers:
+            self._writers[kind, node] = Segments(self.log, kind, node, 100, 100_000, False)
+        for record in records:
+            self._writers[kind, node].add(record)
+        self._writers[kind, node].close()
 
-    def publish(self, *messages, **columns):
-        """Add one batch of (topic, payload) pairs."""
-        self.put(*(said(n, *message, **columns) for n, message in enumerate(messages, self.next_offset)))
-        self.next_offset += len(messages)
+    def publish(self, *messages, at=NOON, client="c1", node="n1"):
+        """Add (topic, payload) pairs to the log. A payload is bytes, text, or a value to send as JSON."""
+        records = []
+        for topic, payload in messages:
+            data = payload if isinstance(payload, str | bytes) else json.dumps(payload)
+            data = data.encode() if isinstance(data, str) else data
+            records.append(MessageRecord(at, topic, 0, Publisher(client, 1, 5, None), data, None, None))
+        self.write(*records, node=node)
 
-    def add(self, kind, rows):
-        """Add one batch, as `spark.ingest` does."""
-        rows = list(rows)
-        end = {}
-        for row in sorted(rows, key=lambda row: (row["epoch"], row["offset"])):
-            end[row["node"]] = {"e": row["epoch"], "o": row["offset"] + 1}
-        batch = Batch("feedbeef-0000", self.batches[kind], end)
-        self.batches[kind] += 1
-        schema = pa.schema([(each.name, arrow_type(read_ddl(each.type))) for each in bronze_columns(kind)])
-        bronze = open_table(self.out, f"bronze/{kind}", self.layout)
-        place = bronze.new_place(batch)
-        hours = {}
-        for row in rows:
-            hours.setdefault((str(row["date"]), row["hour"]), []).append(row)
-        for hour, same_hour in hours.items():
-            folder = bronze.folder(place, hour)
-            folder.mkdir(parents=True, exist_ok=True)
-            with (folder / f"part-{batch.number}.parquet").open("wb") as file:
-                parquet.write_table(pa.Table.from_pylist(same_hour, schema).drop(["date", "hour"]), file)
-        bronze.commit(Staged(place, from_arrow_schema(schema).json()), batch, {"rows": len(rows)})
+    def pipeline(self, *rules, **settings):
+        if rules:
+            tables = ("\n".join(f"{key} = {toml_of(value)}" for key, value in rule.items()) for rule in rules)
+            (self.folder / "rules.toml").write_text("".join(f"[[rule]]\n{table}\n" for table in tables))
+            settings["rules"] = self.folder / "rules.toml"
+        return Pipeline(self.spark, json_lines=True, **self.settings | settings)
 
-    def decoder(self, *rules, max_records=1000):
-        parsed = rules_of({"rule": list(rules)}) if rules else read_rules(DEFAULT)
-        return Decoder(self.spark, self.out, parsed, self.layout, max_records)
-
-    def decode(self, *rules):
-        decoder = self.decoder(*rules)
-        while decoder.step():
-            pass
+    def decode(self, *rules, adopts_rules=False, **settings):
+        """Ingest and decode what is new."""
+        pipeline = self.pipeline(*rules, **settings)
+        pipeline.ingest(self.source, kinds=["messages"])
+        pipeline.decode(adopts_rules=adopts_rules)
+        return pipeline
 
     def rows(self, name):
         """Return the rows of a table or a rule, by offset."""
-        table = open_table(self.out, name) if "/" in name else wide_table(self.out, name)
-        files = (parquet.ParquetFile(pa.BufferReader(file.read_bytes())) for file in table.files())
-        return sorted(
-            (row for file in files for row in file.read().to_pylist()), key=lambda row: row["offset"]
-        )
+        path = self.out / (name if "/" in name or name == "log_gaps" else f"silver/{name}")
+        if self.settings.get("out") == self.out:
+            return read_folder(max(path.glob("schema=*"), default=path))
+        rows = self.pipeline().table(str(path.relative_to(self.out)))
+        return [row.asDict(True) for row in rows.orderBy("offset").collect()]
+
+    def offsets(self, name):
+        return [row["offset"] for row in self.rows(name)]
 
     def values(self, rule):
         return [row["value"] for row in self.rows(rule)]
 
-    def quarantined(self):
-        return {row["offset"]: row["reason"] for row in self.rows("quarantine/payloads")}
-
     def results(self):
-        """Return, by offset, the reason for quarantine or {field: number, text, or both}."""
+        """Return, by offset, the reason for quarantine or {field: number, or else text}."""
         found = {}
         for row in self.rows("silver/points"):
-            both = tuple(each for each in (row["number"], row["text"]) if each is not None)
             fields = found.setdefault(row["offset"], {})
             assert row["field"] not in fields
-            fields[row["field"]] = both if len(both) == 2 else both[0]
-        assert not found.keys() & self.quarantined().keys()
-        return found | self.quarantined()
-
-    def gold(self):
-        """Compute the gold tables that need no session."""
-        gold = Gold(lambda: None, self.out)
-        gold.of_decoding(
-            set(gold.sources()["bronze/messages"]), reached(points_table(self.out).progress())[2]
-        )
-        gold.audit()
-        return Tables(gold, None, None)
+            fields[row["field"]] = row["text"] if row["number"] is None else row["number"]
+        for row in self.rows("quarantine/payloads"):
+            assert row["offset"] not in found
+            found[row["offset"]] = row["reason"]
+        return found
 
     def balance(self):
-        """Check the decoding audit. Return the decoded, quarantined and unmatched counts."""
-        counts = self.gold().decoding()
-        assert (counts["failed_hours"], counts["pending"]) == ([], 0)
+        """Check the audit. Return the decoded, quarantined and unmatched counts."""
+        report = self.pipeline().report()
+        counts = report["decoding"]
+        assert report["ok"] and not counts["pending"], (counts, report["audit"])
         return counts["decoded"], counts["quarantined"], counts["unmatched"]
+
+
+class Killed(BaseException):
+    """Stands for SIGKILL: no job handles it."""
+
+
+def is_killed(job, step, name=None):
+    """Run *job*, and end it at its crash point number *step*, or at that occurrence of *name*."""
+    steps = count()
+
+    def crash_point(reached):
+        if name in (None, reached) and next(steps) == step:
+            raise Killed(reached)
+
+    modules = [module for key, module in sys.modules.items() if key.startswith("spark.")]
+    for module in modules:
+        if "crash_point" in vars(module):
+            mock.patch.object(module, "crash_point", crash_point).start()
+    try:
+        job()
+    except Killed:
+        return True
+    finally:
+        mock.patch.stopall()
+    return False

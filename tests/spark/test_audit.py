@@ -2,38 +2,30 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Any
+from dataclasses import asdict
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pyarrow import parquet
 
-from spark.gold.audit import BITS, NAMES, Account, accounts, merged, runs, write
-
-
-def block(*offsets: int, number: int = 0, rows: int | None = None, **more: Any) -> dict[str, Any]:
-    """As `merged` gives it; `blocks` gives the bits of a full one, too."""
-    distinct = sorted(set(offsets))
-    bits = sum(1 << (offset - number * BITS) for offset in distinct).to_bytes(BITS // 8, "little")
-    full = len(distinct) == distinct[-1] - distinct[0] + 1
-    where: dict[str, Any] = {"node": "n", "epoch": 1, "block": number}
-    where |= {"first": distinct[0], "last": distinct[-1]}
-    counts = {"rows": len(offsets) if rows is None else rows, "distinct": len(distinct)}
-    return {**where, **counts, "bits": None if full else bits, "gap_markers": 0, "lost": 0, **more}
+from spark.gold.audit import BITS, Account, merged
 
 
-def bad(offset: int, lost: int = 1, absent: bool = False) -> dict[str, Any]:
-    return {"node": "n", "epoch": 1, "offset": offset, "lost": lost, "absent": absent}
+def block(*offsets, number=0, **more):
+    """Return the account of a row of gold/blocks."""
+    bits = sum(1 << (offset - number * BITS) for offset in set(offsets)).to_bytes(BITS // 8, "little")
+    row = {"node": "n", "epoch": 1, "block": number, "bits": bits, "rows": len(offsets)}
+    return Account.of_block("messages", row | {"gap_markers": 0, "lost": 0, "deleted": 0} | more)
 
 
-Rows = list[dict[str, Any]]
+def bad(offset, lost=1, absent=False):
+    row = {"kind": "messages", "node": "n", "epoch": 1, "offset": offset, "lost": lost, "is_absent": absent}
+    return Account.of_bad_line(row)
 
 
-def one(blocks: Rows, quarantine: Rows, gaps: Rows) -> Account:
-    [account] = accounts("messages", blocks, quarantine, gaps)
-    return account
+def one(*accounts, deleted_before=(0, 0)):
+    [account] = merged(accounts)
+    return account.report(deleted_before)
 
 
 GREEN = [
@@ -57,85 +49,44 @@ RED = [
 
 
 @pytest.mark.parametrize(("blocks", "quarantine"), GREEN)
-def test_green(blocks: list[dict[str, Any]], quarantine: list[dict[str, Any]]) -> None:
-    account = one(blocks, quarantine, [])
-    assert account.ok
-    assert (account.missing, account.missing_ranges) == (0, [])
+def test_green(blocks, quarantine):
+    book = one(*blocks, *quarantine)
+    assert (book["ok"], book["missing"], book["missing_ranges"]) == (True, 0, [])
 
 
 @pytest.mark.parametrize(("blocks", "quarantine", "missing"), RED)
-def test_red(
-    blocks: list[dict[str, Any]], quarantine: list[dict[str, Any]], missing: list[tuple[int, int]]
-) -> None:
-    account = one(blocks, quarantine, [])
-    assert not account.ok
-    assert account.missing_ranges == missing
-    assert account.missing == sum(last - first + 1 for first, last in missing)
+def test_red(blocks, quarantine, missing):
+    book = one(*blocks, *quarantine)
+    assert not book["ok"]
+    assert [(each["first"], each["last"]) for each in book["missing_ranges"]] == missing
+    assert book["missing"] == sum(last - first + 1 for first, last in missing)
 
 
-def test_red_where_the_log_had_lost_records_before_they_were_read() -> None:
-    gone = one([block(0, 1)], [], [bad(2, lost=40)])
-    assert not gone.ok and gone.lost_in_log == 40
+def test_red_where_the_log_had_lost_records_before_they_were_read():
+    assert not one(block(0, 1), Account("messages", "n", 1, lost_in_log=40))["ok"]
 
 
-def test_nodes_epochs_and_kinds_have_their_own_books() -> None:
-    rows = [block(0, 1), block(0, 2, node="m"), block(7, epoch=2)]
-    found = accounts("events", rows)
-    assert [(each.kind, each.node, each.epoch, each.ok) for each in found] == [
-        ("events", "m", 1, False),
-        ("events", "n", 1, True),
-        ("events", "n", 2, True),
+@pytest.mark.parametrize(("deleted_before", "missing"), [((1, 5), 3), ((1, 9), 0), ((2, 0), 0), ((0, 9), 6)])
+def test_offsets_of_deleted_days_may_be_missing(deleted_before, missing):
+    assert one(block(0, 1, 5, 9), deleted_before=deleted_before)["missing"] == missing
+
+
+def test_nodes_and_epochs_have_their_own_books():
+    found = merged([block(0, 1), block(0, 2, node="m"), block(7, epoch=2)])
+    assert [(each.node, each.epoch, each.report()["ok"]) for each in found] == [
+        ("m", 1, False),
+        ("n", 1, True),
+        ("n", 2, True),
     ]
 
 
-@given(st.sets(st.integers(0, BITS - 1), min_size=1, max_size=40), st.integers(0, 3))
-def test_runs_are_the_offsets_of_a_bitmap(offsets: set[int], number: int) -> None:
-    given_ = [number * BITS + offset for offset in offsets]
-    row = block(*given_, number=number)
-    row["bits"] = sum(1 << offset for offset in offsets).to_bytes(BITS // 8, "little")
-    found = [offset for first, last in runs(row) for offset in range(first, last + 1)]
-    assert found == sorted(given_)
-
-
-PARTS = st.lists(
-    st.tuples(st.sets(st.integers(0, 2 * BITS - 1), min_size=1, max_size=9), st.integers(0, 3)), max_size=6
+@given(
+    st.lists(
+        st.lists(st.integers(0, 30) | st.just(BITS - 1), min_size=1, max_size=20), min_size=1, max_size=6
+    )
 )
-
-
-@given(PARTS, st.booleans())
-def test_blocks_of_hours_add_up(parts: list[tuple[set[int], int]], dense: bool) -> None:
-    """Each part is an hour: its offsets, and how many of its rows are there twice."""
-    every: list[int] = []
-    rows = []
-    for found, twice in parts:
-        offsets = set(range(min(found), min(found) + 9)) if dense else found
-        for number in {offset // BITS for offset in offsets}:
-            mine = [offset for offset in offsets if offset // BITS == number]
-            mine += mine[:twice]
-            row = block(*mine, number=number, gap_markers=1, lost=5)
-            bits = sum(1 << (offset - number * BITS) for offset in set(mine)).to_bytes(BITS // 8, "little")
-            rows.append({**row, "bits": bits})
-            every += mine
-    total = merged(rows)
-    assert sum(row["rows"] for row in total) == len(every)
-    assert sum(row["lost"] for row in total) == 5 * len(rows) == 5 * sum(row["gap_markers"] for row in total)
-    assert sum(row["distinct"] for row in total) == len(set(every))
-    found_ = [offset for row in total for first, last in runs(row) for offset in range(first, last + 1)]
-    assert sorted(found_) == sorted(set(every))
-    for row in total:
-        full = row["distinct"] == row["last"] - row["first"] + 1
-        assert (row["bits"] is None) == full
-
-
-def test_the_table_is_one_file_replaced_as_a_whole(tmp_path: Path) -> None:
-    """Also where Spark wrote it, under another name."""
-    folder = tmp_path / "audit"
-    folder.mkdir()
-    (folder / "part-00000-1234.snappy.parquet").write_bytes(b"older")
-    write(folder, accounts("messages", [block(0, 1, 5)]))
-    [file] = folder.glob("*part*")
-    [row] = parquet.read_table(file).to_pylist()
-    assert list(row) == [*NAMES, "missing_ranges"]
-    assert (row["rows"], row["ok"], row["missing_ranges"]) == (3, False, [{"first": 2, "last": 4}])
-    write(folder, [])
-    assert parquet.read_table(folder).num_rows == 0
+def test_hours_add_up_also_when_they_are_stored(hours):
+    every = [offset for offsets in hours for offset in offsets]
+    book = one(*(asdict(block(*offsets)) for offsets in hours))
+    assert (book["rows"], book["distinct"]) == (len(every), len(set(every)))
+    assert book["missing"] == max(every) - min(every) + 1 - len(set(every))

@@ -1,177 +1,147 @@
-"""Silver as a whole: batches, changing types, other readers, crashes, decoding again, and the audit."""
+"""Silver as a whole: batches, changing types, other readers, kills, decoding again, and the audit."""
 
 import json
 import shutil
-from contextlib import suppress
-from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import count
 
 import duckdb
 import pandas
-import pyarrow as pa
 import pytest
-from deltalake import DeltaTable
+from hypothesis import given
+from hypothesis import strategies as st
 from pyarrow import parquet
 
-from spark import compact
-from spark.silver import scan, transaction, worker
-from spark.silver.tables import POINTS, points_table, read_wide, wide_table
-from spark.storage import locate
-from spark.tools.samples import Options, messages
-from tests.spark.bronze import NOON, SECOND, gap, message, said
-from tests.spark.lake import Lake
-from tests.spark.test_payloads import RULE, SPARKPLUG, sparkplug
+from spark import decode
+from spark.errors import Refused
+from spark.silver.job import Span, plan_batch
+from spark.silver.tables import read_wide
+from tests.spark.decoding import NOON, RULE, SECOND, SPARKPLUG, sparkplug
+from tests.spark.lake import Lake, is_killed
 
 HOUR = 3600 * SECOND
+FULL = pytest.mark.full
 
 
-@pytest.fixture(params=["parquet", "delta"])
-def lake(request, tmp_path):
-    return Lake(None, tmp_path, request.param)
+@pytest.fixture(params=["parquet", pytest.param("delta", marks=FULL)])
+def lake(spark, request, tmp_path):
+    return Lake(spark, tmp_path, request.param)
 
 
-def printed(capsys):
-    return [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+def decoded_batches(capsys):
+    lines = map(json.loads, capsys.readouterr().out.splitlines())
+    return [line for line in lines if "rules" in line]
 
 
 def test_batches_follow_each_other_and_are_bounded(lake, capsys):
-    decoder = lake.decoder(RULE, max_records=4)
-    assert not decoder.step()
-    lake.put(said(0, "t", "0"), said(1, "$SYS/x", "1"))
-    lake.put(said(2, "t", b"\xff"), gap(3, 40))
-    lake.put(said(0, "t", "4", epoch=101))
-    assert [decoder.step(), decoder.step(), decoder.step()] == [True, True, False]
-    first, second = printed(capsys)
+    lake.publish(("t", "0"), ("$SYS/x", "1"), ("t", b"\xff"), ("t", "4"))
+    lake.pipeline().ingest(lake.log)
+    lake.decode(RULE, max_records=3)
+    first, second = decoded_batches(capsys)
     assert (first["batch"], first["rows"], first["bad"], first["unmatched"]) == (0, 3, 1, 1)
-    assert first["reasons"] == {"r": {"not UTF-8": 1}}
-    assert first["end"] == second["start"] == {"n1": {"e": 100, "o": 4}}
-    assert lake.balance() == (2, 1, 1)
+    assert (first["reasons"], first["rules"], second["rows"]) == ({"r": {"not UTF-8": 1}}, {"r": 2}, 1)
+    assert first["end"] == second["start"] == {"n1": {"e": 100, "o": 3}}
+    assert lake.results() == {0: {"value": 0}, 2: "not UTF-8", 3: {"value": 4}}
+    assert lake.offsets("quarantine/unmatched") == [1]
+
+
+@given(
+    records=st.lists(st.tuples(st.sampled_from("ab"), st.integers(1, 2), st.integers(0, 3)), min_size=1),
+    limit=st.integers(1, 5),
+)
+def test_batches_cover_every_record_even_if_clocks_go_back(records, limit):
+    """A record is a node, an epoch and an hour."""
+    places = {}
+    for node, epoch, hour in records:
+        places[node, epoch, sum(key[:2] == (node, epoch) for key in places)] = str(hour)
+    groups = {}
+    for (node, epoch, offset), hour in places.items():
+        groups.setdefault((hour, node, epoch), []).append(offset)
+    spans = sorted(Span(*key, min(offsets), max(offsets)) for key, offsets in groups.items())
+    target = {node: (epoch, offset + 1) for node, epoch, offset in sorted(places)}
+    start = {}
+    while start != target:
+        end, hours = plan_batch(spans, start, target, limit)
+        taken = [key for key in places if start.get(key[0], (0, 0)) <= key[1:] < end.get(key[0], (0, 0))]
+        assert taken and {places.pop(key) for key in taken} <= hours
+        start = end
+    assert not places
 
 
 def test_other_tools_read_one_table_after_types_change(lake, capsys):
-    odd = {"T": 5, "é,;{}()=\n`": 6}
-    for hour, payload in enumerate(
-        [17, {"t": 21, "s": 1}, {"t": 21.5}, {"t": 7}, {"s": "off", "": 1, **odd}]
-    ):
-        lake.publish(("t", json.dumps(payload)), at=NOON + hour * HOUR)
+    odd = {"s": "off", "": 1, "T": 5, "é,;{}()=\n`": 6}
+    for hour, payload in enumerate([17, {"t": 21, "s": 1}, {"t": 21.5}, odd]):
+        lake.publish(("t", payload), at=NOON + hour * HOUR)
         lake.decode(RULE)
-    assert [line["schemas"].get("r", {}).get("version") for line in printed(capsys)] == [1, 2, 3, None, 4]
-    path = lake.out / "silver" / "r"
-    if lake.layout == "delta":
-        frame = DeltaTable(path).to_pyarrow_dataset().to_table().to_pandas()
-    else:
-        frame = pandas.read_parquet(path)
+    assert [line["schemas"]["r"]["version"] for line in decoded_batches(capsys)] == [1, 2, 3, 4]
+    if lake.settings["table"] == "parquet":
+        path = lake.out / "silver" / "r"
+        assert len(pandas.read_parquet(path)) == 4
         query = f"SELECT value.t, value.s FROM '{path}/**/*.parquet' ORDER BY received_at"
-        assert duckdb.sql(query).fetchall() == [
-            (None, None),
-            (21, "1"),
-            (21.5, None),
-            (7, None),
-            (None, "off"),
-        ]
-    frame = frame.sort_values("offset")
-    found = [(value["t"], value["s"], value["T_2"]) for value in frame["value"][1:]]
-    assert found == [(21, "1", None), (21.5, None, None), (7, None, None), (None, "off", 5)]
-    assert [extra and json.loads(extra) for extra in frame["extra"]] == [17, None, None, None, payload]
+        assert duckdb.sql(query).fetchall() == [(None, None), (21, "1"), (21.5, None), (None, "off")]
+    found = [(value["t"], value["s"], value["T_2"]) for value in lake.values("r")[1:]]
+    assert found == [(21, "1", None), (21.5, None, None), (None, "off", 5)]
+    assert [row["extra"] and json.loads(row["extra"]) for row in lake.rows("r")] == [17, None, None, odd]
 
 
 def test_changing_a_declared_schema_keeps_old_values(lake):
-    lake.publish(("t", '{"a":1,"m":{"x":2}}'))
-    lake.decode(RULE | {"schema": "a INT, m MAP<STRING, INT>"})
-    lake.publish(("t", '{"a":2.5}'))
+    lake.publish(("t", '{"a":1,"d":2.50,"m":{"k":{"x y":3}}}'))
+    lake.decode(RULE | {"schema": "a SHORT, d DEC(6,2), m MAP<STRING, STRUCT<`x y`: INTEGER>>"})
+    [row] = read_wide(lake.spark, lake.out, "r").collect()
+    assert row.value.asDict(True) == {"a": 1, "d": Decimal("2.50"), "m": {"k": {"x y": 3}}}
+    lake.publish(("t", '{"a":2.5,"local":"0001-01-01T00:00:00"}'))
     lake.decode(RULE | {"schema": "a DOUBLE, local TIMESTAMP_NTZ"})
     found = [(row["value"]["a"], row["extra"]) for row in lake.rows("r")]
-    assert found == [(1, '{"a":1,"m":{"x":2}}'), (2.5, None)]
+    assert found == [(1, '{"a":1,"d":"2.50","m":{"k":{"x y":3}}}'), (2.5, None)]
 
 
-def test_spark_decodes_and_reads_the_tables(spark, lake):
-    lake.spark = spark
-    schema = "a SHORT, d DEC(6,2), m MAP<STRING, STRUCT<`x y`: INTEGER>>"
-    for number in (21, 21.5):
-        lake.publish(("d", '{"a":1,"d":2.50,"m":{"k":{"x y":3}}}'), ("t", f'{{"t":{number},"T":1}}'))
-        lake.decode(RULE | {"name": "d", "filter": "d", "schema": schema}, RULE)
-    expected = {"a": 1, "d": Decimal("2.50"), "m": {"k": {"x y": 3}}}
-    assert [row.value.asDict(True) for row in read_wide(spark, lake.out, "d").collect()] == [expected] * 2
-    assert sorted(row.value.t for row in read_wide(spark, lake.out, "r").collect()) == [21, 21.5]
-    points = points_table(lake.out).read(spark, POINTS).where("field = 't'")
-    assert sorted(row.number for row in points.collect()) == [21, 21.5]
+@FULL
+def test_any_json_is_stored(lake):
+    batches = [
+        [None, [], {}, {"a": None}, {"\0": 1}, 2**70],
+        [{"a": [1, [2]], "A": {"`": 2**60}, "a_2": float("nan")}, [{"a.b": True}]],
+        [{"A": {"`": 0.5}, "n": [[], [{"v": None}]], "t": 1e30}, "text", {"t": -62_135_596_800}],
+    ]
+    for documents in batches:
+        lake.publish(*(("t", json.dumps(document)) for document in documents))
+        lake.decode(RULE | {"event_time": {"path": "t", "unit": "s"}})
+    assert lake.balance() == (11, 0, 0)
+    assert str(2**60) in lake.rows("r")[6]["extra"], "a double cannot hold it"
 
 
-def test_results_do_not_depend_on_how_work_is_divided(tmp_path, monkeypatch):
-    options = Options(messages=300, devices=20, broken=0.1, changes_at=150)
-    rows = [message(offset, record) for offset, record in enumerate(messages(options))]
-    whole, divided = Lake(None, tmp_path / "whole"), Lake(None, tmp_path / "divided")
-    whole.put(*rows)
-    whole.decode()
-    for name in ("TASK_ROWS", "CHUNK_ROWS", "READ_ROWS"):
-        monkeypatch.setattr(scan, name, 30)
-    monkeypatch.setattr(worker, "BUFFERED_POINTS", 70)
-    monkeypatch.setattr(worker, "ROW_GROUP_BYTES", 40_000)
-    divided.put(*rows)
-    divided.decode()
-    assert divided.rows("silver/points") == whole.rows("silver/points")
-    assert divided.balance() == whole.balance()
-    assert len({parquet.read_schema(file) for file in wide_table(divided.out, "zigbee").files()}) == 1
+@FULL
+def test_large_payloads_fit_the_default_memory(lake):
+    lake.publish(*(("t", b"%d" % n * (1 << 20)) for n in range(10) for _ in range(20)))
+    lake.decode(RULE | {"format": "text"}).compact("0s")
+    assert lake.balance() == (200, 0, 0)
 
 
-@pytest.mark.parametrize("layout", [pytest.param("parquet", marks=pytest.mark.full), "delta"])
-def test_compacted_tables_are_decoded_and_rewritten(shared_session, tmp_path, layout):
-    lake = Lake(None, tmp_path, layout)
-    for number in range(6):
-        lake.publish(("t", '{"a":[1],"s":"x"}' if number < 5 else '{"a":[1.5]}'), ("t", "{"), ("$x", ""))
-        if number < 3:
-            lake.decode(RULE | {"tags": ["root"]})
-    session = shared_session.get() if layout == "parquet" else None
-    for table in compact.tables_below(lake.out):
-        [work] = compact.plan(table, datetime.max.replace(tzinfo=UTC))
-        assert compact.compact(session, table, work)
-    lake.decode(RULE)
-    assert lake.balance() == (6, 6, 6)
-    assert lake.gold().quarantine() == [{"rule": "r", "reason": "not JSON", "count": 6}]
-    lake.decoder(SPARKPLUG, RULE).redo(["plant"])
-    assert [value["a"] for value in lake.values("r")] == [[1]] * 5 + [[1.5]]
-    assert lake.balance() == (6, 6, 6)
-
-
-def crash_at(monkeypatch, step):
-    """Make the transaction fail at its *step*th crash point."""
-    steps = count()
-
-    def crash_point(name):
-        if next(steps) == step:
-            raise InterruptedError(name)
-
-    monkeypatch.setattr(transaction, "crash_point", crash_point)
-
-
-@pytest.mark.parametrize("action", ["step", "redo"])
-def test_a_crash_at_any_point_loses_and_repeats_nothing(lake, tmp_path_factory, monkeypatch, action):
+@FULL
+@pytest.mark.parametrize("action", ["decode", "redo"])
+def test_a_kill_at_any_point_loses_and_repeats_nothing(lake, tmp_path_factory, action):
     lake.publish(("t", '{"a":1}'), ("t", "{"))
     lake.decode(RULE)
     lake.publish(("t", '{"a":1.5}'), ("$x", ""))
+    lake.pipeline().ingest(lake.log)
     for step in count():
-        copy = Lake(None, shutil.copytree(lake.out, tmp_path_factory.mktemp("crash") / "out"), lake.layout)
-        crash_at(monkeypatch, step)
-        with suppress(InterruptedError):
-            getattr(copy.decoder(RULE), action)()
+        copy = Lake(lake.spark, shutil.copytree(lake.folder, tmp_path_factory.mktemp("kill") / "copy"))
+        if not is_killed(getattr(copy.pipeline(RULE), action), step):
             break
         copy.decode(RULE)
         assert copy.results() == {0: {"a": 1}, 1: "not JSON", 2: {"a": 1.5}}
-        assert copy.values("r") == [{"a": 1}, {"a": 1.5}]
-        assert copy.balance() == (2, 1, 1)
+        assert (copy.values("r"), copy.offsets("quarantine/unmatched")) == ([{"a": 1}, {"a": 1.5}], [3])
     assert step >= 6
 
 
-def test_a_failed_batch_is_decoded_with_the_corrected_rules(lake, monkeypatch):
+def test_an_interrupted_batch_is_decoded_with_the_corrected_rules(lake):
     lake.publish(("t", "1"))
-    crash_at(monkeypatch, 0)
-    with pytest.raises(InterruptedError):
-        lake.decode(RULE)
-    lake.decode(RULE | {"name": "corrected"})
-    assert (lake.values("r"), lake.values("corrected")) == ([], [1])
+    assert is_killed(lambda: lake.decode(RULE), 4, "after one table")
+    assert lake.values("r") == [1]
+    lake.decode(RULE | {"name": "corrected", "format": "text"})
+    assert (lake.values("r"), lake.values("corrected"), lake.results()) == ([], ["1"], {0: {"value": 1}})
 
 
+@FULL
 def test_redo_changes_only_the_chosen_rule_and_period(lake):
     first = {"name": "first", "filter": "a", "format": "number"}
     second = {"name": "second", "filter": "b", "format": "number"}
@@ -179,50 +149,123 @@ def test_redo_changes_only_the_chosen_rule_and_period(lake):
         lake.publish(("a", "on"), ("a", "1"), ("b", "off"), ("c", "3"), at=NOON + hour * HOUR)
     lake.decode(first, second)
     before = lake.results()
-    assert lake.balance() == (2, 4, 2)
     rules = (first | {"format": "boolean"}, second | {"format": "boolean"}, RULE)
-    lake.decoder(*rules).redo(["first", "r"], since=("2026-11-27", 13))
+    lake.pipeline(*rules)
+    flags = [f"--out={lake.out.as_uri()}", f"--schemas={lake.folder}/rules.toml", "--redo"]
+    assert decode.main([*flags, "--rule=first", "--rule=r", "--since=2026-11-27T13:30"]) == 0
     assert lake.results() == before | {4: {"value": 1}, 7: {"value": 3}}
     assert lake.balance() == (4, 3, 1)
-    lake.decoder(*rules).redo()
+    assert decode.main(flags) == 0
     assert lake.balance() == (8, 0, 0)
-    lake.decoder(second).redo(["first"], until=("2026-11-27", 13))  # the rule was removed
+    lake.pipeline(second).redo(["first"], until="2026-11-27T13")  # the rule was removed
     assert lake.balance() == (6, 0, 2)
 
 
+@FULL
 def test_redo_finds_sparkplug_births_outside_its_period(lake):
     lake.publish(sparkplug("NBIRTH", "birth"))
     lake.publish(sparkplug("NDATA", "gzip"), at=NOON + HOUR)
     lake.decode(RULE | {"filter": "other"})
-    lake.decoder(SPARKPLUG).redo(["plant"], since=("2026-11-27", 13))
+    lake.pipeline(SPARKPLUG).redo(["plant"], since="2026-11-27T13")
     lake.publish(sparkplug("NDATA", "template"), at=NOON + HOUR)
     lake.decode(SPARKPLUG)
     assert lake.results() == {1: {"p": 2.5}, 2: {"Motor/rpm": -900}}
-    assert lake.balance() == (2, 0, 1)
+    assert lake.offsets("quarantine/unmatched") == [0]
 
 
-@pytest.mark.parametrize("kept", [[0, 1, 2], [0, 1, 2, 3, 3], [1, 1, 2, 2]])
-def test_audit_finds_lost_and_repeated_rows_and_redo_repairs_them(tmp_path, kept):
-    lake = Lake(None, tmp_path)
+def test_sparkplug_follows_offsets_when_the_clock_goes_back(lake):
+    lake.publish(sparkplug("NBIRTH", "birth"), at=NOON + SECOND)
+    lake.publish(sparkplug("NDATA", "gzip"), at=NOON - SECOND)
+    lake.publish(sparkplug("NDATA", "types data"), at=NOON + 9 * SECOND)
+    lake.publish(sparkplug("NBIRTH", "types birth"), at=NOON + 5 * SECOND, node="n2")
+    lake.decode(SPARKPLUG)
+    assert [value["seq_error"] for value in lake.values("plant")] == [None] * 4
+
+
+def test_changed_rules_decode_what_had_no_rule(lake, capsys):
+    old = RULE | {"name": "old", "filter": "old"}
+    catch_all = {"name": "auto", "filter": "auto/#", "format": "auto"}
+    lake.publish(("old", "1"), ("new", "2"), ("auto/a", "3"), ("auto/b", "4"), ("auto/a", b"\xff"))
+    lake.decode(old, catch_all, adopts_rules=True)
+    rules = (old | {"format": "text"}, RULE | {"filter": ["new", "auto/a"], "format": "raw"}, catch_all)
+    lake.decode(*rules, adopts_rules=True)
+    assert "changed rules: old. " in capsys.readouterr().err
+    assert [lake.values(name) for name in ("old", "r", "auto")] == [[1], [b"2", b"3", b"\xff"], ["4"]]
+    assert lake.offsets("silver/points") == [*range(5)]
+    assert lake.offsets("quarantine/unmatched") == lake.offsets("quarantine/payloads") == []
+
+
+@FULL
+def test_compat_lasts_until_it_is_turned_off(lake):
+    for compat in ("0.1", None, "none"):
+        lake.publish(("zigbee2mqtt/meter", '{"phases":[1]}'))
+        lake.decode(compat=compat)
+    assert lake.results() == {0: {"phases": "[1]"}, 1: {"phases": "[1]"}, 2: {"phases[0]": 1}}
+    assert any(lake.out.glob("silver/zigbee/schema=1/date=*/**/*.parquet"))
+
+
+def test_a_function_that_hangs_or_crashes_costs_only_its_message(lake):
+    (lake.folder / "mine.py").write_text(
+        "import os\ndef read(topic, data):\n    while data == b'loop': pass\n"
+        "    return os.abort() if data == b'abort' else {'a': int(data)}\n"
+    )
+    lake.publish(*(("t", payload) for payload in ("1", "loop", "abort", "2")))
+    lake.decode(RULE | {"format": "python", "function": "mine.py:read", "timeout": 2})
+    first, looped, aborted, last = (each for _, each in sorted(lake.results().items()))
+    assert (first, last) == ({"a": 1}, {"a": 2})
+    assert looped.startswith("mine.py:read") and "crashed with signal 6" in aborted
+
+
+@FULL
+@pytest.mark.parametrize(
+    ("name", "kept"), [("r", [0, 1, 2]), ("r", [0, 1, 2, 3, 3]), ("r", [1, 1, 2, 2]), ("points", [0, 1, 2])]
+)
+def test_audit_finds_lost_and_repeated_rows_and_redo_repairs_them(spark, tmp_path, name, kept):
+    lake = Lake(spark, tmp_path)
     lake.publish(*[("t", "1")] * 4)
-    assert lake.gold().decoding()["pending"] == 4
-    lake.decode(RULE)
-    [file] = wide_table(lake.out, "r").files()
-    parquet.write_table(parquet.ParquetFile(file).read().take(pa.array(kept)), file)
-    assert lake.gold().decoding()["failed_hours"] == ["2026-11-27T12"]
-    assert not lake.gold().gold.ok
-    lake.decoder(RULE).redo()
+    pipeline = lake.decode(RULE)
+    files = sorted((lake.out / "silver" / name).rglob("*.parquet"))
+    rows = parquet.read_table(files, partitioning=None).take(kept)
+    for file in files:
+        file.unlink()
+    parquet.write_table(rows, files[0])
+    report = pipeline.report()
+    assert (report["ok"], report["decoding"]["failed_hours"]) == (False, ["2026-11-27T12"])
+    pipeline.redo()
     assert lake.balance() == (4, 0, 0)
 
 
-def test_decode_crash_and_redo_on_s3(s3_url, monkeypatch):
-    lake = Lake(None, locate(s3_url) / "tables", "delta")
-    lake.publish(("t", '{"a":1}'), sparkplug("NBIRTH", "birth"))
+@FULL
+def test_lost_progress_repeats_nothing_and_removing_silver_starts_again(lake):
+    lake.publish(("t", "1"), ("t", "{"))
     lake.decode(RULE)
-    lake.publish(("t", '{"a":1.5}'))
-    crash_at(monkeypatch, 1)
-    with pytest.raises(InterruptedError):
+    for removed in (["silver/_decoded"], ["silver", "_schemas", "quarantine"]):
+        for name in removed:
+            shutil.rmtree(lake.out / name)
         lake.decode(RULE)
-    lake.decoder(SPARKPLUG, RULE).redo(["plant"])
-    assert lake.values("r") == [{"a": 1}, {"a": 1.5}]
-    assert lake.balance() == (3, 0, 0)
+        assert lake.results() == {0: {"value": 1}, 1: "not JSON"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "message"),
+    [
+        (["--trigger", "now and then"], 2, "invalid --trigger 'now and then'"),
+        (["--max-records", "0"], 2, "--max-records wants"),
+        (["--schemas", "nowhere.toml"], 3, "nowhere.toml"),
+        (["--rule", "zigbee"], 2, "need --redo"),
+        (["--zone", "Nowhere/Town"], 2, "unknown time zone"),
+        (["--out", "https://localhost/x"], 2, "unsupported URL"),
+        ([], 3, "there is no such folder"),
+    ],
+)
+def test_usage(tmp_path, capsys, arguments, code, message):
+    assert decode.main(["--out", str(tmp_path / "out"), *arguments]) == code
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "keys", [{"schema": "a INTT"}, {"event_time": {"path": "a", "zone": "Nowhere/Town"}}]
+)
+def test_rules_that_spark_cannot_use(lake, keys):
+    with pytest.raises(Refused, match="rule r"):
+        lake.pipeline(RULE | keys).check_rules()

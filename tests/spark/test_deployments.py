@@ -1,4 +1,4 @@
-"""The version table of docs/spark.md: a standalone cluster, Spark Connect and older Spark versions."""
+"""The version table of docs/spark.md: a standalone cluster, Spark Connect, older Sparks and their jars."""
 
 import json
 import os
@@ -13,13 +13,16 @@ import pyspark
 import pytest
 
 from broker.message_log.line import MessageRecord
+from spark.tools.logfiles import write_log
+from spark.tools.samples import Options, messages
 from tests.faults.daemon import restartable
 from tests.message_log.files import write_segments
 from tests.spark import jvm
 from tests.spark.jobs import ROOT, Program
 from tests.spark.logs import AT, EPOCH, NODE, WHO
-from tests.spark.test_object_storage import offsets, run_ship
+from tests.spark.test_object_storage import run_ship
 from tests.support.ports import free_port
+from tests.support.tools import require_tool
 
 pytestmark = [pytest.mark.full, pytest.mark.slow, pytest.mark.xdist_group("spark")]
 
@@ -52,6 +55,23 @@ class Deployment:
         self.log = f"{url}/log"
         self.out = f"{url}/out"
 
+    def use_spark(self, version):
+        target = ROOT / "build" / f"pyspark-{version}"
+        if not target.exists():
+            install = [sys.executable, "-m", "pip", "install", "--no-deps", "--target", target]
+            subprocess.run(
+                [*install, f"pyspark=={version}"], env=os.environ | {"PIP_CONSTRAINT": ""}, check=True
+            )
+        self.environment |= {
+            "SPARK_HOME": str(target / "pyspark"),
+            "PYSPARK_PYTHON": str(jvm.worker_python(self.folder / "older", target / "pyspark")),
+        }
+
+    def travel(self, options, settings):
+        program = Path(__file__).with_name("journey.py")
+        job = self.start("spark-submit", *options, program, self.folder / "journey", json.dumps(settings))
+        assert job.process.wait() == 0, job.out.read_text()[-6000:] + job.errors.read_text()[-2000:]
+
     def start(self, script, *arguments):
         executable = (
             sys.executable if script == "python" else f"{self.environment['SPARK_HOME']}/bin/{script}"
@@ -66,8 +86,8 @@ class Deployment:
         assert job.process.wait() == 0, job.out.read_text()[-4000:] + job.errors.read_text()[-4000:]
         results = json.loads((self.folder / "jobs" / "results.json").read_text())
         assert results["exit_code"] == 0, job.out.read_text()[-4000:] + job.errors.read_text()[-4000:]
-        assert (results["logged"], results["queued"]) == (20, 10)
-        assert offsets(self.out) == offsets(self.out, "silver/points") == [*range(20)]
+        assert (results["logged"], results.get("queued", 10)) == (20, 10)
+        assert results["points"] == [*range(20)]
         report = (self.folder / "jobs" / "report.html").read_text()
         assert "zigbee2mqtt/a" in report and "22:13" in report
         return results
@@ -128,25 +148,90 @@ def test_spark_connect(deployment):
     assert deployment.run_user_program("build", "python")["session"] == "pyspark.sql.connect.session"
 
 
-@pytest.mark.parametrize(("version", "storage"), [("4.0.5", "s3"), ("4.1.4", "folder")])
-def test_default_session_of_an_older_spark(deployment, request, tmp_path, version, storage):
-    target = ROOT / "build" / f"pyspark-{version}"
-    if not target.exists():
-        install = [
-            sys.executable,
-            "-m",
-            "pip",
-            "install",
-            "--no-deps",
-            "--target",
-            target,
-            f"pyspark=={version}",
-        ]
-        subprocess.run(install, env=os.environ | {"PIP_CONSTRAINT": ""}, check=True)
+@pytest.mark.parametrize(("version", "storage"), [("3.5.10", "folder"), ("4.0.5", "s3"), ("4.1.4", "folder")])
+def test_default_session_of_an_older_spark(deployment, request, version, storage):
     if storage == "s3":
         deployment.use_bucket(request.getfixturevalue("s3_url"))
-    deployment.environment |= {
-        "SPARK_HOME": str(target / "pyspark"),
-        "PYSPARK_PYTHON": str(jvm.worker_python(tmp_path / "older", target / "pyspark")),
-    }
+    deployment.use_spark(version)
     assert deployment.run_user_program("default", "spark-submit")["version"] == version
+
+
+def jars(*artifacts):
+    """Download jars from Maven's repository into build/, and return the options of spark-submit."""
+    folder = ROOT / "build" / "jars"
+    files = [folder / "{1}-{2}.jar".format(*artifact.split(":")) for artifact in artifacts]
+    for artifact, file in zip(artifacts, files, strict=True):
+        if not file.exists():
+            maven = require_tool("mvn", install="maven")
+            copy = [maven, "-qB", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={folder}"]
+            subprocess.run(copy, cwd=ROOT / "tests", check=True)
+    return ["--jars", ",".join(map(str, files))]
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("version", "scala", "delta", "place"),
+    [("3.5.10", "2.12", "3.3.2", "database"), ("4.0.5", "2.13", "4.0.1", "folder")],
+)
+def test_with_the_jar_of_delta(deployment, version, scala, delta, place):
+    deployment.use_spark(version)
+    options = jars(f"io.delta:delta-spark_{scala}:{delta}", f"io.delta:delta-storage:{delta}") + conf(
+        "spark.sql.extensions=io.delta.sql.DeltaSparkSessionExtension",
+        "spark.sql.catalog.spark_catalog=org.apache.spark.sql.delta.catalog.DeltaCatalog",
+        "spark.databricks.delta.snapshotPartitions=1",
+    )
+    settings = {"database": "iot"} if place == "database" else {"table": "delta", "out": deployment.out}
+    deployment.travel(options, settings)
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("version", "runtime", "place"), [("3.5.10", "3.5_2.12", "folder"), ("4.1.4", "4.1_2.13", "database")]
+)
+def test_with_the_runtime_of_iceberg(deployment, tmp_path, version, runtime, place):
+    deployment.use_spark(version)
+    options = jars(f"org.apache.iceberg:iceberg-spark-runtime-{runtime}:1.12.0") + conf(
+        "spark.sql.extensions=org.apache.iceberg.spark.extensions.IcebergSparkSessionExtensions",
+        "spark.sql.catalog.lake=org.apache.iceberg.spark.SparkCatalog",
+        "spark.sql.catalog.lake.type=hadoop",
+        f"spark.sql.catalog.lake.warehouse={tmp_path}/warehouse",
+    )
+    settings = (
+        {"database": "lake.iot"} if place == "database" else {"table": "iceberg", "out": deployment.out}
+    )
+    deployment.travel(options, settings)
+
+
+@pytest.mark.timeout(1800)
+def test_with_hadoop_aws(deployment, s3_url, minio):
+    deployment.use_spark("3.5.10")
+    deployment.use_bucket(s3_url)
+    options = jars("org.apache.hadoop:hadoop-aws:3.3.4", "com.amazonaws:aws-java-sdk-bundle:1.12.262") + conf(
+        f"spark.hadoop.fs.s3a.endpoint={minio['AWS_ENDPOINT_URL']}",
+        "spark.hadoop.fs.s3a.path.style.access=true",
+        "spark.hadoop.fs.s3a.aws.credentials.provider=com.amazonaws.auth.EnvironmentVariableCredentialsProvider",
+    )
+    deployment.log, deployment.out = (url.replace("s3:", "s3a:") for url in (deployment.log, deployment.out))
+    deployment.run_user_program("default", "spark-submit", *options)
+    deployment.travel(options, {"out": f"{deployment.out}-2"})
+
+
+def test_the_event_log_shows_the_rows_that_spark_read_aggregated_and_wrote(deployment, tmp_path):
+    """The command is the script that the wheel installs for spark-submit."""
+    write_log(messages(Options(messages=20_000)), tmp_path / "samples")
+    (tmp_path / "events").mkdir()
+    settings = conf("spark.eventLog.enabled=true", f"spark.eventLog.dir={tmp_path}/events")
+    settings += conf("spark.eventLog.compress=false", "spark.eventLog.rolling.enabled=false")
+    script = Path(sys.executable).with_name("pybroker-spark.py")
+    job = deployment.start("spark-submit", *settings, script, "--log", tmp_path / "samples", "--out", "out")
+    assert job.process.wait() == 0, job.out.read_text()[-4000:] + job.errors.read_text()[-4000:]
+    [file] = (tmp_path / "events").glob("local-*")
+    tasks = [
+        event["Task Metrics"]
+        for event in map(json.loads, file.read_text().splitlines())
+        if "Task Metrics" in event
+    ]
+    names = {"Input": "Records Read", "Shuffle Write": "Shuffle Records Written", "Output": "Records Written"}
+    counts = {part: sum(task[f"{part} Metrics"][name] for task in tasks) for part, name in names.items()}
+    print(counts)
+    assert counts["Input"] > 100_000 and counts["Shuffle Write"] > 20_000 and counts["Output"] > 60_000

@@ -1,78 +1,115 @@
-"""Finding a sensor in the report, and the event times of its plot."""
+"""Finding a sensor in the report, and the times and gaps of its plot."""
 
-import json
 from datetime import UTC, datetime
+from itertools import accumulate
 
 import pytest
 
-from spark.gold import values
-from spark.gold.rows import rows
-from spark.report import report
+from spark.gold import plots
 from tests.admin.test_dashboard import MARKUP, browser  # noqa: F401
-from tests.spark.bronze import NOON, SECOND
+from tests.spark.decoding import NOON, SECOND
 from tests.spark.lake import Lake
 
 NOW = NOON // SECOND
+HOURS = [*range(-60, -54), *range(-6, 0)]  # with an outage of two days
 
 
-@pytest.fixture
-def lake(tmp_path):
-    """A day's backlog of a room and a freezer on one topic, among many other sensors."""
-    lake = Lake(None, tmp_path / "out")
+@pytest.fixture(scope="module")
+def lake(shared_session, tmp_path_factory):
+    """The backlog of a room and a freezer on one topic, among many other sensors."""
+    lake = Lake(shared_session.get(), tmp_path_factory.mktemp("explorer"))
     readings = [
-        {"id": sensor, "temperature_C": level + hours % 3, "time": NOW - hours * 3600}
-        for hours in range(1, 25)
+        {"id": sensor, "temperature_C": level + hours % 3, "time": NOW + hours * 3600}
+        for hours in HOURS
         for sensor, level in ((11, 20), (77, -18))
     ]
-    lake.publish(*(("rtl_433", json.dumps(reading)) for reading in readings))
+    lake.publish(*(("rtl_433", reading) for reading in readings))
     lake.publish(*((f"plant/{number}", "1") for number in range(300)), (f"</script><!--{MARKUP}", "2"))
-    lake.publish(("unset", '{"a":1,"ts":946684900}'))
-    lake.decode()
+    lake.publish(("unset", '{"a":1,"ts":946684900}'), (f"<b>{MARKUP}", "21,5"))
+    lake.report = lake.decode().report(lake.folder / "report.html")
     return lake
 
 
-@pytest.mark.parametrize("detailed_points", [0, 1000])
+@pytest.mark.parametrize("detailed_points", [pytest.param(0, marks=pytest.mark.full), 1000])
 def test_sensors_stay_apart_and_follow_plausible_event_times(lake, monkeypatch, detailed_points):
-    monkeypatch.setattr(values, "DETAILED_POINTS", detailed_points)
-    tables = lake.gold()
-    [freezer] = tables.plots("ID=77 temp").explorer()["series"]
-    assert (freezer["min"], freezer["max"], freezer["start"]) == (-18, -16, (NOW - 86_400) * 1000)
-    assert freezer["at"] == [hour * 3_600_000 for hour in range(24)]
-    assert tables.plots("unset").explorer()["series"][0]["start"] == NOW * 1000
-    times = [row["event_time"] for row in rows(tables.files("values"), "event_time")]
-    assert min(times) == datetime(2026, 11, 26, 12, tzinfo=UTC)
+    monkeypatch.setattr(plots, "DETAILED_POINTS", detailed_points)
+    report = lake.report if detailed_points else lake.pipeline().report(format="html")
+    series = {each["series"]: each for each in report["explorer"]["series"]}
+    freezer = series["rtl_433 id=77"]
+    assert (freezer["min"], freezer["max"], freezer["start"]) == (-18, -16, (NOW - 60 * 3600) * 1000)
+    assert (freezer["at"], freezer["gaps"]) == ([(hour + 60) * 3_600_000 for hour in HOURS], [6])
+    assert series["unset"]["start"] == NOW * 1000
+    times = [row["event_time"] for row in lake.rows("gold/values")]
+    assert min(times) == datetime(2026, 11, 25, tzinfo=UTC)
 
 
+@pytest.mark.full
 def test_the_page_has_a_bounded_number_of_series_and_values(lake, monkeypatch):
-    monkeypatch.setattr(values, "PAGE_BUCKETS", 100)
-    found = lake.gold().plots(limit=10).explorer()
+    monkeypatch.setattr(plots, "PAGE_BUCKETS", 20)
+    monkeypatch.setattr("spark.gold.summary.MAX_SERIES", 10)
+    found = lake.pipeline().report(format="html")["explorer"]
     assert (found["total"], len(found["series"])) == (304, 10)
-    assert max(len(series["at"]) for series in found["series"]) == 10
-    assert (min(found["series"][0]["lows"]), max(found["series"][0]["highs"])) == (20, 22)
+    assert [found["series"][0][name] for name in ("lows", "highs", "gaps")] == [[20, 20], [22, 22], [1]]
+    assert lake.pipeline().report(series="ID=77 temp")["values"]["total"] == 1
+
+
+@pytest.mark.parametrize(
+    ("pauses", "gaps"),
+    [
+        ([60] * 10, []),
+        ([60, 55, 130, 60, 65], []),
+        ([60, 60, 9000, 60], [3]),
+        ([60, 9000, 9000, 60, 60], [2, 3]),
+        ([0, 0, 0, 60, 0, 0, 0, 60], []),
+        ([1] * 2000 + [10], []),
+        ([], []),
+    ],
+)
+def test_only_a_long_silence_is_a_gap(pauses, gaps):
+    buckets = [plots.Bucket(at, at, 1, 0, 0, 0) for at in accumulate([0, *pauses])]
+    assert plots.find_gaps(buckets) == gaps
 
 
 @pytest.mark.parametrize(
     ("width", "scheme"), [(1280, "light"), pytest.param(375, "dark", marks=pytest.mark.full)]
 )
-def test_a_reader_searches_chooses_and_reloads(lake, browser, tmp_path, width, scheme):  # noqa: F811
+def test_a_reader_searches_chooses_zooms_and_reloads(lake, browser, width, scheme):  # noqa: F811
     from playwright.sync_api import expect
 
-    file = tmp_path / "report.html"
-    assert report(lambda: None, lake.out, None, None, "html", file) == 0
     page = browser.new_page(viewport={"width": width, "height": 900}, color_scheme=scheme)
     complaints = []
     for event in ("console", "pageerror", "dialog"):
         page.on(event, lambda complaint: complaints.append(str(complaint)))
     page.on("request", lambda request: request.url.startswith("file:") or complaints.append(request.url))
-    page.goto(file.as_uri())
+    page.goto((lake.folder / "report.html").as_uri())
     expect(page.locator("#found")).to_have_text("304 series, 200 listed")
     expect(page.locator("#plots .js-plotly-plot")).to_have_count(6)
+    expect(page.locator(".doubt")).to_contain_text([f"<b>{MARKUP}"])
     page.click("#clear")
     for words in ("onerror", "rtl 77"):
         page.fill("#search", words)
         page.check("#choices input")
     page.reload()
-    expect(page.locator("#plots .note")).to_contain_text(["rtl_433 id=77 · 24 values, -18 to -16", MARKUP])
-    expect(page.locator("#plots .series").first.locator(".point")).to_have_count(24)
+    expect(page.locator("#plots .note")).to_contain_text(["rtl_433 id=77 · 12 values, -18 to -16", MARKUP])
+    freezer = page.locator("#plots .series").first
+    expect(freezer.locator(".point")).to_have_count(12)
+    expect(freezer.locator(".js-line")).to_have_count(2)
+
+    def ranges():
+        return page.evaluate(
+            "[...document.querySelectorAll('.js-plotly-plot')].map(p => p.layout.xaxis.range)"
+        )
+
+    whole = ranges()
+    assert whole[0] == whole[1]
+    freezer.scroll_into_view_if_needed()
+    box = freezer.locator(".nsewdrag").bounding_box()
+    page.mouse.move(box["x"] + 20, box["y"] + 40)
+    page.mouse.down()
+    page.mouse.move(box["x"] + 120, box["y"] + 41, steps=5)
+    page.mouse.up()
+    while ranges()[1] == whole[1]:
+        page.wait_for_timeout(50)
+    assert ranges()[0] == ranges()[1] != whole[0]
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     assert complaints == []

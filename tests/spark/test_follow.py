@@ -6,14 +6,11 @@ import sys
 
 import pytest
 
-from broker.message_log.line import MessageRecord, Publisher
 from spark import __main__ as command
-from spark import ingest, pipeline
+from spark.bronze import Ingest
 from spark.session import ROOT, Ending
-from spark.silver.scan import pack
-from spark.tools.logfiles import Segments
 from tests.spark import jvm
-from tests.spark.bronze import NOON
+from tests.spark.decoding import NOON
 from tests.spark.jobs import Program
 from tests.spark.lake import Lake
 from tests.support.ports import free_port
@@ -34,22 +31,22 @@ class Script(Ending):
         return self.asked
 
 
-@pytest.mark.parametrize("layout", ["parquet", pytest.param("delta", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("layout", ["parquet", "delta"])
 def test_follow_ingests_reloads_rules_retries_compacts_and_reports(
     spark, tmp_path, monkeypatch, capsys, layout
 ):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(pipeline, "REPORT_PAUSE_FACTOR", 0)
-    log = Segments(tmp_path / "log", "messages", "n", 1, 100, False)
-    lake = Lake(None, tmp_path / "out", layout)
+    monkeypatch.setattr(command, "REPORT_PAUSE_FACTOR", 0)
+    lake = Lake(spark, tmp_path, layout)
     rules = tmp_path / "rules.toml"
 
     def publish(*topics):
-        for topic in topics:
-            log.add(
-                MessageRecord(LONG_AGO + log.next, topic, 0, Publisher("c", 1, 5, None), b"1", None, None)
-            )
-        log.close()
+        lake.publish(*((topic, "1") for topic in topics), at=LONG_AGO)
+
+    def follow(steps):
+        monkeypatch.setattr("spark.pipeline.Ending", lambda: Script(steps))
+        return command.main(flags.split())
 
     def counts():
         decoding = json.loads((tmp_path / "report.json").read_text())["decoding"]
@@ -64,7 +61,7 @@ def test_follow_ingests_reloads_rules_retries_compacts_and_reports(
         assert counts() == (2, 1) and "keeping the previous rules" in capsys.readouterr().err
         publish("a")
         with monkeypatch.context() as patch:
-            patch.setattr(ingest.Job, "advance", lambda *_: open(tmp_path / "missing"))  # noqa: SIM115
+            patch.setattr(Ingest, "advance", lambda *_: open(tmp_path / "missing"))  # noqa: SIM115
             yield False
         assert "will try again" in capsys.readouterr().err
         rules.write_text(RULES.format("a", "text") + RULES.format("b", "number"))
@@ -75,16 +72,11 @@ def test_follow_ingests_reloads_rules_retries_compacts_and_reports(
     publish("a", "b")
     rules.write_text(RULES.format("a", "number"))
     flags = f"--log log --out out --schemas rules.toml --format json --table {layout} --last 99999d --follow"
-    options = command.parser().parse_args(flags.split())
-    assert pipeline.Pipeline(options).follow(spark, Script(steps())) == 0
+    assert follow(steps()) == 0
     capsys.readouterr()
-    assert pipeline.Pipeline(options).follow(spark, Script(iter(()))) == 0
+    assert follow(iter(())) == 0
     assert '"files_after": 1' in capsys.readouterr().out
     assert counts() == (4, 0)
-
-
-def test_a_batch_is_spread_over_all_cores():
-    assert [len(pack([20_000] * 10, int, cores)) for cores in (1, 2, 5, 64)] == [2, 2, 5, 10]
 
 
 @pytest.mark.full

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import random
 import shutil
+import signal
 import zlib
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -14,15 +16,16 @@ from pyspark.sql import functions as F
 
 from broker.message_log.line import MessageRecord
 from spark import ingest
-from spark.schema import KINDS
-from spark.session import Ending
-from spark.tables import LAYOUTS, bronze, log_gaps, open_table, quarantine_lines
+from spark.pipeline import Pipeline
+from spark.tables import bronze, log_gaps, quarantine_lines
 from tests.message_log.files import write_segments
 from tests.message_log.golden import GOLDEN
-from tests.spark import jvm
 from tests.spark.ingesting import Ingest
+from tests.spark.lake import is_killed, read_folder
 from tests.spark.logs import AT, EPOCH, NODE, WHO, at, closed, opened
 from tests.spark.test_rows import expected, flip
+
+LAYOUTS = ["parquet", pytest.param("delta", marks=pytest.mark.full)]
 
 
 @pytest.fixture
@@ -31,10 +34,10 @@ def job(spark: SparkSession, tmp_path: Path, capsys: pytest.CaptureFixture[str])
 
 
 def offsets(job: Ingest) -> list[int]:
-    return sorted(row.offset for row in bronze(job.spark, job.out, "messages").select("offset").collect())
+    return [row["offset"] for row in read_folder(job.out / "bronze" / "messages")]
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", ["parquet", "delta"])
 def test_golden_to_bronze(job: Ingest, layout: str) -> None:
     shutil.copytree(GOLDEN, job.log)
     assert job.run("--table", layout, kind="both") == 0
@@ -135,6 +138,15 @@ def clock_set_back(log: Path, node: str) -> None:
     closed(log, 2000, 1000, at=AT + 7_200_000_000, node=node)
 
 
+def invalid_records(log: Path, node: str) -> None:
+    """Sound checksums, but a payload that is not base64 and a QoS that is not a number."""
+    segment = opened(log, 0, 2998, node=node)
+    for offset, fields in ((2998, b'"p":"!?"'), (2999, b'"q":"high"')):
+        start = b'{"o":%d,"ts":%d,"t":"t",%s' % (offset, AT, fields)
+        segment.append(start + b',"k":"%08x"}\n' % zlib.crc32(start), 1)
+    segment.close()
+
+
 QUARANTINE = [  # what is done to a log of 3000 records; rows in bronze, in quarantine
     (rot_gzip, None, 1),
     (truncate_gzip, None, 1),
@@ -144,6 +156,7 @@ QUARANTINE = [  # what is done to a log of 3000 records; rows in bronze, in quar
     (twice_and_overlapping, 3000, 0),
     (foreign_files, 3000, 0),
     (clock_set_back, 3000, 0),
+    (invalid_records, 2998, 2),
 ]
 
 
@@ -160,19 +173,16 @@ def quarantined(shared_session, tmp_path_factory: pytest.TempPathFactory) -> Pat
 
 
 @pytest.mark.parametrize(("make", "rows", "bad"), QUARANTINE, ids=[case[0].__name__ for case in QUARANTINE])
-def test_quarantine(spark: SparkSession, quarantined: Path, make, rows: int | None, bad: int) -> None:
-    of_node = f"node = '{make.__name__}'"
-    found = bronze(spark, quarantined, "messages").where(of_node).select("offset").collect()
-    lines = quarantine_lines(spark, quarantined).where(of_node).collect()
+def test_quarantine(quarantined: Path, make, rows: int | None, bad: int) -> None:
+    found, lines = (
+        [row for row in read_folder(quarantined / name) if row["node"] == make.__name__]
+        for name in ("bronze/messages", "quarantine/lines")
+    )
     assert len(lines) == bad
     assert rows is None or len(found) == rows
-    assert len({row.offset for row in found}) == len(found)
-    assert len(found) + sum(line.lost for line in lines) == 3000
-    assert all(line.kind == "messages" and line.segment and line.bad for line in lines)
-
-
-def test_what_is_read_again_for_quarantine_leaves_no_files(quarantined: Path) -> None:
-    assert not [*open_table(quarantined, "bronze/messages").incoming.iterdir()]
+    assert len({row["offset"] for row in (*found, *lines)}) == len(found) + len(lines)
+    assert len(found) + sum(line["lost"] for line in lines) == 3000
+    assert all(line["kind"] == "messages" and line["segment"] and line["bad"] for line in lines)
 
 
 def test_a_missing_segment_fails_and_is_counted_where_that_is_allowed(job: Ingest) -> None:
@@ -207,15 +217,12 @@ def test_checkpoint_lost(job: Ingest, layout: str) -> None:
     shutil.rmtree(job.out / "_checkpoints")
     assert job.run() == 2 and "--resume-from-table goes on where the table ends" in job.said
     closed(job.log, 20, 10)
-    table = open_table(job.out, "bronze/messages")
-    left = table.read(job.spark, ingest.bronze_columns("messages"))
-    table.stage(left.drop("batch"), ingest.Batch("99999999-0000", 7))  # a batch that was killed
     assert job.run("--resume-from-table") == 0
     assert job.batches[0]["start"] == at(20) and offsets(job) == [*range(30)]
     assert job.run() == 0 and offsets(job) == [*range(30)]
 
 
-def test_a_checkpoint_older_than_the_table_is_refused(job: Ingest) -> None:
+def test_a_checkpoint_older_than_the_table_repeats_nothing(job: Ingest) -> None:
     closed(job.log, 0, 10)
     assert job.run() == 0
     shutil.copytree(job.out / "_checkpoints", job.log.parent / "saved")
@@ -223,7 +230,8 @@ def test_a_checkpoint_older_than_the_table_is_refused(job: Ingest) -> None:
     assert job.run() == 0
     shutil.rmtree(job.out / "_checkpoints")
     (job.log.parent / "saved").rename(job.out / "_checkpoints")
-    assert job.run() == 2 and "is older than the table: it planned batch 0, the table has batch 1" in job.said
+    closed(job.log, 20, 10)
+    assert job.run("--max-records", "12") == 0 and offsets(job) == [*range(30)]
 
 
 @pytest.mark.full
@@ -234,81 +242,43 @@ def test_a_table_older_than_the_checkpoint_is_refused(job: Ingest) -> None:
     closed(job.log, 10, 10)
     assert job.run() == 0
     shutil.rmtree(job.out / "bronze")
-    assert job.run() == 2 and "batch 1 is done there, and the table has no batch of it" in job.said
+    assert job.run() == 2 and "it lacks offset 19" in job.said
     (job.log.parent / "saved").rename(job.out / "bronze")
-    assert job.run() == 2 and "and the table has batch 0. Remove the checkpoint" in job.said
+    assert job.run() == 2 and "Remove the checkpoint" in job.said
     shutil.rmtree(job.out / "_checkpoints")
     assert job.run("--resume-from-table") == 0 and offsets(job) == [*range(20)]
 
 
 @pytest.mark.full
-def test_a_checkpoint_without_a_batch_is_new(job: Ingest) -> None:
-    """As a job leaves it that resumed from the table and was killed before Spark had planned anything."""
+def test_a_first_batch_that_is_done_again_begins_where_it_did(job: Ingest) -> None:
     closed(job.log, 0, 10)
-    assert job.run() == 0
-    checkpoint = job.out / "_checkpoints" / "ingest-messages"
-    for left in ("offsets", "commits"):
-        shutil.rmtree(checkpoint / left)
-    assert job.run() == 2 and "is older than the table: it planned batch None" in job.said
-    (checkpoint / "metadata").write_text(json.dumps({"id": "0badcafe-0000-0000-0000-000000000000"}))
-    assert job.run() == 2 and "has rows, but" in job.said
-    closed(job.log, 10, 10)
-    assert job.run("--resume-from-table") == 0 and offsets(job) == [*range(20)]
-
-
-def failing(self: object, rows: object, number: int) -> None:
-    raise RuntimeError("as the test wants it")
-
-
-@pytest.mark.full
-def test_a_first_batch_that_is_done_again_begins_where_it_did(job: Ingest, monkeypatch) -> None:
-    closed(job.log, 0, 10)
-    start = ingest.Job.open
-
-    def while_something_comes(self: ingest.Job, *about):
-        closed(job.log, 10, 10)
-        return start(self, *about)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(ingest.Job, "open", while_something_comes)
-        patch.setattr(ingest.Job, "_by_workers", failing)
-        assert job.run("--from", "latest", "--consumer", "lake") == 3
+    assert job.run("--from", "latest", "--consumer", "lake") == 0
     said = job.log / "v1" / "consumers" / "lake-messages.json"
     assert json.loads(said.read_text())["offsets"] == at(10), "retention waits from the start"
+    closed(job.log, 10, 10)
+    assert is_killed(lambda: job.run("--from", "latest"), 0)
     closed(job.log, 20, 10)
     assert job.run("--from", "latest") == 0
-    assert [line["start"] for line in job.batches] == [at(10), at(20)]
     assert offsets(job) == [*range(10, 30)]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("done", [0, pytest.param(10, marks=pytest.mark.full)])
-def test_quarantine_of_a_batch_that_was_killed_is_there_once(
-    job: Ingest, monkeypatch, layout: str, done: int
+@pytest.mark.parametrize("loses_checkpoint", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_a_kill_at_any_point_loses_and_repeats_nothing(
+    job: Ingest, layout: str, loses_checkpoint: bool
 ) -> None:
-    """Killed between the two commits; then the checkpoint is lost."""
-    if done:
-        flip(closed(job.log, 0, done), 4)
-        assert job.run("--table", layout) == 0
-    flip(closed(job.log, done, 10), done + 5)
-    with monkeypatch.context() as patch:
-        patch.setattr(type(open_table(job.out, "x", layout)), "commit", commit_but_bronze)
-        assert job.run("--table", layout) == 3
-    assert quarantine_lines(job.spark, job.out).count() == (2 if done else 1)
-    shutil.rmtree(job.out / "_checkpoints")
-    assert job.run("--table", layout, "--resume-from-table") == 0
-    bad = sorted(row.offset for row in quarantine_lines(job.spark, job.out).collect())
-    assert bad == ([4, 15] if done else [5])
-    assert sorted([*offsets(job), *bad]) == [*range(done + 10)]
-
-
-COMMITS = {layout: type(open_table(Path(), "x", layout)).commit for layout in LAYOUTS}
-
-
-def commit_but_bronze(self, *about) -> None:
-    if self.name.startswith("bronze"):
-        raise RuntimeError("as the test wants it")
-    COMMITS[self.layout](self, *about)
+    """Each round adds two hours, one with a damaged line, and is killed one step later than the last."""
+    for step in count():
+        flip(closed(job.log, 20 * step, 10), 20 * step + 5)
+        closed(job.log, 20 * step + 10, 10, at=AT + 3_600_000_000)
+        if not is_killed(lambda: job.run("--table", layout), step):
+            break
+        if loses_checkpoint:
+            shutil.rmtree(job.out / "_checkpoints")
+        assert job.run("--table", layout, "--resume-from-table") == 0
+    bad = [row["offset"] for row in read_folder(job.out / "quarantine" / "lines")]
+    assert step >= 5 and bad == [*range(5, 20 * step + 20, 20)]
+    assert sorted([*offsets(job), *bad]) == [*range(20 * step + 20)]
 
 
 def test_files_as_a_source(job: Ingest) -> None:
@@ -320,9 +290,9 @@ def test_files_as_a_source(job: Ingest) -> None:
     assert offsets(job) == [*range(20)]
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["messages", "events"])
 @pytest.mark.full
-def test_workers_write_what_spark_would(
+def test_both_sources_give_the_same_rows(
     spark: SparkSession, tmp_path: Path, capsys: pytest.CaptureFixture[str], kind: str
 ) -> None:
     """The two ways to bronze have the same columns, types and rows."""
@@ -332,11 +302,9 @@ def test_workers_write_what_spark_would(
         shutil.copytree(GOLDEN, job.log)
         assert job.run("--source", source, kind=kind) == 0
         table = bronze(spark, job.out, kind)
-        files = open_table(job.out, f"bronze/{kind}").files()
-        schemas = {str(spark.read.parquet(str(file)).schema) for file in files}
         rows = [row.asDict(recursive=True) for row in table.collect()]
-        told = [{**row, "ingested_at": None, "batch": None} for row in rows]
-        found.append((table.dtypes, schemas, sorted(told, key=str)))
+        told = [{**row, "ingested_at": None} for row in rows]
+        found.append((table.dtypes, sorted(told, key=str)))
         assert len({row["ingested_at"] for row in rows}) == 1 and rows[0]["ingested_at"]
     assert found[0] == found[1]
 
@@ -368,45 +336,16 @@ def test_a_log_that_cannot_be_read_is_said(tmp_path: Path, capsys) -> None:
     assert "a layout newer than v1" in capsys.readouterr().err
 
 
-def test_two_jobs_on_one_checkpoint_are_refused(tmp_path: Path) -> None:
-    other = pytest.raises(ingest.Refused, match="another job")
-    with ingest.alone(tmp_path / "c"), other, ingest.alone(tmp_path / "c"):
-        pass
+def test_two_jobs_on_one_checkpoint_are_refused(job: Ingest) -> None:
+    closed(job.log, 0, 1)
+    with Pipeline(job.spark, job.out).lake.job("ingest-messages"):
+        assert job.run() == 2 and "another job is at work" in job.said
 
 
-def test_a_job_that_is_asked_to_end_refuses_the_next_batch(job: Ingest, monkeypatch) -> None:
+def test_a_signal_ends_the_job_after_its_batch(job: Ingest, monkeypatch) -> None:
     closed(job.log, 0, 30)
-    announce = ingest.Job._announce
-
-    def then_end(self, *about) -> None:
-        announce(self, *about)
-        self.ending.ask()
-
-    monkeypatch.setattr(ingest.Job, "_announce", then_end)
-    assert job.run("--max-records", "10") == 0 and len(job.batches) == 1
-    assert offsets(job) == [*range(10)] and not Ending()
-    monkeypatch.setattr(ingest.Job, "_announce", announce)
-    assert job.run() == 0 and offsets(job) == [*range(30)]
-
-
-@pytest.mark.parametrize("source", ["mqttlog", "files"])
-@pytest.mark.full
-def test_the_code_of_a_batch_is_compiled_once(
-    job: Ingest, spark: SparkSession, monkeypatch, source: str
-) -> None:
-    compiled = spark._jvm.org.apache.spark.metrics.source.CodegenMetrics.METRIC_COMPILATION_TIME()
-    counts: list[int] = []
-    announce = ingest.Job._announce
-
-    def note(self, *about) -> None:
-        counts.append(compiled.getCount())
-        announce(self, *about)
-
-    monkeypatch.setattr(ingest.Job, "_announce", note)
-    with jvm.compiled(spark):
-        for first in (0, 10, 20):
-            closed(job.log, first, 10)
-            assert job.run("--source", source) == 0
-    assert len(counts) == 3 and counts[0] > 0 and counts[1] == counts[2]
-    rows = bronze(job.spark, job.out, "messages").select("ingested_at").distinct()
-    assert rows.count() == 3, "though each has a time of its own"
+    handler = signal.getsignal(signal.SIGTERM)
+    with monkeypatch.context() as patch:
+        patch.setattr("spark.bronze.crash_point", lambda name: signal.raise_signal(signal.SIGTERM))
+        assert job.run("--max-records", "10") == 0 and offsets(job) == [*range(10)]
+    assert signal.getsignal(signal.SIGTERM) == handler

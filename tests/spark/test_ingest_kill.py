@@ -11,7 +11,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from spark.session import DONE
-from spark.tables import LAYOUTS, bronze
+from spark.tables import bronze
 from tests.spark.jobs import ingest, writer
 from tests.spark.logs import closed, read_all
 
@@ -19,7 +19,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.full]
 
 SENT = 12_000
 BATCH = 2_500
-CRASHES = ("before write", "after one is moved", "after staging", "after table commit")
+CRASHES = {
+    "parquet": ("before journal", "after one is moved", "after table commit"),
+    "delta": ("before commit", "after commit", "after table commit"),
+}
 
 
 def bronze_is_the_log(spark: SparkSession, folder: Path) -> int:
@@ -39,12 +42,12 @@ def bronze_is_the_log(spark: SparkSession, folder: Path) -> int:
     return len(rows)
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", CRASHES)
 def test_ingest_kill9(spark: SparkSession, tmp_path: Path, layout: str) -> None:
     for first in range(0, SENT, SENT // 3):
         closed(tmp_path / "log", first, SENT // 3, gz=bool(first))
     how = ["--table", layout, "--max-records", str(BATCH)]
-    for crash in CRASHES:
+    for crash in CRASHES[layout]:
         with ingest(tmp_path, "--once", *how, crash=crash) as job:
             assert job.end() == -9, job.errors.read_text()[-3000:]
     chance = random.Random(layout)

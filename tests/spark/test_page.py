@@ -270,9 +270,9 @@ def test_the_page_in_chromium(chromium: str, tmp_path: Path, width: int, dark: b
     assert found["over"] <= 0
     for wrong in ("out", "scrolled", "cut", "narrow", "overlapping"):
         assert found[wrong] == [], wrong
-    assert (found["scripts"], found["tables"]) == (1, 5)
+    assert (found["scripts"], found["tables"]) == (1, 6)
     assert found["shapes"] >= 3 and found["small"] >= 12 and found["texts"] > 60
-    assert len(found["plots"]) == 3 + len(report["values"]["series"])
+    assert len(found["plots"]) == 3
     assert all(wide > 200 and high > 150 for wide, high in found["plots"])
     assert found["contrast"] > 4.5 and (found["page"] < 0.1) == dark
 
@@ -300,9 +300,9 @@ def test_nasty_names_are_text_in_the_page() -> None:
 
 
 def test_nasty_names_are_whole_in_json() -> None:
-    from spark.report import written
+    from spark.pipeline import render
 
-    shown = written(nasty(), "json")
+    shown = render(nasty(), "json")
     assert shown.isascii()
     assert [row["name"] for row in json.loads(shown)["top"]["topic"]] == list(NASTY)
 

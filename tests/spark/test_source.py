@@ -14,9 +14,10 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from spark.ingest import read_files
+from spark.log.frame import stream_files
 from spark.log.workers import settle_in
 from spark.schema import BINARY, KINDS, PLACE
+from spark.session import temporary_settings
 from spark.source import register
 from tests.message_log.golden import GOLDEN
 from tests.spark import jvm
@@ -82,12 +83,12 @@ def test_source_matches_files(spark: SparkSession, tmp_path: Path) -> None:
     """`--source files` has the same columns, types and rows."""
     shutil.copytree(GOLDEN, tmp_path / "log")
     for kind in KINDS:
-        stream = read_files(spark, tmp_path / "log", kind, bounded=True)
+        stream = stream_files(spark, tmp_path / "log", kind, is_bounded=True)
         name = f"files_{kind}"
         query = stream.writeStream.format("memory").queryName(name).trigger(availableNow=True).start()
         query.awaitTermination()
-        wanted = load(spark, GOLDEN, kind=kind, decode=False)
-        found = spark.table(name)
+        wanted = load(spark, GOLDEN, kind=kind)
+        found = spark.table(name).select(*wanted.columns)
         assert found.dtypes == wanted.dtypes
         assert rows(found) == rows(wanted)
 
@@ -192,3 +193,23 @@ def test_open_segment_renamed_between_plan_and_read(spark: SparkSession, tmp_pat
     assert found.rdd.getNumPartitions() == 1  # planned: the parts are made
     segment.close()
     assert [row.offset for row in found.collect()] == [*range(10)]
+
+
+def test_a_source_returns_the_columns_of_a_given_schema(spark: SparkSession, tmp_path: Path) -> None:
+    register(spark)
+    closed(tmp_path, 0, 1)
+    rows = spark.read.format("mqttlog").schema("payload binary, topic string").load(str(tmp_path)).collect()
+    assert rows == [(b"payload 0", "t/0")]
+    with pytest.raises(Exception, match="payload is binary"):
+        spark.read.format("mqttlog").schema("payload string").load(str(tmp_path)).collect()
+
+
+@pytest.mark.full
+def test_filter_pushdown_changes_no_count_and_passes_a_gap(spark: SparkSession, tmp_path: Path) -> None:
+    closed(tmp_path, 0, 3)
+    closed(tmp_path, 3, 4, at=AT + 3_600_000_000)
+    with temporary_settings(spark, {"spark.sql.python.filterPushdown.enabled": "true"}):
+        rows = load(spark, tmp_path, filterPushdown=True)
+        assert [rows.count(), rows.where("hour = 22").count(), rows.count()] == [7, 3, 7]
+        closed(tmp_path, 20, 1, at=AT + 3_600_000_000)
+        assert load(spark, tmp_path, filterPushdown=True).where("hour = 22").count() == 3

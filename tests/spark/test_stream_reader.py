@@ -10,8 +10,9 @@ import pytest
 from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadMaxRows
 
 from spark.log.listing import LogUnreadable
+from spark.log.options import moment
 from spark.log.rows import Lost
-from spark.source import MqttLog, StreamReader, moment
+from spark.source import MqttLog, StreamReader
 from tests.spark.logs import AT, EPOCH, NODE, at, closed, more, opened, rows_of, source
 
 ALL = ReadAllAvailable()

@@ -9,29 +9,33 @@ import sys
 from pathlib import Path
 
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
 
-from spark import __main__ as pipeline
+from spark import __main__ as command
+from spark.frames import decode, read_log
 from spark.live import register as register_mqtt
-from spark.session import build
+from spark.pipeline import Pipeline
+from spark.session import build, settings_of
 from spark.source import register as register_log
-from spark.tasks import run_tasks
 
 if __name__ == "__main__":
     kind, port, log, out = sys.argv[1:]
     spark = build("test") if kind == "build" else SparkSession.builder.getOrCreate()
-    register_log(spark)
-    register_mqtt(spark)
-    messages = spark.read.format("mqttlog").load(log)
-    selected = messages.where("hour = 22").selectExpr("'$queue/out' as topic", "payload")
-    selected.write.format("mqtt").mode("append").save(port=port)
+    folders = spark.range(0, 2, 1, 2).select(F.udf(lambda _: os.getcwd(), useArrow=False)("id"))
     results = {
-        "logged": messages.count(),
-        "queued": spark.read.format("mqtt").load(port=port, stream="$queue/out").count(),
-        "folders": run_tasks(spark, [os.getcwd] * 2),
+        "logged": decode(read_log(spark, log)).points.count(),
+        "folders": [row[0] for row in folders.collect()],
         "version": spark.version,
         "session": type(spark).__module__,
-        "settings": dict(spark.conf.getAll),
+        "settings": settings_of(spark),
     }
-    arguments = ["--log", log, "--out", out, "--conf", "spark.sql.codegen.wholeStage=false"]
-    results["exit_code"] = pipeline.main(arguments)
+    if not spark.version.startswith("3."):
+        register_log(spark)
+        register_mqtt(spark)
+        messages = spark.read.format("mqttlog").load(log)
+        selected = messages.where("hour = 22").selectExpr("'$queue/out' as topic", "payload")
+        selected.write.format("mqtt").mode("append").save(port=port)
+        results["queued"] = spark.read.format("mqtt").load(port=port, stream="$queue/out").count()
+    results["exit_code"] = command.main(["--log", log, "--out", out])
+    results["points"] = sorted(row["offset"] for row in Pipeline(spark, out).table("silver/points").collect())
     Path("results.json").write_text(json.dumps(results))

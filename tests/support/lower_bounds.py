@@ -9,8 +9,13 @@ from packaging.requirements import Requirement
 def lower_bounds(pyproject: Path) -> list[str]:
     project = tomllib.loads(pyproject.read_text())["project"]
     pins = set()
-    for extra, requirements in project["optional-dependencies"].items():
+    extras = project["optional-dependencies"]
+    for extra, requirements in extras.items():
         for requirement in map(Requirement, requirements):
+            if requirement.name == "pyspark" and extra != "test":  # test_deployments.py has the older ones
+                requirement = next(
+                    each for each in map(Requirement, extras["test"]) if each.name == "pyspark"
+                )
             if extra == "test" or requirement.name == project["name"]:
                 continue
             bounds = [clause.version for clause in requirement.specifier if clause.operator == ">="]

@@ -1,0 +1,104 @@
+"""The steps of the pipeline as functions on DataFrames. They store nothing, and work in any session."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from spark.gold import values
+from spark.log.frame import read_steps, to_bronze
+from spark.log.options import Options
+from spark.log.planner import Planner
+from spark.schema import DATA_LOSS
+from spark.silver.frame import Decoded, declared_kinds
+from spark.silver.messages import RESULTS
+from spark.silver.rules import DEFAULT, load_rules
+from spark.tables.base import quoted
+
+__all__ = ["Decoded", "decode", "read_log", "summarize"]
+
+KEPT_COLUMNS = ("node", "epoch", "offset", "client_id", "date", "hour")
+
+
+def read_log(session: SparkSession, log: str | Path, kind: str = "messages", **options: object) -> DataFrame:
+    """Return the records that are in a message log now, with the columns of bronze.
+
+    *options* are those of the `mqttlog` source, except that `tail` is on. A missing segment or a damaged
+    line is an error, unless `failOnDataLoss` is false.
+    """
+    given = {name: str(value) for name, value in {"tail": True, **options}.items()}
+    planner = Planner(Options(given | {"path": str(log), "kind": kind}))
+    records = read_steps(session, planner.rows, planner.checked(planner.all_steps()))
+    if planner.options.fail_on_data_loss:
+        message = f"concat('{DATA_LOSS}', bad, ' (failOnDataLoss=false leaves it out)')"
+        records = records.withColumn("bad", F.expr(f"if(bad IS NULL, NULL, string(raise_error({message})))"))
+    return to_bronze(records, kind)
+
+
+def decode(
+    messages: DataFrame,
+    rules: str | Path | None = None,
+    *,
+    topic: str = "topic",
+    payload: str = "payload",
+    time: str = "received_at",
+    keep: Sequence[str] = (),
+    zone: str | None = None,
+    edges: Mapping[str, str] | None = None,
+) -> Decoded:
+    """Decode a batch or streaming DataFrame with the rule file *rules*, or with the built-in rules.
+
+    *topic*, *payload* and *time* name its columns. The results have `topic`, `received_at`, the columns in
+    *keep*, and those of `node`, `epoch`, `offset`, `client_id`, `date` and `hour` that *messages* has.
+    Rows without a topic are left out. *zone* is that of payload times that name none.
+
+    Sparkplug's aliases need the earlier BIRTH. In a batch it may be among *messages*, or in *edges* from
+    `Decoded.edges()` of the batch before. A stream has no such state; use `foreachBatch`.
+    """
+    names = messages.columns
+    if missing := [name for name in (topic, payload, time, *keep) if name not in names]:
+        raise ValueError(f"there is no column {missing[0]!r}; the DataFrame has {', '.join(names)}")
+    reserved = {
+        *RESULTS,
+        "topic",
+        "payload",
+        "received_at",
+        "retain",
+        "size",
+        "field",
+        "number",
+        "text",
+        "value",
+    }
+    if taken := reserved.intersection(keep):
+        raise ValueError(f"cannot keep the column {min(taken)!r}, because the results have one: rename it")
+    loaded = load_rules(DEFAULT if rules is None else Path(rules), zone)
+    data = f"cast({quoted(payload)} AS binary)"
+    is_bronze = "payload_size" in names
+    rows = messages.selectExpr(
+        *(quoted(name) for name in dict.fromkeys((*KEPT_COLUMNS, *keep)) if name in names),
+        f"cast({quoted(time)} AS timestamp) AS received_at",
+        f"cast({quoted(topic)} AS string) AS topic",
+        f"{data} AS payload",
+        f"{'boolean(retain)' if 'retain' in names else 'false'} AS retain",
+        f"coalesce({'payload_size' if is_bronze else 'NULL'}, length({data})) AS size",
+    )
+    kinds = declared_kinds(messages.sparkSession, loaded)
+    return Decoded(rows.where("topic IS NOT NULL"), loaded, kinds, edges or {})
+
+
+def summarize(
+    points: DataFrame, interval: str = values.INTERVAL, *, watermark: str | None = None
+) -> DataFrame:
+    """Return `count`, `sum`, `min`, `max`, `mean`, `first` and `last` for each series, field and interval.
+
+    `event_time` is the start of the interval. Commands and values of bad quality are left out. In a stream,
+    *watermark* says how long to wait for late values.
+    """
+    rows = values.measurements(points)
+    if watermark is not None:
+        rows = rows.withWatermark("time", watermark)
+    return values.intervals(rows, values.SERIES, interval).selectExpr("*", "sum / count AS mean")

@@ -1,0 +1,196 @@
+"""The data of the report's plots of decoded values, on one time axis."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from spark.gold.values import SERIES, SPAN_MERGES, measurements
+from spark.silver.values import MAX_EXACT_INTEGER
+
+SECOND = 1_000_000
+FEATURED_SERIES = 6
+CANDIDATES_PER_RULE = 200
+MAX_SERIES = 5000  # of one page
+PAGE_BUCKETS = 150_000  # shared by its series
+MAX_SERIES_BUCKETS = 1000
+MAX_AXIS_BUCKETS = 120
+MAX_NAME_CHARACTERS = 200
+DETAILED_POINTS = 4_000_000  # with more, plots come from the intervals of gold/values
+GAP_FACTOR = 5  # a pause this many times the usual one interrupts a line
+CLOCK_FIELD = re.compile(
+    r"(^|[./])(ts[it]?|time|timestamp|last_seen|uptime\w*|bdseq|seq|(message_?)?id)$", re.IGNORECASE
+)
+BY_FREQUENCY = "count DESC, series, field, rule"
+
+Row = dict[str, Any]
+
+
+class Axis(NamedTuple):
+    """Consecutive intervals of equal width, in microseconds."""
+
+    start: int
+    width: int
+    length: int
+
+    @classmethod
+    def covering(cls, first: int, last: int) -> Axis:
+        """Divide a period evenly, so that no interval is partly empty. Each lasts a second or more."""
+        span = max(last - first + 1, SECOND)
+        length = min(span // SECOND, MAX_AXIS_BUCKETS)
+        return cls(first, -(-span // length), length)
+
+    def milliseconds(self) -> list[int]:
+        return [(self.start + number * self.width) // 1000 for number in range(self.length)]
+
+
+class Bucket(NamedTuple):
+    """Consecutive values of one series. Times are in microseconds."""
+
+    first: int
+    last: int
+    size: int
+    sum: float
+    min: float
+    max: float
+
+    @property
+    def mean(self) -> float:
+        return min(self.max, max(self.min, float(f"{self.sum / self.size:.12g}")))  # the sum may overflow
+
+
+def choose_featured(candidates: list[Row]) -> list[Row]:
+    """Prefer values that change and are not clocks, then a variety of rules and fields, then frequency."""
+    ranked = []
+    fields: Counter[tuple[str, str]] = Counter()
+    ranks: Counter[tuple[str, bool, int]] = Counter()
+    for row in candidates:
+        rule = row["rule"]
+        varies = 0 < row["max"] - row["min"] < MAX_EXACT_INTEGER  # beyond that: an outlier or an ID
+        is_dull = not varies or CLOCK_FIELD.search(row["field"]) is not None
+        tier = (is_dull, fields[rule, row["field"]])
+        ranked.append(((tier, ranks[rule, *tier], -row["count"], rule), row))
+        fields[rule, row["field"]] += not is_dull
+        ranks[rule, *tier] += 1
+    ranked.sort(key=lambda each: each[0])
+    return [row for _, row in ranked[:FEATURED_SERIES]]
+
+
+def find_gaps(buckets: list[Bucket]) -> list[int]:
+    """Return the indexes of the buckets that follow an unusually long silence."""
+    pauses = [after.first - one.last for one, after in pairwise(buckets)]
+    usual = [(pause, 1) for pause in pauses]
+    usual += [
+        ((each.last - each.first) // (each.size - 1), each.size - 1) for each in buckets if each.size > 1
+    ]
+    usual = sorted(each for each in usual if each[0])  # repeated times say nothing about the pace
+    remaining = sum(weight for _, weight in usual) / 2
+    for pace, weight in usual:
+        remaining -= weight
+        if remaining <= 0:
+            limit = max(GAP_FACTOR * pace, (buckets[-1].last - buckets[0].first) // MAX_AXIS_BUCKETS)
+            return [index for index, pause in enumerate(pauses, 1) if pause > limit]
+    return []
+
+
+class Plots:
+    """Up to *limit* of the series in *values* whose names contain each word of *search*."""
+
+    def __init__(
+        self, values: DataFrame | None, points: Callable[[], DataFrame | None], search: str, limit: int
+    ) -> None:
+        """*values* is of gold/values. *points* returns the same period of silver/points, if it is small."""
+        self.total = 0
+        self.series: list[Row] = []  # the featured ones first
+        if values is None:
+            return
+        values = values.withColumns({name: F.unix_micros(name) for name in ("first", "last")})
+        totals = values.groupBy(*SERIES).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
+        totals = totals.selectExpr("*", "sum(count) OVER () AS points")
+        for word in search.lower().split():
+            totals = totals.where(F.lower(F.concat_ws("\0", *SERIES)).contains(word))
+        ranked = totals.selectExpr(
+            "*",
+            "count(*) OVER () AS total",
+            f"row_number() OVER (ORDER BY {BY_FREQUENCY}) AS rank",
+            f"row_number() OVER (PARTITION BY rule ORDER BY {BY_FREQUENCY}) AS rank_in_rule",
+        )
+        found = ranked.where(f"rank <= {limit} OR rank_in_rule <= {CANDIDATES_PER_RULE}").collect()
+        rows = sorted((row.asDict() for row in found), key=lambda row: row["rank"])
+        if not rows:
+            return
+        featured = choose_featured([row for row in rows if row["rank_in_rule"] <= CANDIDATES_PER_RULE])
+        self.total = rows[0]["total"]
+        self.series = list({row["rank"]: row for row in (*featured, *rows)}.values())[:limit]
+        detailed = points() if rows[0]["points"] <= DETAILED_POINTS else None
+        if detailed is not None:
+            same = ("number AS sum", "number AS min", "number AS max")
+            times = ("unix_micros(time) AS first", "unix_micros(time) AS last")
+            values = measurements(detailed).selectExpr(*SERIES, "1L AS count", *same, *times)
+        is_chosen = F.col("rank").isin([row["rank"] for row in featured]) | (F.col("rank") <= limit)
+        self._add_buckets(values, ranked.where(is_chosen))
+
+    def _add_buckets(self, values: DataFrame, chosen: DataFrame) -> None:
+        """Divide the time span of each series into equal parts."""
+        length = min(MAX_SERIES_BUCKETS, PAGE_BUCKETS // len(self.series))
+        chosen = chosen.selectExpr(
+            *SERIES, "rank", "first AS start", f"(last - first) DIV {length} + 1 AS width"
+        )
+        rows = values.join(chosen.hint("broadcast"), list(SERIES))
+        buckets = rows.groupBy("rank", F.expr("(first - start) DIV width")).agg(*map(F.expr, SPAN_MERGES))
+        found = buckets.select("rank", "first", "last", "count", "sum", "min", "max").collect()
+        by_rank: dict[int, list[Bucket]] = {}
+        for rank, *bucket in found:
+            by_rank.setdefault(rank, []).append(Bucket(*bucket))
+        for series in self.series:
+            series["buckets"] = sorted(by_rank.get(series["rank"], ()))
+
+    def featured(self) -> dict[str, Any]:
+        """Return the first few series, as `values` of the JSON report."""
+        featured = self.series[:FEATURED_SERIES]
+        if not featured:
+            return {"total": 0, "at": [], "series": []}
+        axis = Axis.covering(min(row["first"] for row in featured), max(row["last"] for row in featured))
+        result = []
+        for series in featured:
+            merged: dict[int, list[Bucket]] = {}
+            for bucket in series["buckets"]:
+                number = min(max((bucket.first - axis.start) // axis.width, 0), axis.length - 1)
+                merged.setdefault(number, []).append(bucket)
+            row = {name: series[name] for name in ("rule", "topic", "series", "field", "count", "min", "max")}
+            row |= {name: [None] * axis.length for name in ("means", "lows", "highs")}
+            for number, parts in merged.items():
+                _, _, sizes, sums, lows, highs = zip(*parts, strict=True)
+                row["means"][number] = Bucket(0, 0, sum(sizes), sum(sums), min(lows), max(highs)).mean
+                row["lows"][number] = min(lows)
+                row["highs"][number] = max(highs)
+            result.append(row)
+        return {"total": self.total, "at": axis.milliseconds(), "series": result}
+
+    def explorer(self) -> dict[str, Any]:
+        """Return all series for the page's script. `at` counts milliseconds from `start`."""
+        result = []
+        for series in self.series:
+            buckets: list[Bucket] = series["buckets"]
+            row: Row = {name: _shortened(series[name]) for name in SERIES}
+            row |= {name: series[name] for name in ("count", "min", "max")}
+            row["start"] = series["first"] // 1000
+            row["at"] = [bucket.first // 1000 - row["start"] for bucket in buckets]
+            row["means"] = [bucket.mean for bucket in buckets]
+            if any(bucket.min != bucket.max for bucket in buckets):
+                row |= {"lows": [each.min for each in buckets], "highs": [each.max for each in buckets]}
+            if gaps := find_gaps(buckets):
+                row["gaps"] = gaps
+            result.append(row)
+        return {"total": self.total, "featured": FEATURED_SERIES, "series": result}
+
+
+def _shortened(name: str) -> str:
+    half = MAX_NAME_CHARACTERS // 2
+    return name if len(name) <= MAX_NAME_CHARACTERS else f"{name[:half]}…{name[-half:]}"

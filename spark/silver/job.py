@@ -1,0 +1,438 @@
+"""Decode bronze/messages into the silver and quarantine tables, a range of log offsets at a time."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import reduce
+from typing import Any, NamedTuple
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from spark.bronze import ingest_progress, ingest_table
+from spark.errors import Refused
+from spark.hours import by_days, key_of, moved
+from spark.log.listing import Positions
+from spark.log.plan import as_offset
+from spark.progress import before, between, furthest
+from spark.session import age_of, announce, crash_point, temporary_settings
+from spark.silver.ddl import Type, read_ddl, write_type
+from spark.silver.frame import IS_EMPTY, Decoded, declared_kinds, is_sparkplug, merged, rule_of_topic
+from spark.silver.rules import Rule
+from spark.silver.sparkplug_reader import BIRTH_TOPIC
+from spark.silver.tables import FORMAT_FILE, Silver
+from spark.silver.values import with_added_fields
+from spark.storage import make_folder, write_durably
+from spark.tables.base import IDENTITY, Table
+from spark.tables.lake import DERIVED, Lake
+
+CATCH_ALL = "auto"  # the built-in rule for topics that no other rule matches
+COLUMNS = (*IDENTITY, "received_at", "topic", "client_id", "date", "hour", "payload", "retain", "size")
+COUNTED_REASON = "regexp_replace(reason, '(^| )[0-9]+', '$1n')"  # does not match the 8 in "UTF-8"
+MAX_REASONS = 100  # in the line of a batch
+BUFFERED_PAYLOAD_BYTES = 32 << 20
+MAX_BUFFERED_ROWS = 8192
+
+
+class Span(NamedTuple):
+    """The offsets that one epoch has in one hour."""
+
+    hour: str
+    node: str
+    epoch: int
+    first: int
+    last: int
+
+
+class Outcome(NamedTuple):
+    """The decoded rows of a batch, and the figures for its line."""
+
+    rows: dict[str, DataFrame]  # by the name of their table; tables that get none are left out
+    edges: dict[str, str]
+    line: dict[str, Any]
+
+
+class Decoder:
+    """The caller holds the job's lock."""
+
+    def __init__(self, lake: Lake, rules: Sequence[Rule], as_json: bool) -> None:
+        self._lake = lake
+        self.rules = rules
+        self._as_json = as_json
+        self._declared = declared_kinds(lake.session, rules)
+        self._inferred = {rule.name for rule in rules if rule.is_inferred}
+
+    @contextmanager
+    def _opened(self) -> Iterator[None]:
+        """Take the lock, read the progress, and finish what a killed run has left."""
+        with self._lake.locked(DERIVED):
+            self._bronze = ingest_table(self._lake, "messages")
+            self._silver = Silver(self._lake)
+            self._progress = progress = self._silver.progress
+            self._lake.check_format(self._silver.points)
+            progress.notes["like_0_1"] = self.rules[0].like_0_1
+            if not progress.exists:
+                if self._silver.points.partitions():  # the progress was lost
+                    progress.attempted = ingest_progress(self._lake, "messages").position
+                write_durably(self._lake.root / FORMAT_FILE, "3\n")
+                progress.save()
+            self._change_types()
+            if hours := progress.notes.get("redo"):
+                self._redo(set(hours), None)
+            yield
+
+    def batches(self, max_records: int) -> Iterator[None]:
+        """Decode the messages that are in bronze now, and yield after each batch."""
+        with self._opened():
+            ingested = ingest_progress(self._lake, "messages")
+            if ingested.changed and not ingested.position:
+                raise Refused("decoding needs log offsets, which spark.ingest --source files does not record")
+            start = self._progress.position
+            target = furthest(start, ingested.position)
+            hours, is_complete = ingested.changes_since(self._progress.notes.get("ingested"))
+            if target == start:
+                return
+            rows = self._bronze.read(hours if is_complete else None)
+            spans, largest = _spans(rows.where(between(start, target)))
+        while start != target:
+            end, hours = plan_batch(spans, start, target, max_records)
+            with self._opened(), self._buffers_for(largest):
+                self._run_batch(start, end, hours, ingested.mark if end == target else None)
+            start = end
+            yield
+
+    def adopt_rules(self) -> list[str]:
+        """If the rules changed, decode the topics that had no rule of their own and now have one.
+
+        Return the names of the other changed rules, whose earlier results remain.
+        """
+        with self._opened():
+            recorded = self._progress.notes.get("rules")
+            current = fingerprints(self.rules)
+            if recorded == current:
+                return []
+            if self._progress.position:
+                self._learn_births()
+                if (rows := self._newly_matched(None)) is not None:
+                    hours = {key_of(*row) for row in rows.select("date", "hour").distinct().collect()}
+                    self._redo(hours, self._newly_matched)
+            self._progress.notes["rules"] = current
+            self._progress.save()
+            previous, digests = dict(recorded or ()), dict(current)
+            names = (name for name in self._silver.rule_tables() if name in previous and name != CATCH_ALL)
+            return [name for name in names if previous[name] != digests.get(name)]
+
+    def redo(self, names: Sequence[str], since: str | None, until: str | None) -> None:
+        """Decode a period again. With *names*, only topics that those rules match now, or decoded before."""
+
+        def of_rules(hours: Collection[str] | None) -> DataFrame:
+            rows = self._bronze.read(hours).where(rule_of_topic(self.rules).isin(*names))
+            quarantined = self._silver.quarantine.read(hours).where(F.col("rule").isin(*names))
+            tables = self._silver.rule_tables()
+            earlier = [tables[name].read(hours) for name in names if name in tables]
+            return reduce(DataFrame.union, (each.select("topic") for each in (rows, quarantined, *earlier)))
+
+        with self._opened():
+            if unknown := set(names) - self._declared.keys() - self._silver.rule_tables().keys():
+                raise Refused(f"--rule: there is no rule named {', '.join(sorted(unknown))}")
+            if self._progress.position:
+                self._learn_births()
+                self._redo(set(self._bronze.partitions(since, until)), of_rules if names else None)
+
+    def _newly_matched(self, hours: Collection[str] | None) -> DataFrame | None:
+        """Return the hours and topics that were unmatched or left to the catch-all, and now have a rule."""
+        sources = (
+            (self._silver.unmatched, "true", ""),
+            (self._silver.rule_table(CATCH_ALL), "true", CATCH_ALL),
+            (self._silver.quarantine, f"rule = '{CATCH_ALL}'", CATCH_ALL),
+        )
+        parts = [
+            rows.where(wanted)
+            .select("date", "hour", "topic")
+            .distinct()
+            .where(rule_of_topic(self.rules) != old)
+            for table, wanted, old in sources
+            if (rows := table.find(hours)) is not None
+        ]
+        return reduce(DataFrame.union, parts) if parts else None
+
+    def _run_batch(self, start: Positions, end: Positions, hours: set[str], mark: list[Any] | None) -> None:
+        """*mark* is that of ingest, if this batch catches up with it."""
+        began = time.monotonic()
+        progress = self._progress
+        in_range = between(start, end)
+        is_repeating = progress.is_repeating
+        self._silver.points.create()
+        with self._decoded(
+            self._bronze.read(hours).where(in_range), progress.notes.get("edges", {})
+        ) as outcome:
+            progress.begin(end)
+            for table in self._silver.all_tables():
+                rows = outcome.rows.get(table.name)
+                if is_repeating:
+                    _write_again(table, rows, hours, in_range, progress.label)
+                elif rows is not None:
+                    table.append(rows, progress.label)
+                crash_point("after one table")
+        progress.notes["edges"] = outcome.edges
+        progress.notes["ingested"] = mark or progress.notes.get("ingested")
+        self._finish(outcome, start, end, hours, began)
+
+    def _redo(self, hours: set[str], topics_in: Callable[[set[str]], Any] | None) -> None:
+        """Decode *hours* again, a day at a time. *topics_in* returns the topics to decode in some hours."""
+        progress = self._progress
+        end = progress.position
+        stored = self._bronze.partitions(min(hours, default="9999"))
+        edges: dict[str, str] = {}
+        replayed = None
+        for some in by_days(hours & stored.keys(), 1):
+            began = time.monotonic()
+            day = {hour for hour in stored if min(some) <= hour <= max(some)}  # any of them may have a BIRTH
+            edges = self._births(self._bronze.partitions(replayed, min(day)), edges)
+            replayed = moved(max(day), 1)
+            messages = self._bronze.read(day).where(before(end))
+            # The topics may come from the tables that are about to change.
+            topics = (
+                None if topics_in is None else topics_in(day).select("topic").distinct().localCheckpoint()
+            )
+            with self._buffers_for(_spans(messages)[1]), self._decoded(messages, edges, topics) as outcome:
+                self._replace(outcome, day, topics)
+            progress.notes.pop("redo", None)
+            edges = outcome.edges
+            outcome.line["redo"] = min(day)
+            self._finish(outcome, end, end, day, began)
+        progress.notes.pop("redo", None)
+
+    def _replace(self, outcome: Outcome, hours: set[str], topics: DataFrame | None) -> None:
+        """Put the rows of *outcome* in the place of the stored rows of *topics*, or of all."""
+        changes = []
+        for table in self._silver.all_tables():
+            stored = table.find(hours)
+            if (
+                stored is not None
+                and (stored if topics is None else stored.join(topics, "topic", "semi")).isEmpty()
+            ):
+                stored = None
+            if stored is not None:
+                table.check_rewritable("decode messages again")
+            changes.append((table, stored, outcome.rows.get(table.name)))
+        # The tables change one by one, so a run that finds this note decodes these hours again, whole.
+        self._progress.notes["redo"] = sorted(hours)
+        self._progress.save()
+        for table, stored, rows in changes:
+            if stored is not None:
+                parts = [] if topics is None else [stored.join(topics, "topic", "anti")]
+                table.overwrite(hours, _union(*parts, rows))
+            elif rows is not None:
+                table.append(rows, self._progress.label)
+            crash_point("after one table")
+
+    def _finish(
+        self, outcome: Outcome, start: Positions, end: Positions, hours: set[str], began: float
+    ) -> None:
+        line: dict[str, Any] = {
+            "batch": self._progress.batch,
+            "start": as_offset(start),
+            "end": as_offset(end),
+        } | outcome.line
+        self._progress.finish(end, hours)
+        counts = {"unmatched": line["unmatched"], "unreadable times": sum(line["unreadable_times"].values())}
+        counts["without an event time"] = sum(line["missing_times"].values())
+        notes = [f"{count:,} {name}" for name, count in counts.items() if count]
+        notes += [f"{name} has a new type" for name, each in line["schemas"].items() if each["version"] > 1]
+        announce(line | {"seconds": round(time.monotonic() - began, 3)}, *notes, as_json=self._as_json)
+
+    @contextmanager
+    def _decoded(
+        self, messages: DataFrame, edges: Mapping[str, str], topics: DataFrame | None = None
+    ) -> Iterator[Outcome]:
+        """Decode *messages*, or those of *topics*, and give the rule tables the types that they need."""
+        messages = messages.where("topic IS NOT NULL").select(*COLUMNS)
+        if topics is not None:  # other Sparkplug messages still update the state of their edge node
+            marked = messages.join(topics.withColumn("is_chosen", F.lit(True)), "topic", "left")
+            messages = marked.where(F.col("is_chosen") | is_sparkplug(self.rules))
+        stored = {name: self._silver.versions(name).newest()[1] for name in self._inferred}
+        decoded = Decoded(messages, self.rules, self._declared | stored, edges)
+        try:
+            counts = _count(decoded.rows.persist(), topics is not None)
+            if wider := self._wider_kinds(decoded.kinds, counts):
+                decoded.rows.unpersist()
+                decoded = decoded.with_kinds(wider)
+                counts = _count(decoded.rows.persist(), topics is not None)
+            yield self._outcome(decoded, counts, topics is not None)
+        finally:
+            decoded.rows.unpersist()
+
+    def _wider_kinds(self, kinds: Mapping[str, Type], counts: list[Any]) -> dict[str, Type]:
+        wider = {}
+        for name in {row["rule"] for row in counts if row["types"]}:
+            kind = merged(
+                kinds[name], (each for row in counts if row["rule"] == name for each in row["types"])
+            )
+            if (
+                self._silver.needs_rewrite(name, kind, True)
+                and self._silver.rule_table(name).is_append_only()
+            ):
+                kind = with_added_fields(kinds[name], kind)  # other values go to `extra`
+                kind = kinds[name] if self._silver.needs_rewrite(name, kind, True) else kind
+            if kind != kinds[name]:
+                wider[name] = kind
+        return wider
+
+    def _outcome(self, decoded: Decoded, counts: list[Any], only_chosen: bool) -> Outcome:
+        def by_rule(column: str) -> dict[str, int]:
+            return {row["rule"]: row[column] for row in counts if row["rule"] and row[column]}
+
+        def chosen(rows: DataFrame) -> DataFrame:
+            return rows.where("is_chosen").drop("is_chosen") if only_chosen else rows
+
+        silver = self._silver
+        used = {name: decoded.kinds[name] for name in by_rule("decoded")}
+        schemas = self._prepare_types(used)
+        totals = Counter(
+            {name: sum(row[name] for row in counts) for name in ("rows", "bad", "decoded", "empty")}
+        )
+        unmatched = totals["rows"] - totals["bad"] - totals["decoded"]
+        rows = {silver.rule_table(name).name: decoded.stored_rows(name) for name in used}
+        if totals["decoded"] > totals["empty"]:
+            rows[silver.points.name] = decoded.points
+        if totals["empty"]:
+            rows[silver.empty.name] = decoded.empty
+        if unmatched:
+            rows[silver.unmatched.name] = decoded.unmatched
+        reasons: dict[str, dict[str, int]] = {}
+        if totals["bad"]:
+            rows[silver.quarantine.name] = decoded.quarantined
+            frequent = chosen(decoded.quarantined).groupBy("rule", F.expr(COUNTED_REASON)).count()
+            for rule, reason, count in frequent.orderBy(F.desc("count")).limit(MAX_REASONS).collect():
+                reasons.setdefault(rule, {})[reason] = count
+        line: dict[str, Any] = {"rows": totals["rows"], "bad": totals["bad"], "unmatched": unmatched}
+        line |= {name: by_rule(name) for name in ("unreadable_times", "missing_times")}
+        line |= {"rules": by_rule("rows"), "reasons": reasons, "schemas": schemas}
+        line["age"] = age_of(max((row["newest"] for row in counts), default=None))
+        edges = decoded.edges() if any(row["edges"] for row in counts) else dict(decoded.earlier_edges)
+        return Outcome({name: chosen(each) for name, each in rows.items()}, edges, line)
+
+    def _prepare_types(self, kinds: Mapping[str, Type]) -> dict[str, Any]:
+        """Give the tables of rules these types. Return the ones that changed."""
+        changes = {}
+        for name, kind in kinds.items():
+            number, old = self._silver.versions(name).newest()
+            if not number or write_type(old) != write_type(kind):
+                changes[name] = [write_type(kind), name in self._inferred]
+                if self._silver.needs_rewrite(name, kind, name in self._inferred):
+                    self._silver.rule_table(name).check_rewritable(f"change the schema of rule {name}")
+            if not number and next(rule for rule in self.rules if rule.name == name).like_0_1:
+                make_folder(self._lake.root / "silver" / name / "schema=1")
+        if changes:
+            self._progress.notes["types"] = changes
+            self._progress.save()
+        return self._change_types()
+
+    def _change_types(self) -> dict[str, Any]:
+        changed = {}
+        for name, (text, is_inferred) in self._progress.notes.get("types", {}).items():
+            with self._buffers_for(None):
+                version = self._silver.change_type(name, read_ddl(text), is_inferred)
+            changed[name] = {"version": version, "type": text}
+        if self._progress.notes.pop("types", None):
+            self._progress.save()
+        return changed
+
+    def _learn_births(self) -> None:
+        """Read all BIRTH messages again, which a Sparkplug rule that is new has not seen."""
+        current = self._progress.notes.get("edges", {})
+        for key, state in self._births(None, current).items():
+            seq = json.loads(current[key])["seq"] if key in current else None
+            current[key] = json.dumps(json.loads(state) | {"seq": seq})
+        self._progress.notes["edges"] = current
+
+    def _births(self, hours: Collection[str] | None, edges: Mapping[str, str]) -> dict[str, str]:
+        """Return *edges* with the names and types that were declared during *hours*."""
+        rows = None if hours == {} else self._bronze.find(hours)
+        if rows is None or not any(rule.format == "sparkplug" for rule in self.rules):
+            return dict(edges)
+        births = rows.where(before(self._progress.position)).where(is_sparkplug(self.rules))
+        births = births.where(F.col("topic").rlike(BIRTH_TOPIC)).select(*COLUMNS)
+        with self._buffers_for(None):
+            states = Decoded(births, self.rules, self._declared, edges).edges()
+        return {key: json.dumps(json.loads(state) | {"seq": None}) for key, state in states.items()}
+
+    def _buffers_for(self, largest_payload: int | None) -> AbstractContextManager[None]:
+        """Spark limits its buffers by rows, so large payloads need smaller limits. None means unknown."""
+        rows = min(MAX_BUFFERED_ROWS, 1 + BUFFERED_PAYLOAD_BYTES // (largest_payload or 1 << 17))
+        names = ("parquet.columnarReaderBatchSize", "execution.arrow.maxRecordsPerBatch")
+        return temporary_settings(self._lake.session, {f"spark.sql.{name}": rows for name in names})
+
+
+def fingerprints(rules: Sequence[Rule]) -> list[list[str]]:
+    return [[rule.name, hashlib.sha256(repr(rule).encode()).hexdigest()[:16]] for rule in rules]
+
+
+def _spans(messages: DataFrame) -> tuple[list[Span], int]:
+    """Return where *messages* are, oldest first, and the size of the largest payload."""
+    measures = map(F.expr, ("min(offset)", "max(offset)", "max(size)"))
+    rows = messages.groupBy("date", "hour", "node", "epoch").agg(*measures).collect()
+    spans = sorted(Span(key_of(*row[:2]), *row[2:-1]) for row in rows)
+    return spans, max((row[-1] or 1 for row in rows), default=1)
+
+
+def plan_batch(
+    spans: Sequence[Span], start: Positions, target: Positions, max_records: int
+) -> tuple[Positions, set[str]]:
+    """Return where the batch that begins at *start* ends, and the hours that have its rows."""
+
+    def first_unread(span: Span, position: Positions) -> int | None:
+        epoch, offset = max(position.get(span.node, (0, 0)), (span.epoch, span.first))
+        return offset if (epoch, offset) <= (span.epoch, span.last) else None
+
+    end = dict(start)
+    room = max_records
+    for span in spans:
+        if room > 0 and (first := first_unread(span, end)) is not None:
+            count = min(room, span.last + 1 - first)
+            end[span.node] = (span.epoch, first + count)
+            room -= count
+    if all(first_unread(span, end) is None for span in spans):
+        end = target
+    unread = (span for span in spans if first_unread(span, start) is not None)
+    return end, {span.hour for span in unread if (span.epoch, span.first) < end.get(span.node, (0, 0))}
+
+
+def _count(rows: DataFrame, only_chosen: bool) -> list[Any]:
+    chosen = "is_chosen" if only_chosen else "true"
+    measures = (
+        f"count_if({chosen}) AS rows",
+        f"count_if({chosen} AND reason IS NOT NULL) AS bad",
+        f"count_if({chosen} AND rule IS NOT NULL AND reason IS NULL) AS decoded",
+        f"count_if({chosen} AND {IS_EMPTY}) AS empty",
+        "sum(unreadable_times) AS unreadable_times",
+        "sum(missing_times) AS missing_times",
+        "count(edge) AS edges",
+        "max(unix_micros(received_at)) AS newest",
+        "collect_set(wider_type) AS types",
+    )
+    return rows.groupBy("rule").agg(*map(F.expr, measures)).collect()
+
+
+def _union(*parts: DataFrame | None) -> DataFrame | None:
+    present = [each for each in parts if each is not None]
+    return reduce(lambda one, other: one.unionByName(other, True), present) if present else None
+
+
+def _write_again(table: Table, rows: DataFrame | None, hours: set[str], in_range: str, label: str) -> None:
+    """Write a batch that the table may already have, wholly, in part, or as other rules decoded it."""
+    stored = table.read(hours)
+    strays = stored.where(in_range).groupBy(*IDENTITY).count()
+    if rows is not None:
+        strays = strays.exceptAll(rows.groupBy(*IDENTITY).count())
+    if not strays.isEmpty():
+        table.check_rewritable("repeat an interrupted batch with other rules")
+        table.overwrite(hours, _union(stored.where(f"NOT {in_range}"), rows))
+    elif rows is not None:
+        table.append_missing(rows, hours, label)

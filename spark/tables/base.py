@@ -1,0 +1,170 @@
+"""What the pipeline needs from a table, whatever its format.
+
+Every write is atomic, or is finished by the next job. Jobs make a repeated batch harmless by comparing the
+identities of its rows with the stored ones, so a format needs no record of batches.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.types import ArrayType, DataType, MapType, StructField, StructType
+
+from spark.errors import Refused
+from spark.hours import condition
+from spark.schema import PARTITIONS
+
+IDENTITY = ["node", "epoch", "offset"]
+TARGET_FILE_BYTES = 128 << 20
+# Metadata of the columns that a format fills in when a writer leaves them out.
+COMPUTED = ("delta.generationExpression", "delta.identity.start", "CURRENT_DEFAULT")
+
+_schemas: dict[str, StructType] = {}
+
+
+class Definition(NamedTuple):
+    name: str  # such as bronze/messages
+    columns: str  # in DDL, including the partition columns
+    partitions: Sequence[str] = PARTITIONS
+
+
+class Partition(NamedTuple):
+    files: int
+    size: int  # bytes
+    digest: str  # changes when the rows change
+
+    @property
+    def wanted_files(self) -> int:
+        return max(1, round(self.size / TARGET_FILE_BYTES))
+
+
+class Table(ABC):
+    """Partitions are named by the keys of `spark.hours`. Writers create the table if necessary."""
+
+    format: str
+    can_add_fields = True  # without rewriting the stored rows
+
+    def __init__(self, session: SparkSession, definition: Definition) -> None:
+        self.session = session
+        self.definition = definition
+        self.name = definition.name
+
+    @abstractmethod
+    def exists(self) -> bool: ...
+
+    @abstractmethod
+    def create(self) -> None:
+        """Create the table, unless it exists."""
+
+    @abstractmethod
+    def schema(self) -> StructType:
+        """Return the stored columns, including those that users have added, or else the defined ones."""
+
+    @abstractmethod
+    def partitions(self, since: str | None = None, until: str | None = None) -> dict[str, Partition]:
+        """Return the partitions that have files and overlap the period."""
+
+    @abstractmethod
+    def find(self, keys: Collection[str] | None = None) -> DataFrame | None:
+        """Return the rows of these partitions or of all, or None if there are known to be none."""
+
+    @abstractmethod
+    def append(self, rows: DataFrame, label: str) -> None:
+        """Add *rows*. *label* names the batch."""
+
+    @abstractmethod
+    def overwrite(self, keys: Collection[str], rows: DataFrame | None) -> None:
+        """Replace these partitions by *rows*, which may be read from them."""
+
+    @abstractmethod
+    def add_fields(self, column: StructField) -> None:
+        """Give a struct column the further fields of *column*."""
+
+    @abstractmethod
+    def replace(self, rows: DataFrame) -> None:
+        """Replace all rows, and the schema."""
+
+    @abstractmethod
+    def compact(self, key: str, partition: Partition) -> None: ...
+
+    def vacuum(self) -> None:
+        """Delete the replaced files that the table's retention no longer covers."""
+        return
+
+    def is_append_only(self) -> bool:
+        return False
+
+    def check_rewritable(self, purpose: str) -> None:
+        if self.is_append_only():
+            raise Refused(f"cannot {purpose}: {self.name} has delta.appendOnly set. Nothing was changed")
+
+    def read(self, keys: Collection[str] | None = None) -> DataFrame:
+        rows = self.find(keys)
+        return empty(self.session, self.schema()) if rows is None else rows
+
+    def append_missing(
+        self, rows: DataFrame, keys: Collection[str], label: str, identity: Sequence[str] = IDENTITY
+    ) -> None:
+        """Append those of *rows* that the partitions *keys* do not have yet."""
+        if (stored := self.find(keys)) is not None:
+            rows = rows.join(stored.select(*identity), list(identity), "left_anti")
+        self.append(rows, label)
+
+    def _within(self, rows: DataFrame, keys: Collection[str] | None) -> DataFrame:
+        return rows if keys is None else rows.where(condition(keys))
+
+    def _conformed(self, rows: DataFrame) -> DataFrame:
+        """Return *rows* with the table's columns and types. Columns that users have added are null."""
+        present = {field.name: field.dataType for field in rows.schema}
+        fields = [
+            field
+            for field in self.schema()
+            if field.name in present or not any(key in field.metadata for key in COMPUTED)
+        ]
+        if list(present.items()) == [(field.name, field.dataType) for field in fields]:
+            return rows
+        values = (F.col(quoted(field.name)) if field.name in present else F.lit(None) for field in fields)
+        pairs = zip(values, fields, strict=True)
+        return rows.select(*(value.cast(field.dataType).alias(field.name) for value, field in pairs))
+
+
+def quoted(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"
+
+
+def literal(text: str) -> str:
+    return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
+
+
+def type_ddl(kind: DataType) -> str:
+    """Unlike `simpleString`, this quotes the names of fields."""
+    if isinstance(kind, StructType):
+        return f"STRUCT<{', '.join(map(column_ddl, kind))}>"
+    if isinstance(kind, ArrayType):
+        return f"ARRAY<{type_ddl(kind.elementType)}>"
+    if isinstance(kind, MapType):
+        return f"MAP<{type_ddl(kind.keyType)}, {type_ddl(kind.valueType)}>"
+    return kind.simpleString()
+
+
+def column_ddl(field: StructField) -> str:
+    comment = f" COMMENT {literal(field.metadata['comment'])}" if "comment" in field.metadata else ""
+    return f"{quoted(field.name)} {type_ddl(field.dataType)}{comment}"
+
+
+def struct_type(session: SparkSession, columns: str) -> StructType:
+    """Parse columns in DDL. `StructType.fromDDL` needs Spark 4."""
+    if columns not in _schemas:
+        parsed = session.range(0).select(F.lit(None).cast(f"STRUCT<{columns}>")).schema[0].dataType
+        assert isinstance(parsed, StructType)
+        _schemas[columns] = parsed
+    return _schemas[columns]
+
+
+def empty(session: SparkSession, schema: StructType) -> DataFrame:
+    """Unlike `createDataFrame`, this starts no Python worker, and the optimizer knows that it has no rows."""
+    return session.range(0).select(F.lit(None).cast(schema).alias("row")).select("row.*").limit(0)

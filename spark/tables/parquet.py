@@ -1,0 +1,216 @@
+"""Parquet tables: folders of files by `date` and `hour`, which may also be registered in a catalog."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import uuid
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.types import StructField, StructType
+
+from spark.hours import days_of, folder_of, is_within, key_in, values_of
+from spark.storage import Location, hadoop_path, list_files, list_names, make_folder, write_durably
+from spark.tables.base import Definition, Partition, Table, column_ddl, literal, struct_type
+from spark.tables.files import is_data_file, read_files, write_files
+from spark.tables.staging import Staging
+
+SCHEMA_FILE = "_schema.json"  # exists once the schema has changed
+SORT_ORDER = ("date", "hour", "topic", "client_id", "node", "epoch", "offset")
+
+Files = dict[str, dict[str, int]]  # by partition, the size of each file by its relative name
+
+
+class ParquetTable(Table):
+    """With *has_batches*, each write has a folder `batch=...` in its partitions."""
+
+    format = "parquet"
+    can_add_fields = False  # pandas and DuckDB expect the same columns in all files
+
+    def __init__(
+        self,
+        session: SparkSession,
+        definition: Definition,
+        path: Location,
+        staging: Callable[[], Staging],
+        has_batches: bool = False,
+    ) -> None:
+        super().__init__(session, definition)
+        self.path = path
+        self._staging = staging
+        self._has_batches = has_batches
+
+    def exists(self) -> bool:
+        return self.path.is_dir()
+
+    def create(self) -> None:
+        make_folder(self.path)
+
+    def schema(self) -> StructType:
+        with suppress(FileNotFoundError):
+            return StructType.fromJson(json.loads((self.path / SCHEMA_FILE).read_bytes()))
+        return struct_type(self.session, self.definition.columns)
+
+    def partitions(self, since: str | None = None, until: str | None = None) -> dict[str, Partition]:
+        found = {}
+        for key, sizes in self._list(lambda key: is_within(key, since, until)).items():
+            digest = hashlib.sha256(json.dumps(sorted(sizes.items())).encode()).hexdigest()
+            found[key] = Partition(len(sizes), sum(sizes.values()), digest)
+        return found
+
+    def find(self, keys: Collection[str] | None = None) -> DataFrame | None:
+        files = {self.path / name: key for key, sizes in self._files(keys).items() for name in sizes}
+        return read_files(self.session, files, self.schema(), self.path) if files else None
+
+    def append(self, rows: DataFrame, label: str) -> None:
+        self._write(self._conformed(rows), label, {})
+
+    def overwrite(self, keys: Collection[str], rows: DataFrame | None) -> None:
+        old = self._files(keys)
+        if rows is not None or old:
+            self._write(None if rows is None else self._conformed(rows), "", old)
+
+    def add_fields(self, column: StructField) -> None:
+        schema = StructType([column if field.name == column.name else field for field in self.schema()])
+        write_durably(self.path / SCHEMA_FILE, schema.json())
+
+    def replace(self, rows: DataFrame) -> None:
+        self._write(rows, "", self._files(None), rows.schema)
+
+    def compact(self, key: str, partition: Partition) -> None:
+        rows = self.read([key])
+        order = [name for name in SORT_ORDER if name in rows.columns]
+        count = partition.wanted_files
+        rows = rows.repartition(1) if count == 1 else rows.repartitionByRange(count, *order)
+        self.overwrite([key], rows.sortWithinPartitions(*order))
+
+    def _files(self, keys: Collection[str] | None) -> Files:
+        if keys is None:
+            return self._list(lambda key: True)
+        wanted = {*keys, *days_of(keys)}
+        return self._list(wanted.__contains__)
+
+    def _list(self, is_wanted: Callable[[str], bool]) -> Files:
+        """Enter only the folders of wanted days and hours."""
+        folders = [""]
+        for column in self.definition.partitions:
+            inside = (f"{folder}{name}/" for folder in folders for name in list_names(self.path / folder))
+            named = (each for each in inside if each.split("/")[-2].startswith(f"{column}="))
+            folders = [folder for folder in named if key_in(folder) and is_wanted(key_in(folder))]
+        files: Files = {}
+        for folder in folders:
+            for name, size in list_files(self.path / folder.rstrip("/")).items():
+                if is_data_file(name):
+                    files.setdefault(key_in(folder), {})[folder + name] = size
+        return files
+
+    def _write(
+        self, rows: DataFrame | None, label: str, old: Files, schema: StructType | None = None
+    ) -> None:
+        staging = self._staging()
+        folder = staging.empty_folder()
+        names = [] if rows is None else write_files(rows, folder, self.definition.partitions)
+        batch = f"batch={label or f'c{uuid.uuid4().hex[:12]}'}" if self._has_batches else ""
+        moves = {name: self.path / folder_of(key_in(name)) / batch / (folder / name).name for name in names}
+        if schema is not None:
+            write_durably(folder / SCHEMA_FILE, schema.json())
+            moves[SCHEMA_FILE] = self.path / SCHEMA_FILE
+        written = {key_in(name) for name in names}
+        removed = set()
+        for key, sizes in old.items():
+            if key and key not in written:
+                removed.add(self.path / folder_of(key))
+            else:
+                files = (self.path / name for name in sizes)
+                removed |= {file.parent if self._has_batches else file for file in files}
+        self._prepare(written)
+        staging.commit(moves, removed)
+        for day in days_of(old.keys() - written):
+            if day and not list_names(self.path / folder_of(day)):
+                staging.commit({}, [self.path / folder_of(day)])
+        self._finish(old.keys() - written)
+
+    def _prepare(self, written: Iterable[str]) -> None:
+        """Called before files enter the partitions *written*."""
+
+    def _finish(self, emptied: Iterable[str]) -> None:
+        """Called after a write."""
+
+
+class RegisteredParquetTable(ParquetTable):
+    """A folder that a catalog knows as an external table. A catalog that has forgotten it is told again."""
+
+    can_add_fields = True  # readers take the schema from the catalog
+
+    def __init__(
+        self,
+        session: SparkSession,
+        definition: Definition,
+        path: Location,
+        staging: Callable[[], Staging],
+        identifier: str,
+    ) -> None:
+        super().__init__(session, definition, path, staging)
+        self.identifier = identifier
+        self._registered: StructType | None = None
+
+    def create(self) -> None:
+        super().create()
+        self.schema()
+
+    def schema(self) -> StructType:
+        if self._registered is None:
+            if not self.exists():
+                return super().schema()
+            self._registered = self._register(super().schema())
+        return self._registered
+
+    def add_fields(self, column: StructField) -> None:
+        super().add_fields(column)
+        self._registered = None
+        self.create()
+
+    def replace(self, rows: DataFrame) -> None:
+        super().replace(rows)
+        self._registered = None
+        self.create()
+
+    def _register(self, schema: StructType) -> StructType:
+        """Make the catalog agree with *schema*, and keep the columns and comments that users have added."""
+        if self.session.catalog.tableExists(self.identifier):
+            listed = self.session.table(self.identifier).schema
+            types = {field.name: field.dataType for field in schema}
+            schema = StructType(
+                [
+                    StructField(each.name, types.get(each.name, each.dataType), True, each.metadata)
+                    for each in listed
+                ]
+            )
+            if schema.simpleString() == listed.simpleString():
+                return listed
+            self.session.sql(f"DROP TABLE {self.identifier}")  # Spark cannot alter the type of a column
+        partitions = self.definition.partitions
+        self.session.sql(
+            f"CREATE TABLE {self.identifier} ({', '.join(map(column_ddl, schema))}) USING parquet "
+            + (f"PARTITIONED BY ({', '.join(partitions)}) " if partitions else "")
+            + f"LOCATION {literal(hadoop_path(self.path))}"
+        )
+        if partitions:
+            self.session.catalog.recoverPartitions(self.identifier)
+        return schema
+
+    def _prepare(self, written: Iterable[str]) -> None:
+        self.create()
+        if added := [_partition_clause(key) for key in written if key]:
+            self.session.sql(f"ALTER TABLE {self.identifier} ADD IF NOT EXISTS {' '.join(added)}")
+
+    def _finish(self, emptied: Iterable[str]) -> None:
+        if dropped := [_partition_clause(key) for key in emptied if key]:
+            self.session.sql(f"ALTER TABLE {self.identifier} DROP IF EXISTS {', '.join(dropped)}")
+        self.session.catalog.refreshTable(self.identifier)
+
+
+def _partition_clause(key: str) -> str:
+    return f"PARTITION ({', '.join(f'{name} = {literal(value)}' for name, value in values_of(key).items())})"

@@ -1,0 +1,113 @@
+"""The public functions on DataFrames, and the pipeline in its caller's session."""
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+
+from spark import __main__ as command
+from spark.frames import decode, read_log, summarize
+from spark.session import settings_of, temporary_settings
+from tests.spark.decoding import NOON, SECOND, sparkplug
+from tests.spark.lake import Lake
+from tests.spark.logs import closed
+from tests.spark.test_rows import flip
+
+AT = datetime(2026, 11, 27, 12, tzinfo=UTC)
+
+
+def messages(spark, *pairs):
+    rows = [(topic, payload, AT.replace(second=n)) for n, (topic, payload) in enumerate(pairs)]
+    return spark.createDataFrame(rows, "topic string, payload binary, received_at timestamp")
+
+
+def test_from_a_log_to_summaries(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    for minute, value in ((0, 20), (4, 21.5), (5, 30)):
+        lake.publish(("zigbee2mqtt/hall", {"t": value}), at=NOON + minute * 60 * SECOND)
+    lake.publish(("zigbee2mqtt/hall", "{"), ("$SYS/x", "1"), sparkplug("NCMD", "command"))
+    with temporary_settings(spark, {"spark.sql.session.timeZone": "Asia/Kolkata"}):
+        decoded = decode(read_log(spark, lake.log))
+        found = summarize(decoded.points, "5 minutes").selectExpr("series", "unix_micros(event_time)", "mean")
+        assert sorted(found.collect()) == [
+            ("zigbee2mqtt/hall", NOON, 20.75),
+            ("zigbee2mqtt/hall", NOON + 300 * SECOND, 30),
+        ]
+        assert sorted(decoded.table("zigbee").select("value.t").collect()) == [(20,), (21.5,), (30,)]
+        assert decoded.unmatched.select("offset").collect() == [(4,)]
+
+
+def test_a_damaged_line_is_an_error_unless_it_is_allowed(spark, tmp_path):
+    flip(closed(tmp_path, 0, 5), 2)
+    with pytest.raises(Exception, match="data loss: not a sound line"):
+        read_log(spark, tmp_path).count()
+    assert read_log(spark, tmp_path, failOnDataLoss=False).count() == 4
+
+
+def test_any_columns_serve_and_others_are_kept(spark):
+    kafka = spark.createDataFrame(
+        [("plant/oven", "21.5", AT, 3)], "key string, value string, at timestamp, part int"
+    )
+    [point] = decode(kafka, topic="key", payload="value", time="at", keep=["part"]).points.collect()
+    assert (point.topic, point.field, point.number, point.part, point.rule) == (
+        "plant/oven",
+        "value",
+        21.5,
+        3,
+        "auto",
+    )
+    with pytest.raises(ValueError, match="no column 'topic'; the DataFrame has key, value"):
+        decode(kafka)
+
+
+def test_sparkplug_state_passes_from_batch_to_batch(spark):
+    edges = decode(messages(spark, sparkplug("NBIRTH", "birth"))).edges()
+    data = messages(spark, sparkplug("NDATA", "gzip"))
+    assert decode(data, edges=edges).points.select("field", "number").collect() == [("p", 2.5)]
+    assert "without a BIRTH" in decode(data).quarantined.first().reason
+
+
+def test_a_stream_is_decoded_and_summarized(spark, tmp_path):
+    batch = messages(spark, ("zigbee2mqtt/a", b'{"t":1}'), ("zigbee2mqtt/a", b'{"t":3}'))
+    batch.write.parquet(str(tmp_path / "in"))
+    decoded = decode(spark.readStream.schema(batch.schema).parquet(str(tmp_path / "in")))
+    for name, rows, mode in (
+        ("means", summarize(decoded.points, watermark="1 hour"), "update"),
+        ("zigbee", decoded.table("zigbee"), "append"),
+    ):
+        writer = rows.writeStream.format("memory").queryName(name).outputMode(mode)
+        writer.trigger(availableNow=True).start().awaitTermination()
+    assert spark.sql("SELECT field, mean FROM means").collect() == [("t", 2)]
+    assert sorted(spark.sql("SELECT extra FROM zigbee").collect()) == [('{"t":1}',), ('{"t":3}',)]
+
+
+def test_one_batch_uses_all_cores(spark, tmp_path):
+    closed(tmp_path, 0, 200)
+    sizes = (
+        decode(read_log(spark, tmp_path))
+        .points.selectExpr("spark_partition_id() AS id")
+        .groupBy("id")
+        .count()
+    )
+    assert [60 < size < 140 for _, size in sizes.collect()] == [True, True]
+
+
+@pytest.mark.full
+def test_a_command_leaves_the_session_of_its_caller_as_it_was(spark, tmp_path, monkeypatch, capsys):
+    """It also tells of a topic that seems to mix sensors, with a rule that separates them."""
+    monkeypatch.chdir(tmp_path)
+    lake = Lake(spark, tmp_path)
+    lake.publish(*(("house", {"room": room, "t": t}) for room, t in [("hall", 20), ("cellar", 8)] * 5))
+    flags = ["--log", "log", "--out", "out", "--format", "json"]
+    with temporary_settings(spark, {"spark.sql.session.timeZone": "Asia/Kolkata"}):
+        before = settings_of(spark)
+        assert command.main(flags) == 0
+        assert settings_of(spark) == before and spark.range(2).count() == 2
+    advice = (
+        capsys.readouterr().err.partition("# Check these topics")[2].partition("\n")[2].rpartition("\n[")[0]
+    )
+    (tmp_path / "rules.toml").write_text(f"builtin = true\n{advice}")
+    assert command.main([*flags, "--schemas", "rules.toml"]) == 0
+    report = json.loads((tmp_path / "report.json").read_text())
+    found = {each["series"]: (each["min"], each["max"]) for each in report["values"]["series"]}
+    assert (found, report["doubts"]) == ({"house room=hall": (20, 20), "house room=cellar": (8, 8)}, [])

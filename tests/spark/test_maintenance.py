@@ -1,0 +1,105 @@
+"""Compaction, and deleting old days or one device."""
+
+import json
+from itertools import count
+
+import duckdb
+import pytest
+
+from broker.message_log.line import EventRecord, Publisher
+from spark import compact, delete
+from tests.spark.decoding import NOON, RULE, SECOND
+from tests.spark.lake import Lake, is_killed
+
+HOUR = 3600 * SECOND
+FULL = pytest.mark.full
+
+
+@pytest.fixture
+def lake(spark, tmp_path):
+    return Lake(spark, tmp_path)
+
+
+def test_compaction_merges_past_hours_and_survives_kills(lake, capsys):
+    lake.publish(("b", "0"), ("a", "1"))
+    lake.pipeline(max_records=1).ingest(lake.log, kinds=["messages"])
+    flags = ["--out", str(lake.out)]
+    capsys.readouterr()
+    assert compact.main([*flags, "--after", "99999d"]) == compact.main([*flags, "--dry-run"]) == 0
+    [line] = map(json.loads, capsys.readouterr().out.splitlines())
+    assert line.items() >= {"table": "bronze/messages", "hour": 12, "files": 2, "dry_run": True}.items()
+    query = f"""SELECT "offset" FROM '{lake.out}/bronze/messages/**/*.parquet'"""
+    for step in count():
+        if not is_killed(lambda: compact.main(flags), step):
+            break
+        seen = duckdb.sql(query).fetchall() if any(lake.out.glob("bronze/**/*.parquet")) else []
+        assert len(set(seen)) == len(seen), "a reader never sees a row twice"
+        lake.publish(("c", "2"))
+        lake.pipeline().ingest(lake.log, kinds=["messages"])
+        assert lake.offsets("bronze/messages") == [*range(3 + step)]
+    assert step >= 3 and json.loads(capsys.readouterr().out.splitlines()[-1])["files_after"] == 1
+    assert duckdb.sql(query).fetchall() == [(1,), (0,), *((n,) for n in range(2, 2 + step))], (
+        "sorted by topic"
+    )
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments", "code", "words"),
+    [
+        (compact, ["--after", "soon"], 2, "invalid --after 'soon'"),
+        (compact, ["--out", "nowhere"], 3, "no such folder"),
+        (delete, ["--before", "last year"], 2, "expected a date"),
+        (delete, ["--topic", "a/#/b"], 2, "# comes last"),
+    ],
+)
+def test_usage(lake, capsys, command, arguments, code, words):
+    (lake.out / "bronze" / "messages").mkdir(parents=True)
+    assert command.main(["--out", str(lake.out), *arguments]) == code
+    assert words in capsys.readouterr().err
+
+
+def mentions(lake, word):
+    files = (file for file in lake.out.rglob("*.parquet"))
+    rows = (str(duckdb.read_parquet(str(file)).select("columns(*)::varchar").fetchall()) for file in files)
+    texts = (file.read_text() for file in lake.out.rglob("*.json"))
+    return any(word in each for each in (*rows, *texts))
+
+
+@FULL
+@pytest.mark.parametrize(
+    ("choice", "word", "messages", "events"),
+    [
+        (["--topic", "home/secret/#"], "secret", 3, 0),
+        (["--client", "private"], "private", 3, 1),
+        (["--series", "rtl id=7777777"], "7777777", 1, 0),
+    ],
+)
+def test_a_deleted_device_leaves_no_trace_and_the_audit_knows(lake, capsys, choice, word, messages, events):
+    lake.publish(("home/secret/t", "1"), ("home/secret/t", b"\xff"), client="private")
+    lake.publish(*(("rtl", {"id": number, "temperature_C": 1}) for number in (7777777, 11)))
+    lake.publish(("home/secret", {}), at=NOON + HOUR, client="private")
+    lake.write(EventRecord(NOON, "connect", Publisher("private", 1, 5, None), (("rc", 0),)), kind="events")
+    lake.pipeline().run(lake.log)
+    flags = ["--out", str(lake.out), *choice]
+    assert delete.main([*flags, "--dry-run"]) == 0 and mentions(lake, word)
+    assert is_killed(lambda: delete.main(flags), 1, "after one table")
+    assert delete.main(flags) == 0
+    assert capsys.readouterr().out.endswith(f"deleted {messages} messages and {events} events\n")
+    assert not mentions(lake, word)
+    report = lake.pipeline().run(lake.log)
+    assert report["ok"] and (report["audit"][0]["deleted"], report["totals"]["messages"]) == (
+        messages,
+        5 - messages,
+    )
+
+
+@FULL
+def test_old_days_go_even_between_newer_offsets(lake):
+    for day in (0, -400, 0):  # the clock was wrong for a moment
+        lake.publish(("t", "1"), at=NOON + day * 24 * HOUR)
+    lake.decode(RULE)
+    assert delete.main(["--out", str(lake.out), "--before", "2026-01-01"]) == 0
+    assert not any(lake.out.glob("**/date=2025-*"))
+    lake.publish(("t", "1"))
+    lake.decode(RULE)
+    assert lake.balance() == (3, 0, 0)
