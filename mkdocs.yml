@@ -64,6 +64,7 @@ nav:
           - message-log.md
           - spark.md
           - spark-decoding.md
+          - spark-streaming.md
   - Reference:
       - configuration.md
       - performance.md

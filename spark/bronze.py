@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from pyspark.errors import PythonException
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.query import StreamingQuery
@@ -108,10 +110,16 @@ class Ingest:
             if end == start and self.progress.batch:
                 return False
             steps = self._planner.steps_between(start, end)
+            records = read_steps(self._lake.session, self._planner.rows, steps) if steps else None
+            self._run_batch(records, end, self.progress.is_repeating, began)
         except Lost as error:
             raise Refused(str(error).replace("failOnDataLoss=false", "--allow-loss"), LOSS) from error
-        records = read_steps(self._lake.session, self._planner.rows, steps) if steps else None
-        self._run_batch(records, end, self.progress.is_repeating, began)
+        except LogUnreadable as error:
+            raise Refused(str(error), UNREADABLE) from error
+        except PythonException as error:  # a segment may go between the plan and the task
+            if lost := re.search(f"Lost: ({DATA_LOSS}.*)", str(error)):
+                raise Refused(lost[1], LOSS) from error
+            raise
         self._planner.commit(end)
         return True
 

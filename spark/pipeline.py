@@ -13,11 +13,12 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
+from py4j.protocol import Py4JError
 from pyspark.sql import DataFrame, SparkSession
 
 from spark import maintenance
 from spark.bronze import Ingest, ingest_table
-from spark.errors import Refused
+from spark.errors import UNREADABLE, Refused
 from spark.gold.refresh import Gold, writers
 from spark.gold.summary import summary
 from spark.gold.tables import GOLD_TABLES
@@ -25,7 +26,7 @@ from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
 from spark.page.text import doubts, text
 from spark.schema import KINDS
-from spark.session import Ending, parallelism, temporary_settings
+from spark.session import ENDED_TOO, Ending, parallelism, temporary_settings
 from spark.silver.job import Decoder, fingerprints
 from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
 from spark.silver.tables import Silver, decode_progress
@@ -265,7 +266,12 @@ class Pipeline:
             if not self._is_upgraded:
                 upgrade(self.lake)
                 self._is_upgraded = True
-            yield
+            try:
+                yield
+            except (Py4JError, ConnectionError) as error:
+                if self.ending.heard:  # a supervisor may send the signal to the JVM too
+                    raise Refused(ENDED_TOO, UNREADABLE) from error
+                raise
 
     def _batch_records(self) -> int:
         return self._max_records or max(MIN_BATCH_RECORDS, RECORDS_PER_CORE * parallelism(self.session))

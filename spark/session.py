@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -246,6 +247,9 @@ def carried_out(name: str, job: Callable[[], int]) -> int:
         return UNREADABLE
     except storage_errors() as error:
         print(f"{name}: {' '.join(str(error).split())}", file=sys.stderr)
+        return UNREADABLE
+    except Exception:  # an uncaught one would exit with 1, which means data loss
+        traceback.print_exc()
         return UNREADABLE
 
 

@@ -154,7 +154,7 @@ class Gold:
 
     def _write(self, name: str, keys: Collection[str], rows: DataFrame | None) -> None:
         table = self.table(name)
-        table.overwrite(keys, rows and rows.hint("rebalance", *table.definition.partitions))
+        table.overwrite(keys, rows and rows.repartition(*table.definition.partitions))
 
     def _compute(self, hours: set[str]) -> dict[str, Any]:
         """Write all tables for *hours*. Return the accounts and the balance of each."""

@@ -56,6 +56,7 @@ class DeltaRsTable(Table):
         self._staging = staging
         self._options = path.settings.delta_options() if isinstance(path, S3Path) else None
         self._opened: Any = None
+        self._listing: tuple[int, dict[str, dict[str, int]]] = (-1, {})  # of one version
 
     def open(self) -> Any:
         """Return the current `deltalake.DeltaTable`, or None. Raise Refused if it cannot be honoured."""
@@ -144,23 +145,17 @@ class DeltaRsTable(Table):
         """Return the size of each file, by partition. Only the log says which partition a file is in."""
         if (table := self.open()) is None:
             return {}
+        if self._listing[0] != table.version():
+            self._listing = (table.version(), self._list(table))
+        return {key: sizes for key, sizes in self._listing[1].items() if is_wanted(key)}
+
+    def _list(self, table: Any) -> dict[str, dict[str, int]]:
         actions = pa.table(table.get_add_actions(flatten=True))
-        if not len(actions):
-            return {}
-        columns = [f"partition.{name}" for name in self.definition.partitions]
-        actions = actions.select([*columns, "size_bytes"]).append_column(
-            "path", actions["path"].cast("string")
-        )
-        actions = actions.append_column("table", pa.repeat(0, len(actions)))  # a group without partitions too
-        groups = actions.group_by([*columns, "table"]).aggregate([("path", "list"), ("size_bytes", "list")])
-        keys = (
-            key_of(*place.values()) for place in groups.select([*columns, "table"]).drop("table").to_pylist()
-        )
-        return {
-            key: dict(zip(groups["path_list"][n].as_py(), groups["size_bytes_list"][n].as_py(), strict=True))
-            for n, key in enumerate(keys)
-            if is_wanted(key)
-        }
+        names = ["path", "size_bytes", *(f"partition.{name}" for name in self.definition.partitions)]
+        files: dict[str, dict[str, int]] = {}
+        for path, size, *place in zip(*(actions[name].to_pylist() for name in names if actions), strict=True):
+            files.setdefault(key_of(*place), {})[path] = size
+        return files
 
     def _locate(self, name: str) -> Location:
         return locate(name) if ANY_URL.match(name) else self.path / unquote(name)

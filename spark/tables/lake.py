@@ -50,7 +50,7 @@ class Lake:
         table = self._tables.get(definition.name)
         if table is None:
             stored = self._stored_format(definition.name)
-            table = self._open(definition, stored or self._new_format(definition.name, like))
+            table = self._open(definition, stored or self._new_format(definition.name, like), bool(stored))
             if stored:  # until then, another job may create it in another format
                 self._tables[definition.name] = table
         table.definition = definition
@@ -95,7 +95,7 @@ class Lake:
     def _stored_format(self, name: str) -> str | None:
         raise NotImplementedError
 
-    def _open(self, definition: Definition, format: str) -> Table:
+    def _open(self, definition: Definition, format: str, exists: bool) -> Table:
         raise NotImplementedError
 
 
@@ -120,7 +120,7 @@ class FolderLake(Lake):
     def _stored_format(self, name: str) -> str | None:
         return format_of_folder(self.root / name)
 
-    def _open(self, definition: Definition, format: str) -> Table:
+    def _open(self, definition: Definition, format: str, exists: bool) -> Table:
         path = self.root / definition.name
         if format == "parquet":
             has_batches = not definition.name.startswith("gold/")
@@ -128,11 +128,9 @@ class FolderLake(Lake):
         if format == "iceberg":
             catalog = self._iceberg_catalog()
             identifier = ".".join([catalog, *map(quoted, definition.name.split("/"))])
-            return IcebergTable(self.session, definition, identifier, catalog)
+            return IcebergTable(self.session, definition, identifier, exists, catalog)
         if has_delta(self.session) and not isinstance(path, S3Path):
-            return DeltaTable(
-                self.session, definition, f"delta.{quoted(hadoop_path(path))}", hadoop_path(path)
-            )
+            return DeltaTable(self.session, definition, f"delta.{quoted(hadoop_path(path))}", exists)
         return DeltaRsTable(self.session, definition, path, self.staging)
 
     def _iceberg_catalog(self) -> str:
@@ -190,14 +188,14 @@ class CatalogLake(Lake):
             self.session.sql(f"CREATE TABLE {identifier} USING delta LOCATION {literal(hadoop_path(folder))}")
         return format
 
-    def _open(self, definition: Definition, format: str) -> Table:
+    def _open(self, definition: Definition, format: str, exists: bool) -> Table:
         identifier = f"{self.database}.{_flat(definition.name)}"
         if format == "iceberg":
-            return IcebergTable(self.session, definition, identifier, quoted(self._catalog))
+            return IcebergTable(self.session, definition, identifier, exists, quoted(self._catalog))
         if format == "delta":
             if not has_delta(self.session):
                 raise Refused("Delta tables in a catalog need a session with Delta's jar and extension")
-            return DeltaTable(self.session, definition, identifier)
+            return DeltaTable(self.session, definition, identifier, exists)
         if format != "parquet":
             raise Refused(f"{identifier} is not a table of this pipeline: choose another database")
         table = RegisteredParquetTable(

@@ -21,14 +21,13 @@ class NativeTable(Table):
 
     properties = ""
 
-    def __init__(self, session: SparkSession, definition: Definition, identifier: str) -> None:
+    def __init__(self, session: SparkSession, definition: Definition, identifier: str, exists: bool) -> None:
         super().__init__(session, definition)
         self.identifier = identifier
-        self._is_known = False
+        self._exists = exists
 
     def exists(self) -> bool:
-        self._is_known = self._is_known or self._look_up()
-        return self._is_known
+        return self._exists
 
     def create(self) -> None:
         if not self.exists():
@@ -41,6 +40,7 @@ class NativeTable(Table):
                 + (f" PARTITIONED BY ({partitions})" if partitions else "")
                 + (f" TBLPROPERTIES ({properties})" if properties else "")
             )
+            self._exists = True
 
     def schema(self) -> StructType:
         rows = self.find()
@@ -83,9 +83,6 @@ class NativeTable(Table):
             self._allow(StructType([column]))
             self.session.sql(f"ALTER TABLE {self.identifier} ADD COLUMNS ({', '.join(added)})")
 
-    def _look_up(self) -> bool:
-        return self.session.catalog.tableExists(self.identifier)
-
     def _properties(self, schema: StructType) -> str:
         """Return the table properties that *schema* needs, in SQL."""
         return self.properties
@@ -100,22 +97,17 @@ class NativeTable(Table):
 
 
 class DeltaTable(NativeTable):
-    """*path* is the folder of a table that has no name in a catalog."""
-
     format = "delta"
-
-    def __init__(
-        self, session: SparkSession, definition: Definition, identifier: str, path: str = ""
-    ) -> None:
-        super().__init__(session, definition, identifier)
-        self._path = path
 
     def replace(self, rows: DataFrame) -> None:
         self._allow(rows.schema)
         writer = rows.write.format("delta").mode("overwrite").partitionBy(*self.definition.partitions)
         writer = writer.options(overwriteSchema="true", partitionOverwriteMode="static")
-        if self._path:
-            writer.save(self._path)
+        # With Delta 3.3, Spark 3.5.6 and later cannot overwrite a table by name. Unity Catalog allows no path.
+        [detail] = self.session.sql(f"DESCRIBE DETAIL {self.identifier}").collect()
+        if (detail["name"] or "spark_catalog.").startswith("spark_catalog."):
+            writer.save(detail["location"])
+            self.session.catalog.refreshTable(self.identifier)
         else:
             writer.saveAsTable(self.identifier)
 
@@ -148,8 +140,10 @@ class IcebergTable(NativeTable):
     format = "iceberg"
     properties = "'write.metadata.delete-after-commit.enabled' = 'true'"
 
-    def __init__(self, session: SparkSession, definition: Definition, identifier: str, catalog: str) -> None:
-        super().__init__(session, definition, identifier)
+    def __init__(
+        self, session: SparkSession, definition: Definition, identifier: str, exists: bool, catalog: str
+    ) -> None:
+        super().__init__(session, definition, identifier, exists)
         self._catalog = catalog
 
     def replace(self, rows: DataFrame) -> None:

@@ -23,6 +23,7 @@ TESTED_ELSEWHERE = {
     "embedding": "tests/examples/test_embedding_guide.py",
     "pytest": "tests/kit/test_plugin.py",
     "spark": "tests/spark/test_document.py",
+    "spark-streaming": "tests/spark/test_document.py",
     "spark-decoding": "tests/spark/test_document.py",
 }
 OUTPUT = {"queues": "orders 1 b'first'\n"}

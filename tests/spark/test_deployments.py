@@ -157,14 +157,15 @@ def test_default_session_of_an_older_spark(deployment, request, version, storage
 
 
 def jars(*artifacts):
-    """Download jars from Maven's repository into build/, and return the options of spark-submit."""
-    folder = ROOT / "build" / "jars"
-    files = [folder / "{1}-{2}.jar".format(*artifact.split(":")) for artifact in artifacts]
-    for artifact, file in zip(artifacts, files, strict=True):
-        if not file.exists():
-            maven = require_tool("mvn", install="maven")
-            copy = [maven, "-qB", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={folder}"]
-            subprocess.run(copy, cwd=ROOT / "tests", check=True)
+    """Download jars with Maven into build/, and return the options of spark-submit."""
+    repository = ROOT / "build" / "maven"
+    files = []
+    for artifact in artifacts:
+        group, name, version = artifact.split(":")
+        files.append(repository.joinpath(*group.split("."), name, version, f"{name}-{version}.jar"))
+        if not files[-1].exists():
+            get = [require_tool("mvn", install="maven"), "-q", "-B", "dependency:get", "-Dtransitive=false"]
+            subprocess.run([*get, f"-Dartifact={artifact}", f"-Dmaven.repo.local={repository}"], check=True)
     return ["--jars", ",".join(map(str, files))]
 
 

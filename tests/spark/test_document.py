@@ -10,17 +10,21 @@ import subprocess
 import sys
 import time
 import tomllib
+from datetime import datetime
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
+from paho.mqtt import publish
 
+from broker import BackgroundBroker, MessageLog
 from spark.session import ROOT
 from tests.project.test_docs import blocks
 from tests.spark import jvm
 from tests.spark.lake import Lake
 from tests.support.ports import free_port
 
-DOCUMENT = (ROOT / "docs" / "spark.md").read_text()
+DOCUMENT = "".join((ROOT / "docs" / name).read_text() for name in ("spark.md", "spark-streaming.md"))
 WAIT = 500.0  # seconds for one command, on a machine that is busy with others
 
 
@@ -87,11 +91,12 @@ def test_the_five_commands(tmp_path: Path) -> None:
     assert page.lstrip().lower().startswith("<!doctype html>")
 
 
-def test_tables_can_be_read_without_spark(tmp_path, monkeypatch, capfd):
+def test_tables_can_be_read_without_spark(spark, tmp_path, monkeypatch, capfd):
     guide = ROOT / "docs" / "spark-decoding.md"
-    lake = Lake(None, tmp_path / "tables")
+    lake = Lake(spark, tmp_path, out=tmp_path / "tables")
     lake.publish(("plant/oven", '{"temperature": 121.5}'))
     lake.decode(*tomllib.loads(blocks(guide, "toml")[0])["rule"])
+    capfd.readouterr()
     monkeypatch.chdir(tmp_path)
     exec(block("Ingest", "python"), {})
     assert "plant/oven" in capfd.readouterr().out
@@ -99,6 +104,43 @@ def test_tables_can_be_read_without_spark(tmp_path, monkeypatch, capfd):
     exec(blocks(guide, "python")[0], names)
     assert "121.5" in capfd.readouterr().out
     assert list(names["points"]["number"]) == [121.5]
+
+
+def test_the_notebook_takes_the_log_of_a_real_broker_into_sql(spark, tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    port = free_port()
+    with BackgroundBroker(listen=f"tcp://127.0.0.1:{port}", hooks=[MessageLog("log", fsync="ack")]):
+        for temperature in (121, 122):
+            payload = json.dumps({"temperature": temperature})
+            publish.single("plant/oven", payload, qos=1, hostname="127.0.0.1", port=port)
+        names = {}
+        notebook, functions, stream = blocks(ROOT / "docs" / "spark.md", "python")[:3]
+        exec(notebook, names)
+        assert re.search(r"plant/oven\|temperature\| +121.5\|", capfd.readouterr().out)
+        exec(functions, names)
+        assert re.search(r"plant/oven\|temperature\|.*\|12[12].[05]\|", capfd.readouterr().out)
+        exec(stream.replace('"points"', repr(str(tmp_path / "points"))), names)
+        names["save"](names["messages"], 0)
+        assert spark.read.parquet(str(tmp_path / "points")).count() == 2
+
+
+@pytest.mark.full
+def test_the_queries_for_dashboards(spark, tmp_path):
+    lake = Lake(spark, tmp_path, database="dashboards")
+    hour = int(time.time()) // 3600 * 3600 - 3600
+    for second, temperature in enumerate((20, 23)):
+        lake.publish(("plant/oven", {"temperature": temperature}), at=(hour + second) * 1_000_000)
+    lake.publish(("plant/fridge", {"id": "upper", "temperature": 4}), at=hour * 1_000_000)
+    lake.pipeline().run(lake.log)
+    queries = blocks(ROOT / "docs" / "spark-decoding.md", "sql")
+    latest, hourly, local = (spark.sql(query.replace("iot.", "dashboards.")) for query in queries)
+    assert dict(latest.select("series", "value").collect()) == {"plant/oven": 23, "plant/fridge id=upper": 4}
+    assert dict(hourly.select("series", "value").collect()) == {
+        "plant/oven": 21.5,
+        "plant/fridge id=upper": 4,
+    }
+    clock = datetime.fromtimestamp(hour, ZoneInfo("Europe/Berlin")).strftime("%F %T")
+    assert local.selectExpr("string(time)", "number").first() == (clock, 20)
 
 
 @pytest.mark.full
