@@ -50,6 +50,8 @@ class DeltaRsTable(Table):
     ) -> None:
         if isinstance(path, HadoopPath):
             raise Refused(f"without Delta's jar, tables need a folder or s3://, not {path}: {USE_THE_JAR}")
+        if set(str(path)) & set("[]|"):
+            raise Refused(f"delta-rs cannot write to a path with [, ] or |: rename {path}, or {USE_THE_JAR}")
         deltalake()
         super().__init__(session, definition)
         self.path = path

@@ -103,7 +103,7 @@ class DeltaTable(NativeTable):
         self._allow(rows.schema)
         writer = rows.write.format("delta").mode("overwrite").partitionBy(*self.definition.partitions)
         writer = writer.options(overwriteSchema="true", partitionOverwriteMode="static")
-        # With Delta 3.3, Spark 3.5.6 and later cannot overwrite a table by name. Unity Catalog allows no path.
+        # Delta 3.3 on Spark 3.5.6 cannot overwrite a table by name, and Unity Catalog allows no path.
         [detail] = self.session.sql(f"DESCRIBE DETAIL {self.identifier}").collect()
         if (detail["name"] or "spark_catalog.").startswith("spark_catalog."):
             writer.save(detail["location"])

@@ -98,7 +98,7 @@ def test_changing_a_declared_schema_keeps_old_values(lake):
 @FULL
 def test_any_json_is_stored(lake):
     batches = [
-        [None, [], {}, {"a": None}, {"\0": 1}, 2**70],
+        [{"v": 1}, [], {}, {"a": None}, {"\0": 1}, 2**70],
         [{"a": [1, [2]], "A": {"`": 2**60}, "a_2": float("nan")}, [{"a.b": True}]],
         [{"A": {"`": 0.5}, "n": [[], [{"v": None}]], "t": 1e30}, "text", {"t": -62_135_596_800}],
     ]

@@ -197,6 +197,8 @@ def test_only_changed_hours_are_computed_and_old_ones_are_not_opened(spark, tmp_
     assert computed(since="2026-11-29") == 1, "a late message changes its hour, also outside the period"
     assert [row["messages"] for row in rows(lake, "topic_hours", "date")] == [1, 2, 1]
 
+    lake.publish(("t", "1"), at=NOON + 48 * HOUR)
+    lake.decode()
     for file in lake.out.glob("**/date=2026-11-2[78]/**/*.parquet"):
         file.write_bytes(b"unreadable")
     lake.publish(("t", "1"), at=NOON + 48 * HOUR)
@@ -206,7 +208,7 @@ def test_only_changed_hours_are_computed_and_old_ones_are_not_opened(spark, tmp_
     for folder in list(lake.out.glob("[bs]*/*/date=2026-11-2[78]")):
         shutil.rmtree(folder)
     assert computed() == 2
-    assert [row["messages"] for row in rows(lake, "topics")] == [2], "days that were removed leave gold"
+    assert [row["messages"] for row in rows(lake, "topics")] == [3], "days that were removed leave gold"
 
 
 VALUES = [0, 1, 2, 3, 50, 51, 1_000, 123_456_789, 2**50, -1, -7, -1_000]
