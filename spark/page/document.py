@@ -43,9 +43,9 @@ def document(report: dict[str, Any]) -> str:
         same_day = period["first"][:10] == period["last"][:10]
         when = f"{n.moment(period['first'], pattern)} to {last[11:] if same_day else last} UTC"
     policy, scripts = POLICY, ""
-    if has_explorer(report):
+    if has_plots(report):
         policy = POLICY.replace("; style-src", f"; {explorer.script_policy()}; style-src")
-        scripts = explorer.script_elements(report["explorer"])
+        scripts = explorer.script_elements(report["explorer"] if has_explorer(report) else None)
     cards = "".join(part(report) for part in CARDS)
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
@@ -62,6 +62,11 @@ def has_explorer(report: dict[str, Any]) -> bool:
     return bool(report.get("explorer", {}).get("series") and explorer.scripts())
 
 
+def has_plots(report: dict[str, Any]) -> bool:
+    has_data = has_explorer(report) or rate_points(report) or report["latency"]["points"]
+    return bool(has_data and explorer.scripts())
+
+
 def pill(report: dict[str, Any]) -> str:
     if not report["audit"]:
         return ""
@@ -70,8 +75,12 @@ def pill(report: dict[str, Any]) -> str:
 
 
 def foot(report: dict[str, Any]) -> str:
-    step = (report.get("detailed_rates") or {}).get("step_seconds", report["period"]["step_minutes"] * 60)
-    return f"Times are UTC. Percentiles are within 1 % of the value. Rates are means over {n.seconds(step)}."
+    step = n.seconds(rate_step_seconds(report))
+    return f"Times are UTC. Percentiles are within 1 % of the value. Rates are means over {step}."
+
+
+def rate_step_seconds(report: dict[str, Any]) -> float:
+    return (report.get("detailed_rates") or {}).get("step_seconds", report["period"]["step_minutes"] * 60)
 
 
 def facts(report: dict[str, Any]) -> str:
@@ -120,7 +129,7 @@ def merged(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def card(title: str, note: str, body: str, wide: bool = False) -> str:
-    kind = "card wide" if wide else "card half"
+    kind = "card wide" if wide else "card"
     return f'<section class="{kind}"><h2>{title}</h2><p>{note}</p>{body}</section>'
 
 
@@ -135,18 +144,18 @@ def rates(report: dict[str, Any]) -> str:
     note = "By the first level of the topic; the height of the whole is the load of the broker."
     if not every:
         return card(title, note, empty("No messages in this period."), wide=True)
-    roots = found["roots"]
-    colors = [REST if root == OTHERS else COLORS[at % 6] for at, root in enumerate(roots)]
-    lines = [
-        plots.Line(root, color, [point["messages"].get(root, 0) / point["seconds"] for point in every])
-        for root, color in zip(roots, colors, strict=True)
+    lines = []
+    for at, root in enumerate(found["roots"]):
+        color = REST if root == OTHERS else COLORS[at % 6]
+        heights = [point["messages"].get(root, 0) / point["seconds"] for point in every]
+        lines.append(plots.Line(root, color, heights, [n.rate(height) for height in heights]))
+    totals = [
+        f"{n.rate(sum(line.values[at] for line in lines))} · {n.size(point['bytes'] / point['seconds'])}/s"
+        for at, point in enumerate(every)
     ]
-    tips = [rate_tip(point, lines, at, point["seconds"]) for at, point in enumerate(every)]
-    scale = plots.linear(max(sum(line.values[at] or 0 for line in lines) for at in range(len(every))))
-    labels = plots.times([point["at"] for point in every])
-    shapes = plots.areas(lines)
-    keys = plots.legend([(n.name(line.name), line.color) for line in lines])
-    return card(title, note, keys + plots.plot(title, shapes, scale, n.rate, labels, tips), wide=True)
+    moments = [point["at"] for point in every]
+    picture = plots.over_time("rates", moments, rate_step_seconds(report), lines, totals)
+    return card(title, note, picture, wide=True)
 
 
 def rate_points(report: dict[str, Any]) -> list[dict[str, Any]]:
@@ -212,16 +221,6 @@ def unmatched(report: dict[str, Any]) -> str:
     return card(title, note, table(report["unmatched"], columns), wide=True)
 
 
-def rate_tip(point: dict[str, Any], lines: Sequence[plots.Line], at: int, seconds: float) -> str:
-    rows = [(line.color, n.name(line.name, 30), n.rate(line.values[at])) for line in reversed(lines)]
-    rows = [row for row in rows if row[2] != "0/s"]
-    total = sum(line.values[at] or 0 for line in lines)
-    head = (
-        f"{n.clock(point['at'], '%d %b %H:%M:%S')} · {n.rate(total)} · {n.size(point['bytes'] / seconds)}/s"
-    )
-    return plots.tip(head, rows)
-
-
 def filled(points: Sequence[dict[str, Any]], step: int, nothing: dict[str, Any]) -> list[dict[str, Any]]:
     """*points* with *nothing* where there is none, so that time runs evenly."""
     if not points:
@@ -247,15 +246,13 @@ def latency(report: dict[str, Any]) -> str:
     values = [value for line in series.values() for value in line if value]
     if not values:
         return card(title, note, empty("No deliveries in this period."))
-    scale = plots.logarithmic(min(values), max(values))
-    lines = [
-        plots.Line(share, color, series[share])
-        for share, color in zip(shares, ("c1", "c4", "c2"), strict=True)
-    ]
-    tips = [latency_tip(point, lines, at) for at, point in enumerate(every)]
-    shapes = plots.band(series["p50"], series["p99"], "c1", scale) + plots.curves(lines, scale)
-    labels = plots.times([point["at"] for point in every])
-    picture = plots.plot(title, shapes, scale, n.microseconds, labels, tips)
+    lowest = min(values)  # stands in for zero, which a logarithmic axis cannot show
+    lines = []
+    for share, color in zip(shares, ("c1", "c4", "c2"), strict=True):
+        seconds = [None if value is None else max(value, lowest) / 1e6 for value in series[share]]
+        lines.append(plots.Line(share, color, seconds, [n.microseconds(value) for value in series[share]]))
+    counts = [f"{n.count(point.get(kind, {}).get('count', 0))} deliveries" for point in every]
+    picture = plots.over_time("latency", [point["at"] for point in every], step * 60, lines, counts)
     columns: list[tuple[str, Callable[[dict[str, Any]], str]]] = [
         ("", lambda row: KINDS[row["kind"]]),
         ("QoS", lambda row: str(row["qos"])),
@@ -268,14 +265,7 @@ def latency(report: dict[str, Any]) -> str:
         f"The slowest took {n.microseconds(worst['worst_latency'])}: message {worst['worst_offset']} of "
         f"{worst['worst_node']}, epoch {worst['worst_epoch']}."
     )
-    keys = plots.legend([(line.name, line.color) for line in lines])
-    return card(title, note, f'{keys}{picture}{table(rows, columns)}<p class="note">{told}</p>')
-
-
-def latency_tip(point: dict[str, Any], lines: Sequence[plots.Line], at: int) -> str:
-    count = n.count(point.get("delivered", point.get("acked", {})).get("count", 0))
-    rows = [(line.color, line.name, n.microseconds(line.values[at])) for line in reversed(lines)]
-    return plots.tip(f"{n.clock(point['at'], '%d %b %H:%M')} · {count} deliveries", rows)
+    return card(title, note, f'{picture}{table(rows, columns)}<p class="note">{told}</p>')
 
 
 def table(
@@ -296,7 +286,7 @@ def cells(row: dict[str, Any], columns: Sequence[tuple[str, Callable[[dict[str, 
 
 def sizes(report: dict[str, Any]) -> str:
     found = report["sizes"]
-    title, note = "Payload sizes", "How many payloads have which size; each bar is twice as wide as the last."
+    title, note = "Payload sizes", "How many payloads have which size; each range is twice the one before."
     if not found["counts"]:
         return card(title, note, empty("No payloads in this period."))
     known = dict(found["counts"])
@@ -308,14 +298,18 @@ def sizes(report: dict[str, Any]) -> str:
             steps.append(at)
             at *= 2
     whole = sum(known.values())
-    rows = [(size_label(bar), known.get(bar, 0), size_title(bar, known.get(bar, 0), whole)) for bar in steps]
+    counts = {bar: known.get(bar, 0) for bar in steps}
+    rows = [
+        (size_label(bar), count, n.count(count), size_title(bar, count, whole))
+        for bar, count in counts.items()
+    ]
     half, most, nearly = (n.size(found[share]) for share in ("p50", "p95", "p99"))
     told = f"Half are under {half}, 95 % under {most}, 99 % under {nearly}."
-    return card(title, note, plots.pillars(rows, n.count) + f'<p class="note">{told}</p>')
+    return card(title, note, f'<div style="margin:16px 0">{plots.bars(rows)}</div><p class="note">{told}</p>')
 
 
 def size_label(bar: int) -> str:
-    return str(bar) if bar < 1024 else f"{bar // 1024}k" if bar < 1 << 20 else f"{bar >> 20}M"
+    return f"from {n.size(bar)}" if bar else "empty"
 
 
 def size_title(bar: int, count: int, whole: int) -> str:

@@ -1,16 +1,77 @@
-// Lists the series of the report, and plots the chosen ones. Names from devices are only ever set as text.
+// Plots rates and latency, lists the series of the report, and plots the chosen ones.
+// Names from devices are set as text, or were escaped for plotly by plots.py.
 "use strict";
+const dark = matchMedia("(prefers-color-scheme: dark)");
+const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
+
+// Plotly shows text dates as they are, and numbers in the reader's zone.
+const dateOf = (milliseconds) => new Date(milliseconds).toISOString().slice(0, -1);
+
+function plot(canvas, traces, { xaxis, yaxis, ...more }) {
+  const axis = { gridcolor: color("rule"), zeroline: false, automargin: true };
+  const layout = {
+    margin: { l: 64, r: 12, t: 8, b: 36 },
+    showlegend: false,
+    paper_bgcolor: "rgba(0,0,0,0)",
+    plot_bgcolor: "rgba(0,0,0,0)",
+    font: { color: color("soft"), family: getComputedStyle(document.body).fontFamily, size: 11 },
+    xaxis: { ...axis, type: "date", ...xaxis },
+    yaxis: { ...axis, ...yaxis },
+    ...more,
+  };
+  Plotly.react(canvas, traces, layout, { responsive: true, displayModeBar: false, doubleClick: "autosize" });
+}
+
+// Return a logarithmic range of whole powers of ten, because plotly omits the unit on ticks between them.
+function decades(lines) {
+  const exponents = lines.flatMap((line) => line.values.filter(Boolean).map(Math.log10));
+  return [Math.floor(Math.min(...exponents)) - 0.05, Math.floor(Math.max(...exponents)) + 1.05];
+}
+
+function drawTimeline(canvas) {
+  const { moments, stepMilliseconds, lines, summaries } = JSON.parse(canvas.dataset.figure);
+  const isStacked = canvas.id === "rates";
+  const common = { x: moments.map(dateOf), hovertemplate: "%{text}" };
+  const traces = lines.map(({ name, values, texts, color: line }) => ({
+    ...common,
+    ...(isStacked && { stackgroup: "all", fillcolor: color(line) }),
+    name,
+    y: values,
+    text: texts,
+    mode: "lines+markers",
+    line: { color: color(line), width: isStacked ? 0 : 2 },
+    // A value without neighbours has no line or area, so it needs a marker.
+    marker: { size: values.map((_, at) => ((values[at - 1] ?? values[at + 1] ?? null) === null ? 7 : 0)), opacity: 1 },
+  }));
+  // This invisible trace adds the summary to the hover label.
+  traces.push({ ...common, y: lines[0].values, text: summaries, mode: "none", hovertemplate: "%{text}<extra></extra>" });
+  const range = [moments[0] - stepMilliseconds / 2, moments.at(-1) + stepMilliseconds / 2].map(dateOf);
+  const scale = isStacked
+    ? { rangemode: "tozero", tickformat: ",~r", ticksuffix: "/s" }
+    : { type: "log", tickformat: "~s", ticksuffix: "s", dtick: 1, range: decades(lines) };
+  plot(canvas, traces, {
+    hovermode: "x unified",
+    hoverlabel: { bgcolor: color("card"), bordercolor: color("rule"), namelength: -1 },
+    xaxis: { range, fixedrange: true, hoverformat: "%d %b %H:%M:%S", spikethickness: -1 },
+    yaxis: { ...scale, fixedrange: true, ticklabelstandoff: 6 },
+  });
+}
+
+for (const canvas of document.querySelectorAll(".timeline")) {
+  drawTimeline(canvas);
+  dark.addEventListener("change", () => drawTimeline(canvas));
+}
+
 (() => {
   const MAX_LISTED = 200;
   const MAX_PLOTS = 24;
-  const { series, featured } = JSON.parse(document.getElementById("series").textContent);
+  const { series, featured } = JSON.parse(document.getElementById("series").textContent) ?? {};
+  if (!series) return;
   const [search, found, clear, choices, plots] = ["search", "found", "clear", "choices", "plots"].map((id) =>
     document.getElementById(id),
   );
   const figures = new Map(); // by series
-  const dark = matchMedia("(prefers-color-scheme: dark)");
   const keyOf = (each) => JSON.stringify([each.rule, each.series, each.field]);
-  const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
   const number = (value) => String(Number(value.toPrecision(8)));
   const byName = new Intl.Collator("en", { numeric: true }).compare;
   const sorted = [...series].sort((a, b) => byName(a.series, b.series) || byName(a.field, b.field));
@@ -20,9 +81,6 @@
   function element(tag, text = "", className = "") {
     return Object.assign(document.createElement(tag), { textContent: text, className });
   }
-
-  // Plotly shows text dates as they are, and numbers in the reader's zone.
-  const dateOf = (milliseconds) => new Date(milliseconds).toISOString().slice(0, -1);
 
   // All plots show the same period: the one that the reader chose, or else that of all plotted series.
   function period() {
@@ -61,18 +119,7 @@
       marker: { size: x.length > 150 ? 3 : 4 },
       hovertemplate: "%{x|%Y-%m-%d %H:%M:%S}<br><b>%{y:.10~g}</b><extra></extra>",
     };
-    const axis = { gridcolor: color("rule"), zeroline: false, automargin: true };
-    const layout = {
-      height: 190,
-      margin: { l: 64, r: 12, t: 8, b: 36 },
-      showlegend: false,
-      paper_bgcolor: "rgba(0,0,0,0)",
-      plot_bgcolor: "rgba(0,0,0,0)",
-      font: { color: color("soft"), family: getComputedStyle(document.body).fontFamily, size: 11 },
-      xaxis: { ...axis, type: "date", range: period() },
-      yaxis: { ...axis },
-    };
-    Plotly.react(canvas, [...band, mean], layout, { responsive: true, displayModeBar: false, doubleClick: "autosize" });
+    plot(canvas, [...band, mean], { height: 190, xaxis: { range: period() } });
   }
 
   function add(each) {

@@ -41,7 +41,7 @@ def script_policy() -> str:
     return "script-src " + " ".join(f"'sha256-{digest}'" for digest in digests)
 
 
-def script_elements(data: dict[str, Any]) -> str:
+def script_elements(data: dict[str, Any] | None) -> str:
     text = json.dumps(data, separators=(",", ":"), ensure_ascii=False).replace("<", "\\u003c")
     code = "".join(f"<script>{script}</script>" for script in scripts())
     return f'<script id="series" type="application/json">{text}</script>{code}'

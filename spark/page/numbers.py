@@ -99,19 +99,3 @@ def name(text: str | None, longest: int = 60) -> str:
         return shown
     half = (longest - 1) // 2
     return f"{shown[:half]}…{shown[-half:]}"
-
-
-def ticks(top: float, wanted: int = 4) -> list[float]:
-    """Round values from 0 to at least *top*: steps of 1, 2, 2.5 or 5 times a power of ten."""
-    if top <= 0:
-        return [0, 1]
-    raw = top / wanted
-    power = 10 ** math.floor(math.log10(raw))
-    step = next(factor * power for factor in (1, 2, 2.5, 5, 10) if factor * power >= raw * 0.999)
-    return [n * step for n in range(math.ceil(top / step - 1e-9) + 1)]
-
-
-def powers(low: float, high: float) -> list[float]:
-    """Powers of ten from at most *low* to at least *high*, both above 0."""
-    first, last = math.floor(math.log10(low) + 1e-9), math.ceil(math.log10(high) - 1e-9)
-    return [10.0**n for n in range(first, max(last, first + 1) + 1)]

@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
-from html import unescape
 from html.parser import HTMLParser
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
-from threading import Thread
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
+from spark.page import explorer
 from spark.page import numbers as n
 from spark.page.document import POLICY, document
-from spark.page.plots import logarithmic, runs, strip, times
+from spark.page.plots import strip
 from spark.page.text import text
-from tests.spark.report_sample import EMPTY, MINUTE, NASTY, NOON, book, full, nasty
-from tests.support.tools import require_tool
+from tests.admin.test_dashboard import browser  # noqa: F401
+from tests.spark.report_sample import EMPTY, NASTY, NOON, book, full, nasty
 
 
 @pytest.mark.parametrize(
@@ -53,28 +47,6 @@ from tests.support.tools import require_tool
 )
 def test_numbers_have_units(shown: str, wanted: str) -> None:
     assert shown == wanted
-
-
-@given(st.floats(1e-6, 1e15))
-def test_an_axis_reaches_what_it_shows(top: float) -> None:
-    ticks = n.ticks(top)
-    assert ticks[0] == 0 and ticks[-1] >= top * 0.999
-    assert 2 <= len(ticks) <= 7
-
-
-@given(st.floats(1, 1e9), st.floats(1, 1e9))
-def test_a_logarithmic_axis_holds_both_ends(one: float, other: float) -> None:
-    scale = logarithmic(min(one, other), max(one, other))
-    assert -1e-6 <= scale.at(min(one, other)) <= scale.at(max(one, other)) <= 1 + 1e-6
-
-
-def test_lines_break_where_nothing_is_known() -> None:
-    assert runs([1, None, 2, 3, None]) == [[(0, 1)], [(2, 2), (3, 3)]]
-
-
-def test_times_are_few_and_in_order() -> None:
-    found = times([NOON + at * MINUTE for at in range(180)])
-    assert [label for _, label in found] == ["12:00", "12:30", "13:00", "13:30", "14:00", "14:30"]
 
 
 def test_a_hole_is_wide_enough_to_be_seen() -> None:
@@ -122,11 +94,23 @@ class Words(HTMLParser):
         self.words.append(data)
 
 
+@pytest.fixture
+def without_plotly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(explorer, "scripts", lambda: ())
+
+
+@pytest.mark.usefixtures("without_plotly")
 @pytest.mark.parametrize("report", [full(), nasty(), EMPTY], ids=["full", "nasty", "empty"])
-def test_the_page_asks_for_nothing_and_runs_nothing(report: dict[str, Any]) -> None:
+def test_without_plotly_the_page_asks_for_nothing_and_runs_nothing(report: dict[str, Any]) -> None:
     page = document(report)
-    assert Words(page).outside == []
+    assert Words(page).outside == [] and POLICY in page
     assert not re.search(r"url\(|@import|https?:", page)
+
+
+@pytest.mark.usefixtures("without_plotly")
+def test_without_plotly_the_page_has_its_tables_and_says_what_to_install() -> None:
+    page = document(full())
+    assert (page.count("<table"), page.count("Install plotly")) == (6, 2)
 
 
 def test_the_figures_are_in_the_page() -> None:
@@ -153,62 +137,46 @@ def test_latency_is_plotted_when_only_acknowledgements_are_logged() -> None:
 
 def test_a_page_of_nothing_says_so_in_each_place() -> None:
     page = document(EMPTY)
-    assert page.count('class="empty"') == 12
+    assert page.count('class="empty"') == 12 and "<script" not in page
     assert "No messages in this period" in page and "nan" not in page.lower().replace("finan", "")
 
 
-CHROMIUM = (
-    *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
-    *("--disable-background-networking", "--disable-component-update", "--enable-logging=stderr"),
-)
+@pytest.fixture
+def show(browser, tmp_path):  # noqa: F811
+    """Open HTML in Chromium. Return the page, and a list of its console messages, errors and requests."""
+    context = browser.new_context(timezone_id="Asia/Tokyo")
+
+    def open_page(html: str, width: int = 1200, scheme: str = "light"):
+        file = tmp_path / "report.html"
+        file.write_text(html, "utf-8")
+        page = context.new_page()
+        page.set_viewport_size({"width": width, "height": 900})
+        page.emulate_media(color_scheme=scheme)
+        complaints = []
+        for event in ("console", "pageerror", "dialog"):
+            page.on(event, lambda complaint: complaints.append(str(complaint)))
+        page.on("request", lambda request: request.url == file.as_uri() or complaints.append(request.url))
+        page.goto(file.as_uri())
+        return page, complaints
+
+    yield open_page
+    context.close()
 
 
-@pytest.fixture(scope="module")
-def chromium() -> str:
-    return require_tool("chromium", "chromium-browser", "google-chrome")
+def hover_texts(page, plot: str) -> list[str]:
+    page.locator(f"{plot} .nsewdrag").hover(force=True)
+    texts = page.locator(f"{plot} .hoverlayer .legendtext")
+    texts.first.wait_for()
+    return texts.all_text_contents()
 
 
-def seen(
-    chromium: str, folder: Path, page: str, width: int, dark: bool = False
-) -> tuple[dict[str, Any], list[str], list[str]]:
-    """What a probe in the page measured at *width*; the console; what was asked of the page's own server.
-
-    In a frame, for no window is narrower than 500.
-    """
-    asked: list[str] = []
-    style = f"border:0;width:{width}px;height:1400px"
-    frame = f'<link rel="icon" href="data:,"><body style="margin:0"><iframe src="page" style="{style}">'
-    shown = {"/": frame, "/page": page.replace("</main>", f"</main><script>{PROBE}</script>")}
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            asked.append(self.path)
-            self.send_response(200)
-            self.send_header("Content-Type", "text/html; charset=utf-8")
-            self.end_headers()
-            self.wfile.write(shown.get(self.path, "").encode())
-
-        def log_message(self, *_: Any) -> None: ...
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        Thread(target=server.serve_forever, daemon=True).start()
-        flags = [f"--user-data-dir={folder / 'profile'}", f"--window-size={max(width, 500)},1500"]
-        flags += [f"--blink-settings=preferredColorScheme={0 if dark else 1}", "--dump-dom"]
-        command = [chromium, *CHROMIUM, *flags, f"http://127.0.0.1:{server.server_port}/"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
-        server.shutdown()
-    found = re.search(r'<pre id="probe">(.*?)</pre>', done.stdout, re.S)
-    console = re.findall(r".*CONSOLE.*", done.stderr)
-    return json.loads(unescape(found[1])) if found else {}, console, [path for path in asked if path != "/"]
-
-
-PROBE = """
+PROBE = """() => {
 const wide = document.documentElement.clientWidth, all = query => [...document.querySelectorAll(query)];
 const box = e => e.getBoundingClientRect(), said = e => e.className + ': ' + e.textContent.slice(0, 40);
 const walker = document.createTreeWalker(document.querySelector('main'), NodeFilter.SHOW_TEXT), texts = [];
 while (walker.nextNode()) {
   const node = walker.currentNode, e = node.parentElement;
-  if (!node.data.trim() || !e.offsetWidth || e.closest('.tip,.strip,svg')) continue;
+  if (!node.data.trim() || !e.offsetWidth || e.closest('.strip,svg')) continue;
   const range = document.createRange();
   range.selectNodeContents(node);
   const cut = e.closest('.name,td:first-child'), r = range.getBoundingClientRect();
@@ -234,56 +202,102 @@ const contrast = e => {
   const [a, b] = [light(getComputedStyle(e).color), light(back(e))].sort((x, y) => y - x);
   return (a + .05) / (b + .05);
 };
-const beyond = e => box(e).right > wide + 1 && !e.closest('.tip,.strip') && !e.closest('td:first-child');
-const pre = document.createElement('pre');
-pre.id = 'probe';
-pre.textContent = JSON.stringify({
+const beyond = e => box(e).right > wide + 1 && !e.closest('.strip,svg') && !e.closest('td:first-child');
+return {
   over: document.documentElement.scrollWidth - wide,
   out: all('main *').filter(beyond).slice(0, 5).map(said),
   scrolled: all('.scroll').filter(e => e.scrollWidth > e.clientWidth + 1).map(said),
   cut: texts.filter(t => t.right > box(t.e.closest(ROOM)).right + 1).map(t => said(t.e)),
   narrow: all('td:first-child,.bar .name').filter(e => box(e).width < 80).map(said),
   overlapping: over.slice(0, 5), texts: texts.length,
-  plots: all('.field').map(e => [Math.round(box(e).width), Math.round(box(e).height)]),
-  shapes: all('svg polygon').length,
-  small: Math.min(...all('.tick,.time').map(e => parseFloat(getComputedStyle(e).fontSize))),
+  plots: all('.timeline .nsewdrag').map(e => [Math.round(box(e).width), Math.round(box(e).height)]),
+  shapes: all('.timeline .js-fill').length,
+  small: Math.min(...all('.xtick text,.ytick text').map(e => parseFloat(getComputedStyle(e).fontSize))),
   contrast: Math.min(...texts.map(t => contrast(t.e))), page: light(back(document.body)),
-  scripts: document.scripts.length, tables: all('table').length,
-});
-parent.document.body.append(pre);
-"""
+  tables: all('table').length,
+};
+}"""
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-@pytest.mark.parametrize("width", [400, pytest.param(1200, marks=pytest.mark.full)])
-def test_the_page_in_chromium(chromium: str, tmp_path: Path, width: int, dark: bool) -> None:
+@pytest.mark.parametrize("width", [375, pytest.param(1200, marks=pytest.mark.full)])
+def test_the_page_in_chromium(show, width: int, dark: bool) -> None:
     """No request leaves it, nothing is complained of, nothing is cut or lies on something else.
 
     The names are nasty at one width in each color, and as usual at the other.
     """
-    report = nasty() if dark == (width == 400) else full()
-    page = document(report)
-    assert page.count(POLICY) == 1
-    page = page.replace(POLICY, "")  # the probe is a script
-    found, console, asked = seen(chromium, tmp_path, page, width, dark)
-    assert (console, asked) == ([], ["/page"])
+    report = nasty() if dark == (width == 375) else full()
+    page, complaints = show(document(report), width, "dark" if dark else "light")
+    found = page.evaluate(PROBE)
+    assert complaints == []
     assert found["over"] <= 0
     for wrong in ("out", "scrolled", "cut", "narrow", "overlapping"):
         assert found[wrong] == [], wrong
-    assert (found["scripts"], found["tables"]) == (1, 6)
-    assert found["shapes"] >= 3 and found["small"] >= 12 and found["texts"] > 60
-    assert len(found["plots"]) == 3
+    assert found["tables"] == 6
+    assert found["shapes"] >= 2 and found["small"] >= 11 and found["texts"] > 60
+    assert len(found["plots"]) == 2
     assert all(wide > 200 and high > 150 for wide, high in found["plots"])
     assert found["contrast"] > 4.5 and (found["page"] < 0.1) == dark
 
 
+def test_a_silent_step_is_zero_messages_and_a_gap_in_latency(show) -> None:
+    page, _ = show(document(full()))
+    assert page.evaluate("rates.data[0].x[0]") == "2026-11-27T12:00:00.000"
+    assert page.evaluate("rates.data[1].y.slice(69, 73)") == [10 / 60, 0, 0, 10 / 60]
+    assert page.locator("#latency .trace").first.locator(".js-line").count() == 2
+    assert page.locator("#latency .ytick").all_text_contents() == ["100µs", "1ms", "10ms", "100ms"]
+    assert set(hover_texts(page, "#latency")) == {
+        "p50 : 800 µs",
+        "p95 : 4 ms",
+        "p99 : 52 ms",
+        "40 deliveries",
+    }
+
+
+def test_a_single_step_is_visible(show) -> None:
+    report = full()
+    del report["rates"]["points"][1:], report["latency"]["points"][1:]
+    page, _ = show(document(report))
+    for plot in ("#rates", "#latency"):
+        assert page.locator(f"{plot} .point").first.bounding_box()["width"] > 5
+
+
+def test_plots_of_values_come_first_and_all_plots_follow_the_color_scheme(show) -> None:
+    series = {"rule": "r", "series": "s", "field": "t", "count": 2, "min": 1, "max": 2}
+    series |= {"start": NOON, "at": [0, 1000], "means": [1, 2]}
+    page, complaints = show(document(full() | {"explorer": {"series": [series], "featured": 1, "total": 1}}))
+    plots = "[...document.querySelectorAll('.js-plotly-plot')]"
+    assert page.evaluate(f"{plots}.map(plot => plot.id)") == ["", "rates", "latency"]
+    page.emulate_media(color_scheme="dark")
+    while page.evaluate(f"{plots}.some(plot => plot.layout.font.color != '#a5acb8')"):
+        page.wait_for_timeout(50)
+    assert complaints == []
+
+
+def test_names_are_text_in_a_plot(show) -> None:
+    names = ["<b>a</b><br>", "%{x} %{meta}", "&lt;i&gt; &#37;", "<extra>'\"</extra>", "</script>", "$SYS$"]
+    report = full()
+    report["rates"]["roots"] = names
+    for point in report["rates"]["points"]:
+        point["messages"] = dict.fromkeys(names, 60)
+    page, complaints = show(document(report))
+    assert set(hover_texts(page, "#rates")) == {"6/s · 33.3 B/s", *(f"{name} : 1/s" for name in names)}
+    assert page.locator("div.legend").first.locator("span").all_text_contents() == names
+    assert complaints == []
+
+
 @pytest.mark.full
-def test_the_browser_holds_the_page_to_its_policy(chromium: str, tmp_path: Path) -> None:
-    found, console, _ = seen(chromium, tmp_path, document(EMPTY), 800)
-    assert found == {} and len(console) == 1 and "script" in console[0]  # the probe, and nothing else
-    page = document(EMPTY).replace(POLICY, "").replace("</main>", '<img src="/more"></main>', 1)
-    _, _, asked = seen(chromium, tmp_path, page, 800)
-    assert asked == ["/page", "/more"]  # so a request would be seen
+@pytest.mark.parametrize("report", [full(), EMPTY], ids=["full", "empty"])
+def test_the_browser_holds_the_page_to_its_policy(show, report: dict[str, Any]) -> None:
+    page, complaints = show(document(report).replace("</main>", "</main><script>window.ran = 1</script>", 1))
+    assert page.evaluate("window.ran") is None
+    assert len(complaints) == 1 and "script" in complaints[0]
+
+
+@pytest.mark.full
+def test_a_request_would_be_noticed(show) -> None:
+    _, complaints = show(document(EMPTY).replace(POLICY, "").replace("</main>", '<img src="more"></main>'))
+    assert any(complaint.endswith("/more") for complaint in complaints)
 
 
 def test_nasty_names_are_text_in_the_page() -> None:
@@ -295,6 +309,8 @@ def test_nasty_names_are_text_in_the_page() -> None:
     assert {name for _, name in words.tags} == {name for _, name in plain.tags}
     for name in NASTY:
         assert n.name(name, 200) in words.titles
+    for script in explorer.scripts():
+        page = page.replace(script, "")
     assert len(page) < 400_000  # however long a name is
     assert not re.search("[\u202a-\u202e\u2066-\u2069\x80-\x9f]", page)
 
