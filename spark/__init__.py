@@ -18,9 +18,10 @@ def _check(words: list[str]) -> None:
     """Who starts a job without what it needs hears what to install; *words* are those of the command."""
     job = words[words.index("-m") + 1] if "-m" in words[:-1] else ""
     is_job = job == "spark" or job.removeprefix("spark.") in JOBS
-    if is_job and any(find_spec(name) is None for name in ("pyspark", "pyarrow")):
+    needed = ("pyspark", "pyarrow") if job == "spark.explain" else ("pyspark", "pyarrow", "pandas")
+    if is_job and any(find_spec(name) is None for name in needed):
         advice = "run pip install '.[spark]' in the pybroker source folder"
-        print(f"{job} needs PySpark and pyarrow: {advice}", file=sys.stderr)
+        print(f"{job} needs {', '.join(needed)}: {advice}", file=sys.stderr)
         sys.exit(2)  # 1 would say that data are lost
 
 

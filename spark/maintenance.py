@@ -142,7 +142,7 @@ def _count_by_hour(places: DataFrame) -> dict[str, int]:
 
 def _erase(table: Table, hours: set[str], places: DataFrame, is_bronze: bool) -> None:
     places = places.where(condition(hours)).select(*IDENTITY)
-    stored = table.find(hours)
+    stored = table.find_whole(hours)
     if stored is None or (erased := stored.join(places, IDENTITY, "semi")).isEmpty():
         return
     rows = stored.join(places, IDENTITY, "anti")

@@ -16,7 +16,7 @@ from spark.log.listing import VERSION
 from spark.log.plan import PART, Hole, Piece, Step
 from spark.log.rows import Rows, arrow_schema, blocks
 from spark.log.workers import settle_in
-from spark.schema import KINDS, ORIGIN, PLACE, Column, bronze_columns, ddl
+from spark.schema import KINDS, ORIGIN, PLACE, Column, bronze_columns, ddl, log_columns
 from spark.session import parallelism
 from spark.storage import Download, Location, hadoop_pattern
 
@@ -39,7 +39,7 @@ def read_steps(session: SparkSession, reader: Rows, steps: Sequence[Step]) -> Da
         "lost": "if(record.broken IS NULL, coalesce(lost, record.gap), 1)",
         "bad": f"coalesce(bad, 'not a record: ' || {start})",
     }
-    names = (column.name for column in (*PLACE, *KINDS[kind], *ORIGIN))
+    names = (column.name for column in log_columns(kind))
     return lines.selectExpr(*(f"{columns.get(name, name)} AS {name}" for name in names))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -28,7 +29,7 @@ from spark.silver.sparkplug_reader import BIRTH_TOPIC
 from spark.silver.tables import FORMAT_FILE, Silver
 from spark.silver.values import with_added_fields
 from spark.storage import make_folder, write_durably
-from spark.tables.base import IDENTITY, Table
+from spark.tables.base import IDENTITY, AppendOnly, Table
 from spark.tables.lake import DERIVED, Lake
 
 CATCH_ALL = "auto"  # the built-in rule for topics that no other rule matches
@@ -120,7 +121,10 @@ class Decoder:
                 self._learn_births()
                 if (rows := self._newly_matched(None)) is not None:
                     hours = {key_of(*row) for row in rows.select("date", "hour").distinct().collect()}
-                    self._redo(hours, self._newly_matched)
+                    try:
+                        self._redo(hours, self._newly_matched)
+                    except AppendOnly as error:
+                        print(f"{error}. The new rules apply to new messages", file=sys.stderr, flush=True)
             self._progress.notes["rules"] = current
             self._progress.save()
             previous, digests = dict(recorded or ()), dict(current)
@@ -212,7 +216,7 @@ class Decoder:
         """Put the rows of *outcome* in the place of the stored rows of *topics*, or of all."""
         changes = []
         for table in self._silver.all_tables():
-            stored = table.find(hours)
+            stored = table.find_whole(hours)
             if (
                 stored is not None
                 and (stored if topics is None else stored.join(topics, "topic", "semi")).isEmpty()
@@ -433,6 +437,6 @@ def _write_again(table: Table, rows: DataFrame | None, hours: set[str], in_range
         strays = strays.exceptAll(rows.groupBy(*IDENTITY).count())
     if not strays.isEmpty():
         table.check_rewritable("repeat an interrupted batch with other rules")
-        table.overwrite(hours, _union(stored.where(f"NOT {in_range}"), rows))
+        table.overwrite(hours, _union((table.find_whole(hours) or stored).where(f"NOT {in_range}"), rows))
     elif rows is not None:
         table.append_missing(rows, hours, label)

@@ -100,7 +100,7 @@ class Silver:
             return number
         if table.exists() and repr(type_of(table.schema()["value"].dataType)) != repr(_stored(table, new)):
             if self.needs_rewrite(rule, new, is_inferred):
-                table.replace(converted(table.read(), old, new))
+                table.replace(converted(table.find_whole() or table.read(), old, new))
             else:
                 column = table.schema()["value"]
                 table.add_fields(type(column)("value", spark_type(new), True, column.metadata))

@@ -26,6 +26,10 @@ COMPUTED = ("delta.generationExpression", "delta.identity.start", "CURRENT_DEFAU
 _schemas: dict[str, StructType] = {}
 
 
+class AppendOnly(Refused):
+    """A table does not allow the change that a job needs."""
+
+
 class Definition(NamedTuple):
     name: str  # such as bronze/messages
     columns: str  # in DDL, including the partition columns
@@ -100,11 +104,15 @@ class Table(ABC):
 
     def check_rewritable(self, purpose: str) -> None:
         if self.is_append_only():
-            raise Refused(f"cannot {purpose}: {self.name} has delta.appendOnly set. Nothing was changed")
+            raise AppendOnly(f"cannot {purpose}: {self.name} has delta.appendOnly set")
 
     def read(self, keys: Collection[str] | None = None) -> DataFrame:
         rows = self.find(keys)
         return empty(self.session, self.schema()) if rows is None else rows
+
+    def find_whole(self, keys: Collection[str] | None = None) -> DataFrame | None:
+        """Like `find`, for rows that will be written back: no stored column may be left out."""
+        return self.find(keys)
 
     def append_missing(
         self, rows: DataFrame, keys: Collection[str], label: str, identity: Sequence[str] = IDENTITY
@@ -117,7 +125,7 @@ class Table(ABC):
     def _within(self, rows: DataFrame, keys: Collection[str] | None) -> DataFrame:
         return rows if keys is None else rows.where(condition(keys))
 
-    def _conformed(self, rows: DataFrame) -> DataFrame:
+    def _conformed(self, rows: DataFrame, keeps_others: bool = False) -> DataFrame:
         """Return *rows* with the table's columns and types. Columns that users have added are null."""
         present = {field.name: field.dataType for field in rows.schema}
         fields = [
@@ -125,6 +133,9 @@ class Table(ABC):
             for field in self.schema()
             if field.name in present or not any(key in field.metadata for key in COMPUTED)
         ]
+        if keeps_others:
+            names = {field.name for field in fields}
+            fields += [field for field in rows.schema if field.name not in names]
         if list(present.items()) == [(field.name, field.dataType) for field in fields]:
             return rows
         values = (F.col(quoted(field.name)) if field.name in present else F.lit(None) for field in fields)

@@ -125,6 +125,7 @@ class DeltaRsTable(Table):
         self.open().alter.add_columns(deltalake().Schema.from_json(StructType([column]).json()).fields)
 
     def replace(self, rows: DataFrame) -> None:
+        self.create()
         table = self.open()
         features = table.protocol().reader_features or ()
         if "timestamp_ntz" in rows.schema.simpleString() and "timestampNtz" not in features:
@@ -166,12 +167,12 @@ class DeltaRsTable(Table):
         staging = self._staging()
         folder = staging.empty_folder()
         names = write_files(rows, folder, ())
-        metadata = {field.name: field.metadata for field in self.schema()}
+        metadata = {
+            each.name: {key: str(item) for key, item in each.metadata.items()} for each in self.schema()
+        }
+        fields = arrow_schema(rows.schema)
         schema = pa.schema(
-            field.with_nullable(True).with_metadata(
-                {key: str(each) for key, each in metadata[field.name].items()}
-            )
-            for field in arrow_schema(rows.schema)
+            pa.field(each.name, each.type, metadata=metadata.get(each.name)) for each in fields
         )
         batches = (batch for name in names for batch in read_batches(folder / name, schema))
         crash_point("before commit")

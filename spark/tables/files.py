@@ -6,7 +6,7 @@ A session without a connector for `s3://` cannot open those files, so its tasks 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from inspect import signature
 from itertools import groupby
@@ -15,8 +15,8 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import parquet
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.pandas.types import to_arrow_schema
-from pyspark.sql.types import StructType
+from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
+from pyspark.sql.types import StructField, StructType
 
 from spark.hours import folder_of, key_of, values_of
 from spark.s3 import S3Path
@@ -76,6 +76,18 @@ def read_files(
         for name, value in constants.items()
     }
     return rows.selectExpr(*(casts.get(name, name) for name in names))
+
+
+def columns_in(session: SparkSession, files: Collection[Any]) -> list[StructField]:
+    """Return the columns that any of *files* has, other than those of the partitions."""
+    if not isinstance(next(iter(files)), S3Path):
+        reader = session.read.options(mergeSchema="true", recursiveFileLookup="true")
+        return list(reader.parquet(*map(hadoop_pattern, files)).schema)
+    fields: dict[str, StructField] = {}
+    for file in files:
+        with file.open("rb") as stream:
+            fields |= {field.name: field for field in from_arrow_schema(parquet.read_schema(stream))}
+    return list(fields.values())
 
 
 def write_files(rows: DataFrame, folder: Location, partitions: Sequence[str]) -> list[str]:

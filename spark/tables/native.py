@@ -146,6 +146,12 @@ class IcebergTable(NativeTable):
         super().__init__(session, definition, identifier, exists)
         self._catalog = catalog
 
+    def exists(self) -> bool:
+        """Iceberg's catalogs cache their tables, and would hide what another job has written."""
+        if self._exists:
+            self.session.catalog.refreshTable(self.identifier)
+        return self._exists
+
     def replace(self, rows: DataFrame) -> None:
         first, *others = map(F.col, self.definition.partitions)
         rows.writeTo(self.identifier).using("iceberg").partitionedBy(first, *others).replace()

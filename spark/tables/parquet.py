@@ -14,7 +14,7 @@ from pyspark.sql.types import StructField, StructType
 from spark.hours import days_of, folder_of, is_within, key_in, values_of
 from spark.storage import Location, hadoop_path, list_files, list_names, make_folder, write_durably
 from spark.tables.base import Definition, Partition, Table, column_ddl, literal, struct_type
-from spark.tables.files import is_data_file, read_files, write_files
+from spark.tables.files import columns_in, is_data_file, read_files, write_files
 from spark.tables.staging import Staging
 
 SCHEMA_FILE = "_schema.json"  # exists once the schema has changed
@@ -64,13 +64,22 @@ class ParquetTable(Table):
         files = {self.path / name: key for key, sizes in self._files(keys).items() for name in sizes}
         return read_files(self.session, files, self.schema(), self.path) if files else None
 
+    def find_whole(self, keys: Collection[str] | None = None) -> DataFrame | None:
+        """Include the columns that other programs have added to some files."""
+        files = {self.path / name: key for key, sizes in self._files(keys).items() for name in sizes}
+        if not files:
+            return None
+        schema = self.schema()
+        added = [field for field in columns_in(self.session, files) if field.name not in schema.names]
+        return read_files(self.session, files, StructType([*schema, *added]), self.path)
+
     def append(self, rows: DataFrame, label: str) -> None:
         self._write(self._conformed(rows), label, {})
 
     def overwrite(self, keys: Collection[str], rows: DataFrame | None) -> None:
         old = self._files(keys)
         if rows is not None or old:
-            self._write(None if rows is None else self._conformed(rows), "", old)
+            self._write(rows and self._conformed(rows, keeps_others=True), "", old)
 
     def add_fields(self, column: StructField) -> None:
         schema = StructType([column if field.name == column.name else field for field in self.schema()])
@@ -80,7 +89,8 @@ class ParquetTable(Table):
         self._write(rows, "", self._files(None), rows.schema)
 
     def compact(self, key: str, partition: Partition) -> None:
-        rows = self.read([key])
+        if (rows := self.find_whole([key])) is None:
+            return
         order = [name for name in SORT_ORDER if name in rows.columns]
         count = partition.wanted_files
         rows = rows.repartition(1) if count == 1 else rows.repartitionByRange(count, *order)
@@ -154,32 +164,30 @@ class RegisteredParquetTable(ParquetTable):
     ) -> None:
         super().__init__(session, definition, path, staging)
         self.identifier = identifier
-        self._registered: StructType | None = None
+        self._registered: dict[str, StructType] = {}  # by the folder's schema, which other jobs may change
 
     def create(self) -> None:
         super().create()
         self.schema()
 
     def schema(self) -> StructType:
-        if self._registered is None:
-            if not self.exists():
-                return super().schema()
-            self._registered = self._register(super().schema())
-        return self._registered
+        schema = super().schema()
+        if schema.json() not in self._registered and self.exists():
+            self._registered = {schema.json(): self._register(schema)}
+        return self._registered.get(schema.json(), schema)
 
     def add_fields(self, column: StructField) -> None:
         super().add_fields(column)
-        self._registered = None
         self.create()
 
     def replace(self, rows: DataFrame) -> None:
         super().replace(rows)
-        self._registered = None
         self.create()
 
     def _register(self, schema: StructType) -> StructType:
         """Make the catalog agree with *schema*, and keep the columns and comments that users have added."""
         if self.session.catalog.tableExists(self.identifier):
+            self.session.catalog.refreshTable(self.identifier)
             listed = self.session.table(self.identifier).schema
             types = {field.name: field.dataType for field in schema}
             schema = StructType(

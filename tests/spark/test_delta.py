@@ -93,6 +93,17 @@ def test_an_append_only_table_keeps_its_type_and_goes_on(lake):
     assert delta(lake, "points").version() == version
 
 
+@FULL
+def test_a_new_rule_does_not_stop_append_only_tables(lake, capsys):
+    lake.publish(("t", "1"))
+    lake.decode(AUTO, adopts_rules=True)
+    delta(lake, "points").alter.set_table_properties({"delta.appendOnly": "true"})
+    lake.publish(("t", "2"))
+    lake.decode(RULE, AUTO, adopts_rules=True)
+    assert "The new rules apply to new messages" in capsys.readouterr().err
+    assert (lake.values("auto"), lake.values("r")) == (["1"], [2])
+
+
 def test_partitions_come_from_the_log(lake):
     for hour in range(2):
         lake.publish(("t", str(hour)), at=NOON + hour * 3600 * SECOND)

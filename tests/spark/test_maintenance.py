@@ -5,6 +5,7 @@ from itertools import count
 
 import duckdb
 import pytest
+from pyarrow import parquet
 
 from broker.message_log.line import EventRecord, Publisher
 from spark import compact, delete
@@ -41,6 +42,18 @@ def test_compaction_merges_past_hours_and_survives_kills(lake, capsys):
     assert duckdb.sql(query).fetchall() == [(1,), (0,), *((n,) for n in range(2, 2 + step))], (
         "sorted by topic"
     )
+
+
+@FULL
+def test_rewrites_keep_a_column_that_another_program_added(lake):
+    lake.publish(("a", "1"), ("b", "2"))
+    pipeline = lake.decode(RULE, max_records=1)
+    for file in (lake.out / "silver" / "r").rglob("*.parquet"):
+        parquet.write_table(parquet.ParquetFile(file).read().append_column("site", [["north"]]), file)
+    pipeline.compact("0s")
+    lake.publish(("c", "3.5"))
+    lake.decode(RULE).delete(topics="b")
+    assert [(row["value"], row["site"]) for row in lake.rows("r")] == [(1, "north"), (3.5, None)]
 
 
 @pytest.mark.parametrize(

@@ -121,7 +121,8 @@ def test_a_job_without_pyspark_says_what_to_install(job: str) -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert done.returncode == 2
     advice = "run pip install '.[spark]' in the pybroker source folder"
-    assert done.stderr == f"spark.{job} needs PySpark and pyarrow: {advice}\n"
+    needed = "pyspark, pyarrow" + ", pandas" * (job != "explain")
+    assert done.stderr == f"spark.{job} needs {needed}: {advice}\n"
 
 
 def test_a_batch_is_told_to_machines_and_to_people(capsys: pytest.CaptureFixture[str]) -> None:
