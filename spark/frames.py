@@ -58,6 +58,7 @@ def decode(
     Sparkplug's aliases need the earlier BIRTH. In a batch it may be among *messages*, or in *edges* from
     `Decoded.edges()` of the batch before. A stream has no such state; use `foreachBatch`.
     """
+    _require_frame("messages", messages, "such as read_log(session, log)")
     names = messages.columns
     if missing := [name for name in (topic, payload, time, *keep) if name not in names]:
         raise ValueError(f"there is no column {missing[0]!r}; the DataFrame has {', '.join(names)}")
@@ -93,12 +94,20 @@ def decode(
 def summarize(
     points: DataFrame, interval: str = values.INTERVAL, *, watermark: str | None = None
 ) -> DataFrame:
-    """Return `count`, `sum`, `min`, `max`, `mean`, `first` and `last` for each series, field and interval.
+    """Return `count`, `sum`, `min`, `max` and `mean` for each series, field and interval.
 
-    `event_time` is the start of the interval. Commands and values of bad quality are left out. In a stream,
-    *watermark* says how long to wait for late values.
+    `event_time` is the start of the interval, and `first` and `last` are the times of its values. Commands
+    and values of bad quality are left out. In a stream, *watermark* says how long to wait for late values.
     """
+    _require_frame("points", points, "such as decode(messages).points")
+    if not isinstance(interval, str):
+        raise TypeError(f"interval must be text such as '10 minutes', not {interval!r}")
     rows = values.measurements(points)
     if watermark is not None:
         rows = rows.withWatermark("time", watermark)
     return values.intervals(rows, values.SERIES, interval).selectExpr("*", "sum / count AS mean")
+
+
+def _require_frame(name: str, value: object, example: str) -> None:
+    if not hasattr(value, "isStreaming"):  # Spark Connect 3.5 has a DataFrame class of its own
+        raise TypeError(f"{name} must be a DataFrame, {example}, not {type(value).__name__}")

@@ -32,7 +32,8 @@ from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
 from spark.silver.tables import Silver, decode_progress
 from spark.storage import Location, write_whole
 from spark.tables import GAPS_TABLE, LINES_TABLE
-from spark.tables.lake import DERIVED, open_lake
+from spark.tables.base import Table
+from spark.tables.lake import DERIVED, CatalogLake, open_lake
 from spark.upgrade import upgrade
 
 SUFFIXES = {"html": "html", "json": "json", "table": "txt"}
@@ -49,6 +50,11 @@ SETTINGS = {
     "spark.sql.maxConcurrentOutputFileWriters": 4,  # a batch has few hours, so do not sort it by hour
     "spark.sql.inMemoryColumnarStorage.compressed": "false",  # a batch is cached only for a moment
     "spark.sql.sources.parallelPartitionDiscovery.threshold": 10_000,  # the files are already listed
+}
+# Numbers of tasks. Unless the user has chosen them, a step uses one task for each core.
+CLUSTER_DEFAULTS = {
+    "spark.sql.shuffle.partitions": "200",
+    "spark.sql.sources.parallelPartitionDiscovery.parallelism": "10000",  # Delta's VACUUM starts that many
 }
 
 
@@ -74,6 +80,8 @@ class Pipeline:
         max_records: int | None = None,
         json_lines: bool = False,
     ) -> None:
+        if not hasattr(session, "sql"):
+            raise TypeError(f"the first argument must be a SparkSession, not {type(session).__name__}")
         if max_records is not None and max_records < 1:
             raise Refused("--max-records wants a number above 0")
         self.session = session
@@ -88,7 +96,8 @@ class Pipeline:
         self._decoder: Decoder | None = None
         self._compared: set[str] = set()
         self._said: dict[str, object] = {}
-        self._is_upgraded = False
+        self._is_opened = False
+        load_rules(self._rule_file, zone)
 
     def run(self, log: str | Location, **options: Any) -> dict[str, Any]:
         """Ingest what is new in *log*, decode it, update gold, and return the report."""
@@ -99,19 +108,10 @@ class Pipeline:
     def table(self, name: str) -> DataFrame:
         """Return a table by its name, such as `bronze/messages`, `silver/points` or `gold/values`."""
         with self.step():
-            silver = Silver(self.lake)
-            tables = {f"silver/{rule}": table for rule, table in silver.rule_tables().items()}
-            tables |= {
-                table.name: table
-                for table in (silver.points, silver.quarantine, silver.unmatched, silver.empty)
-            }
-            tables |= {f"bronze/{kind}": ingest_table(self.lake, kind) for kind in KINDS}
-            definitions = {each.name: each for each in (LINES_TABLE, GAPS_TABLE, *GOLD_TABLES.values())}
-            if name not in tables | definitions:
-                raise Refused(
-                    f"there is no table {name}; the tables are {', '.join(sorted(tables | definitions))}"
-                )
-            return (tables.get(name) or self.lake.table(definitions[name])).read()
+            tables = self._tables()
+            if (table := tables.get(name.replace("/", "_"))) is None:
+                raise Refused(f"there is no table {name}; the tables are {', '.join(sorted(tables))}")
+            return table.read()
 
     def ingest(
         self,
@@ -203,8 +203,8 @@ class Pipeline:
             write_report(Path(output), render(report, format))
         spent = f"{len(gold.computed)} hours computed in {time.monotonic() - began:.1f} s"
         print(f"{spent}, audit {'OK' if gold.ok else 'FAILED'}", file=sys.stderr, flush=True)
-        if fixable := [each for each in report["doubts"] if each["rule"]]:
-            self._say("doubts", doubts(fixable), [each["rule"] for each in fixable])
+        if serious := [each for each in report["doubts"] if each["kind"] != "words"]:
+            self._say("doubts", doubts(serious), [(each["topics"], each["rule"]) for each in serious])
         return report
 
     def compact(self, after: str = "2h", *, since: str | None = None, dry_run: bool = False) -> None:
@@ -260,18 +260,29 @@ class Pipeline:
     def step(self) -> Iterator[None]:
         """Give the session the settings that the jobs need, and upgrade the tables of an earlier release."""
         settings = dict(SETTINGS)
-        if self.session.conf.get("spark.sql.shuffle.partitions") == "200":  # Spark's default suits no laptop
-            settings["spark.sql.shuffle.partitions"] = parallelism(self.session)
+        for key, default in CLUSTER_DEFAULTS.items():
+            if self.session.conf.get(key, None) in (None, default):
+                settings[key] = parallelism(self.session)
         with temporary_settings(self.session, settings):
-            if not self._is_upgraded:
+            if not self._is_opened:
                 upgrade(self.lake)
-                self._is_upgraded = True
+                if isinstance(self.lake, CatalogLake):
+                    self._tables()  # registers those that the catalog has forgotten
+                self._is_opened = True
             try:
                 yield
             except (Py4JError, ConnectionError) as error:
                 if self.ending.heard:  # a supervisor may send the signal to the JVM too
                     raise Refused(ENDED_TOO, UNREADABLE) from error
                 raise
+
+    def _tables(self) -> dict[str, Table]:
+        """Return all tables, by their names in a database."""
+        silver = Silver(self.lake)
+        tables = [ingest_table(self.lake, kind) for kind in KINDS] + silver.shared_tables()
+        tables += [self.lake.table(each) for each in (LINES_TABLE, GAPS_TABLE, *GOLD_TABLES.values())]
+        of_rules = {f"silver_{rule}": table for rule, table in silver.rule_tables().items()}
+        return {table.name.replace("/", "_"): table for table in tables} | of_rules
 
     def _batch_records(self) -> int:
         return self._max_records or max(MIN_BATCH_RECORDS, RECORDS_PER_CORE * parallelism(self.session))

@@ -239,6 +239,7 @@ def _convert_silver(silver: Silver) -> None:
         progress.notes["edges"] = _read_json(folder / "_edges.json") or _first_edges(
             folder / "_edges", number
         )
+        progress.notes["needs_births"] = not (lake.root / FORMAT_FILE).exists()  # 0.1.0 kept no datatypes
         progress.notes["rules"] = _read_json(folder / "_rules.json")
         ingested = ingest_progress(lake, "messages")
         progress.begin(furthest(ingested.position, ingested.attempted))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable
+from functools import reduce
 from itertools import pairwise
+from operator import and_
 from typing import Any, NamedTuple
 
 from pyspark.sql import DataFrame
@@ -27,7 +29,6 @@ GAP_FACTOR = 5  # a pause this many times the usual one interrupts a line
 CLOCK_FIELD = re.compile(
     r"(^|[./])(ts[it]?|time|timestamp|last_seen|uptime\w*|bdseq|seq|(message_?)?id)$", re.IGNORECASE
 )
-BY_FREQUENCY = "count DESC, series, field, rule"
 
 Row = dict[str, Any]
 
@@ -112,44 +113,52 @@ class Plots:
             return
         values = values.withColumns({name: F.unix_micros(name) for name in ("first", "last")})
         totals = values.groupBy(*SERIES).agg(*map(F.expr, (*SPAN_MERGES, "min(topic) AS topic")))
-        totals = totals.selectExpr("*", "sum(count) OVER () AS points")
-        for word in search.lower().split():
-            totals = totals.where(F.lower(F.concat_ws("\0", *SERIES)).contains(word))
-        ranked = totals.selectExpr(
-            "*",
-            "count(*) OVER () AS total",
-            f"row_number() OVER (ORDER BY {BY_FREQUENCY}) AS rank",
-            f"row_number() OVER (PARTITION BY rule ORDER BY {BY_FREQUENCY}) AS rank_in_rule",
-        )
-        found = ranked.where(f"rank <= {limit} OR rank_in_rule <= {CANDIDATES_PER_RULE}").collect()
-        rows = sorted((row.asDict() for row in found), key=lambda row: row["rank"])
-        if not rows:
+        totals.persist()
+        try:
+            self._choose(totals, values, points, search, limit)
+        finally:
+            totals.unpersist()
+
+    def _choose(
+        self,
+        totals: DataFrame,
+        values: DataFrame,
+        points: Callable[[], DataFrame | None],
+        search: str,
+        limit: int,
+    ) -> None:
+        name = F.lower(F.concat_ws("\0", *SERIES))
+        is_match = reduce(and_, map(name.contains, search.lower().split()), F.lit(True))
+        [(self.total, point_count)] = totals.agg(F.count_if(is_match), F.sum("count")).collect()
+        if not self.total:
             return
-        featured = choose_featured([row for row in rows if row["rank_in_rule"] <= CANDIDATES_PER_RULE])
-        self.total = rows[0]["total"]
-        self.series = list({row["rank"]: row for row in (*featured, *rows)}.values())[:limit]
-        detailed = points() if rows[0]["points"] <= DETAILED_POINTS else None
+        totals = totals.where(is_match)
+        rank = F.expr("row_number() OVER (PARTITION BY rule ORDER BY count DESC, series, field)")
+        candidates = totals.withColumn("rank", rank).where(f"rank <= {CANDIDATES_PER_RULE}").collect()
+        featured = choose_featured([row.asDict() for row in sorted(candidates, key=lambda row: row["rank"])])
+        frequent = totals.orderBy(F.desc("count"), "series", "field", "rule").limit(limit)
+        rows = (*featured, *(row.asDict() for row in frequent.collect()))
+        self.series = list({_key(row): row for row in rows}.values())[:limit]
+        detailed = points() if point_count <= DETAILED_POINTS else None
         if detailed is not None:
             same = ("number AS sum", "number AS min", "number AS max")
             times = ("unix_micros(time) AS first", "unix_micros(time) AS last")
             values = measurements(detailed).selectExpr(*SERIES, "1L AS count", *same, *times)
-        is_chosen = F.col("rank").isin([row["rank"] for row in featured]) | (F.col("rank") <= limit)
-        self._add_buckets(values, ranked.where(is_chosen))
+        is_featured = F.concat_ws("\0", *SERIES).isin(["\0".join(_key(row)) for row in featured])
+        self._add_buckets(values, frequent.union(totals.where(is_featured)).distinct())
 
     def _add_buckets(self, values: DataFrame, chosen: DataFrame) -> None:
         """Divide the time span of each series into equal parts."""
         length = min(MAX_SERIES_BUCKETS, PAGE_BUCKETS // len(self.series))
-        chosen = chosen.selectExpr(
-            *SERIES, "rank", "first AS start", f"(last - first) DIV {length} + 1 AS width"
-        )
+        chosen = chosen.selectExpr(*SERIES, "first AS start", f"(last - first) DIV {length} + 1 AS width")
         rows = values.join(chosen.hint("broadcast"), list(SERIES))
-        buckets = rows.groupBy("rank", F.expr("(first - start) DIV width")).agg(*map(F.expr, SPAN_MERGES))
-        found = buckets.select("rank", "first", "last", "count", "sum", "min", "max").collect()
-        by_rank: dict[int, list[Bucket]] = {}
-        for rank, *bucket in found:
-            by_rank.setdefault(rank, []).append(Bucket(*bucket))
+        buckets = rows.groupBy(*SERIES, F.expr("(first - start) DIV width")).agg(*map(F.expr, SPAN_MERGES))
+        lists = buckets.groupBy(*SERIES).agg(
+            F.expr("collect_list(struct(first, last, count, sum, min, max))")
+        )
+        found = {tuple(row[:-1]): row[-1] for row in lists.collect()}
         for series in self.series:
-            series["buckets"] = sorted(by_rank.get(series["rank"], ()))
+            series["buckets"] = sorted(Bucket(*each) for each in found.get(_key(series), ()))
 
     def featured(self) -> dict[str, Any]:
         """Return the first few series, as `values` of the JSON report."""
@@ -189,6 +198,10 @@ class Plots:
                 row["gaps"] = gaps
             result.append(row)
         return {"total": self.total, "featured": FEATURED_SERIES, "series": result}
+
+
+def _key(row: Row) -> tuple[str, ...]:
+    return tuple(row[name] for name in SERIES)
 
 
 def _shortened(name: str) -> str:

@@ -11,7 +11,7 @@ Column = tuple[str, Callable[[dict[str, Any]], str]]
 
 DOUBT_ADVICE = (
     "These topics have no rule of their own, and may have been misread. To use the rules below, paste them "
-    "into a file that begins with builtin = true, and pass it with --schemas."
+    "into a file that begins with builtin = true, and pass it with --schemas (in Python, rules=)."
 )
 
 

@@ -189,6 +189,8 @@ class AutoReader(DocumentReader):
             try:
                 if text.startswith('"'):
                     document = parse_json(text, self.decoder)
+                elif "=" in text.partition(" ")[0].partition(",")[0]:
+                    pass  # `T=20.1 H=49.8` would be an Influx line with the measurement `T=20.1`
                 elif "=" in text and (lines := encodings.parse_influx(text)):
                     document = lines
                     layout = shapes.INFLUX

@@ -25,13 +25,14 @@ from spark.silver.rules import Rule, rule_of
 from spark.silver.shapes import IDENTITY_KEY, words
 from spark.silver.suggestions import AUTO, Settings, printable, settings_of, text_formats, toml_lines
 
-KINDS = ("mixed", "split", "text")
+KINDS = ("mixed", "split", "text", "words")
 MAX_ADVICE_PER_KIND = 12
 MAX_LISTED_TOPICS = 20
 MAX_SAMPLE_CHARACTERS = 200
 MAX_COMPARED_FIELDS = 24  # each label is compared with each number
 MAX_EXAMINED_CHARACTERS = 128 << 10  # of one topic
 MAX_ADDED_TAGS = 3
+NO_NUMBER = "No message gave a number, so nothing is plotted."
 MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
 
 # These patterns are sought in a key as `words` spells it.
@@ -142,6 +143,8 @@ def find_doubts(topic: str, payloads: Sequence[str]) -> list[Doubt]:
         trial = first = Trial(texts, AUTO)
         for kind, check in (("text", _check_text), ("split", _check_split), ("mixed", _check_mixed)):
             message, trial = check(trial)
+            if message == NO_NUMBER and not re.search(r"\d", texts[-1]):
+                kind = "words"
             if message:
                 messages[kind] = printable(message)
         settings = "" if trial is first else "\n".join(toml_lines(trial.settings))
@@ -186,7 +189,7 @@ def _check_text(trial: Trial) -> tuple[str, Trial]:
         better, _ = _with_quantities(better)
         if 2 * len({record.message for record in better.records if record.numbers}) > len(trial.payloads):
             return "The payloads contain numbers, but are read as text, which is not plotted.", better
-    return ("" if trial.number_count else "No message gave a number, so nothing is plotted."), trial
+    return ("" if trial.number_count else NO_NUMBER), trial
 
 
 def _with_quantities(trial: Trial) -> tuple[Trial, str]:
@@ -242,6 +245,16 @@ def _check_split(trial: Trial) -> tuple[str, Trial]:
                 f" in {len(values)} messages, and each starts a new series."
             )
             return message, better if len(better.sensors) < len(trial.sensors) else trial
+    fields = Counter(name for record in trial.records for name in record.numbers)
+    single = [name for name, count in fields.items() if count == 1]
+    messages = {
+        record.message for record in trial.records if any(fields[name] == 1 for name in record.numbers)
+    }
+    if len(messages) >= max(3 * MIN_PATTERN_MESSAGES, 0.9 * len(trial.payloads)):
+        return (
+            f"Nearly every message has a new key, such as {_quoted(single[-1])}, and starts a series.",
+            trial,
+        )
     return "", trial
 
 

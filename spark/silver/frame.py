@@ -189,7 +189,7 @@ def _ordered(messages: DataFrame, rules: Sequence[Rule]) -> DataFrame:
     return rows.selectExpr(*map(quoted, names))
 
 
-def converted(rows: DataFrame, old: Type, new: Type) -> DataFrame:
+def converted(rows: DataFrame, old: Type, new: Type, is_inferred: bool) -> DataFrame:
     """Change the type of `value` in the rows of a rule's table. `extra` gets the values that do not fit."""
     value = rows.schema["value"]
     field = StructField("value", spark_type(new), True, value.metadata)
@@ -199,6 +199,8 @@ def converted(rows: DataFrame, old: Type, new: Type) -> DataFrame:
         for batch in batches:
             values = from_column(batch["value"], old)
             fitted, incomplete = fit(values, new, coerce=True)
+            if is_inferred:  # no user has agreed to round a long integer
+                incomplete = fit(values, new, coerce=False)[1]
             extras = batch["extra"].to_pylist()
             for index in incomplete:
                 extras[index] = extras[index] or to_text(values[index])

@@ -30,7 +30,7 @@ from spark.silver.tables import FORMAT_FILE, Silver
 from spark.silver.values import with_added_fields
 from spark.storage import make_folder, write_durably
 from spark.tables.base import IDENTITY, AppendOnly, Table
-from spark.tables.lake import DERIVED, Lake
+from spark.tables.lake import DERIVED, CatalogLake, Lake
 
 CATCH_ALL = "auto"  # the built-in rule for topics that no other rule matches
 COLUMNS = (*IDENTITY, "received_at", "topic", "client_id", "date", "hour", "payload", "retain", "size")
@@ -83,6 +83,9 @@ class Decoder:
                 write_durably(self._lake.root / FORMAT_FILE, "3\n")
                 progress.save()
             self._change_types()
+            if progress.notes.pop("needs_births", False):
+                self._learn_births()
+                progress.save()
             if hours := progress.notes.get("redo"):
                 self._redo(set(hours), None)
             yield
@@ -171,7 +174,9 @@ class Decoder:
         progress = self._progress
         in_range = between(start, end)
         is_repeating = progress.is_repeating
-        self._silver.points.create()
+        # In a database, SQL should find the quarantine tables even while they are empty.
+        for table in self._silver.shared_tables()[: None if isinstance(self._lake, CatalogLake) else 1]:
+            table.create()
         with self._decoded(
             self._bronze.read(hours).where(in_range), progress.notes.get("edges", {})
         ) as outcome:

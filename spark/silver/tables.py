@@ -57,8 +57,11 @@ class Silver:
         self.unmatched = lake.table(UNMATCHED_TABLE, like=self.points)
         self.empty = lake.table(EMPTY_TABLE, like=self.points)
 
+    def shared_tables(self) -> list[Table]:
+        return [self.points, self.quarantine, self.unmatched, self.empty]
+
     def all_tables(self) -> list[Table]:
-        return [self.points, self.quarantine, self.unmatched, self.empty, *self.rule_tables().values()]
+        return [*self.shared_tables(), *self.rule_tables().values()]
 
     def rule_tables(self) -> dict[str, Table]:
         return {name: self.rule_table(name) for name in list_names(self.lake.root / "_schemas")}
@@ -100,7 +103,7 @@ class Silver:
             return number
         if table.exists() and repr(type_of(table.schema()["value"].dataType)) != repr(_stored(table, new)):
             if self.needs_rewrite(rule, new, is_inferred):
-                table.replace(converted(table.find_whole() or table.read(), old, new))
+                table.replace(converted(table.find_whole() or table.read(), old, new, is_inferred))
             else:
                 column = table.schema()["value"]
                 table.add_fields(type(column)("value", spark_type(new), True, column.metadata))
@@ -119,7 +122,7 @@ class Silver:
                         *rows.columns[:-2], F.lit(None).cast("string").alias("extra"), "date", "hour"
                     )
                 old, new = versions.read(number), versions.newest()[1]
-                parts.append(rows if number == versions.newest()[0] else converted(rows, old, new))
+                parts.append(rows if number == versions.newest()[0] else converted(rows, old, new, False))
         return reduce(DataFrame.unionByName, parts) if parts else None
 
 

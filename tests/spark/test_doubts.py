@@ -103,6 +103,7 @@ MISREAD = {
         [("t", "id", "a", None), ("t", "t", 21.5, None), ("t", "h", 40, None)],
     ),
     "pairs": ("text", lambda n: f"T={21 + n},5 H=40%", [("t", "T", 21.5, None), ("t", "H", 40, None)]),
+    "two pairs": ("text", lambda n: f"T={20.1 + n} H=49.8", [("t", "T", 20.1, None), ("t", "H", 49.8, None)]),
     "label and number": ("text", lambda n: f"Temp: {21.5 - n}", [("t", "Temp", 21.5, None)]),
     "decimal comma": ("text", lambda n: f"{21 + n},5", [("t", "value", 21.5, None)]),
     "unit": ("text", lambda n: "offline" if n == 5 else "21.5 C", [("t", "value", 21.5, None)]),
@@ -147,8 +148,9 @@ def test_one_message_is_enough_to_notice_text(payload):
 @pytest.mark.parametrize(
     ("kind", "make"),
     [
-        ("text", lambda n: pick(n, "online", "offline")),
-        ("text", lambda n: {"state": "online"}),
+        ("split", lambda n: {str(T + n): 6.9}),
+        ("words", lambda n: pick(n, "online", "offline")),
+        ("words", lambda n: {"state": "online"}),
         ("text", lambda n: "v1.2.3"),
         ("text", lambda n: f"2026-11-27T12:00:{n:02}Z"),
         ("text", lambda n: f"1,{200 + n} W"),

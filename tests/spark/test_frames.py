@@ -58,6 +58,8 @@ def test_any_columns_serve_and_others_are_kept(spark):
     )
     with pytest.raises(ValueError, match="no column 'topic'; the DataFrame has key, value"):
         decode(kafka)
+    with pytest.raises(TypeError, match=r"such as decode\(messages\).points, not Decoded"):
+        summarize(decode(messages(spark, ("t", b"1"))))
 
 
 def test_sparkplug_state_passes_from_batch_to_batch(spark):

@@ -207,7 +207,7 @@ def test_only_changed_hours_are_computed_and_old_ones_are_not_opened(spark, tmp_
 
     for folder in list(lake.out.glob("[bs]*/*/date=2026-11-2[78]")):
         shutil.rmtree(folder)
-    assert computed() == 2
+    assert pipeline.report()["audit"][0]["missing_ranges"] == [{"first": 3, "last": 3}], "the late message"
     assert [row["messages"] for row in rows(lake, "topics")] == [3], "days that were removed leave gold"
 
 

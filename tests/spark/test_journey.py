@@ -50,3 +50,14 @@ def test_a_catalog_that_forgot_its_tables_is_told_again(spark, tmp_path):
     lake.decode(RULE)
     assert spark.sql(f"SELECT value.a FROM {database}.silver_r").collect() == [(1,)]
     assert spark.sql(f"SELECT count(*) FROM {database}.silver_points").collect() == [(1,)]
+    assert spark.sql(f"SELECT count(*) FROM {database}.quarantine_unmatched").collect() == [(0,)]
+
+
+@FULL
+def test_gold_is_registered_again_without_a_report(spark, tmp_path):
+    lake = Lake(spark, tmp_path, database="forgetful")
+    lake.publish(("t", "1"))
+    lake.pipeline().run(lake.log)
+    spark.sql("DROP TABLE forgetful.gold_values")
+    lake.decode()
+    assert spark.sql("SELECT sum FROM forgetful.gold_values").collect() == [(1,)]
