@@ -18,6 +18,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructField, StructType
 
+from spark.hadoop import HadoopPath
 from spark.hours import folder_of, key_of, values_of
 from spark.s3 import S3Path
 from spark.session import parallelism
@@ -80,14 +81,15 @@ def read_files(
 
 def columns_in(session: SparkSession, files: Collection[Any]) -> list[StructField]:
     """Return the columns that any of *files* has, other than those of the partitions."""
-    if not isinstance(next(iter(files)), S3Path):
+    # Spark trusts the schema that it stored in a file, which pyarrow copies when it adds a column.
+    if isinstance(next(iter(files)), HadoopPath):
         reader = session.read.options(mergeSchema="true", recursiveFileLookup="true")
         return list(reader.parquet(*map(hadoop_pattern, files)).schema)
-    fields: dict[str, StructField] = {}
+    fields: dict[str, pa.Field] = {}
     for file in files:
         with file.open("rb") as stream:
-            fields |= {field.name: field for field in from_arrow_schema(parquet.read_schema(stream))}
-    return list(fields.values())
+            fields |= {field.name: field for field in parquet.read_schema(stream)}
+    return list(from_arrow_schema(pa.schema(fields.values()), prefer_timestamp_ntz=True))
 
 
 def write_files(rows: DataFrame, folder: Location, partitions: Sequence[str]) -> list[str]:
