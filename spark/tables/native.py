@@ -104,10 +104,12 @@ class DeltaTable(NativeTable):
         writer = rows.write.format("delta").mode("overwrite").partitionBy(*self.definition.partitions)
         writer = writer.options(overwriteSchema="true", partitionOverwriteMode="static")
         # Delta 3.3 on Spark 3.5.6 cannot overwrite a table by name, and Unity Catalog allows no path.
+        is_path = self.identifier.startswith("delta.`")
         [detail] = self.session.sql(f"DESCRIBE DETAIL {self.identifier}").collect()
-        if (detail["name"] or "spark_catalog.").startswith("spark_catalog."):
+        if is_path or (detail["name"] or "").startswith("spark_catalog."):
             writer.save(detail["location"])
-            self.session.catalog.refreshTable(self.identifier)
+            if not is_path:  # a path has no entry in a catalog
+                self.session.catalog.refreshTable(self.identifier)
         else:
             writer.saveAsTable(self.identifier)
 
