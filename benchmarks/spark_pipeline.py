@@ -154,7 +154,7 @@ def main() -> int:
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--release", type=Path, help="a checkout of 0.3.0")
     parser.add_argument("--messages", type=int, default=1_000_000)
-    parser.add_argument("--hours", type=int, default=1440, help="of the long history")
+    parser.add_argument("--hours", type=int, default=360, help="of the long history")
     parser.add_argument("--rounds", type=int, default=2)
     options = parser.parse_args()
     if options.only == "release" and not options.release:
