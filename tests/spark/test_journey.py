@@ -45,7 +45,7 @@ def test_a_catalog_that_forgot_its_tables_is_told_again(spark, tmp_path):
     lake = Lake(spark, tmp_path, database=database)
     lake.publish(("t", {"a": 1}))
     lake.decode(RULE)
-    for table in spark.sql(f"SHOW TABLES IN {database}").collect():
+    for table in spark.sql(f"SHOW TABLES IN {database}").where("NOT isTemporary").collect():
         spark.sql(f"DROP TABLE {database}.{table.tableName}")
     lake.decode(RULE)
     assert spark.sql(f"SELECT value.a FROM {database}.silver_r").collect() == [(1,)]
