@@ -11,8 +11,12 @@ from pyspark.sql import SparkSession
 from spark import command
 from spark.errors import DONE, Refused
 from spark.hours import period_keys
-from spark.interval import trigger_seconds
+from spark.interval import trigger_seconds as interval
 from spark.session import carried_out
+from spark.silver.rules import load_rules
+from spark.silver.stepwise import Decoder, check
+
+__all__ = ["Decoder", "check", "interval", "load_rules", "main", "parser", "run"]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -37,7 +41,7 @@ def parser() -> argparse.ArgumentParser:
 
 def run(options: argparse.Namespace, session: SparkSession | None = None) -> int:
     """Run the job, in a session of its own unless one is given or running. Raise Refused."""
-    pause = trigger_seconds(options.trigger)
+    pause = interval(options.trigger)
     if not options.redo and (options.rule or options.since or options.until):
         raise Refused("--rule, --since and --until need --redo")
     period_keys(options.since, options.until)

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from pyspark.sql import SparkSession
 
 from spark import command
 from spark.errors import DONE, LOSS
 from spark.gold import live
-from spark.hours import period_keys
-from spark.pipeline import render
+from spark.hours import hour_key, period_keys
+from spark.pipeline import Pipeline, render
 from spark.session import carried_out
+from spark.storage import Location
+
+__all__ = ["FORMATS", "hour_key", "main", "parser", "report", "run", "written"]
 
 FORMATS = ("table", "json", "html")
 
@@ -49,11 +53,38 @@ def run(options: argparse.Namespace, session: SparkSession | None = None) -> int
                 return live.run(
                     pipeline.lake, ending, None if options.once else options.trigger, options.watermark
                 )
-        choices = {name: getattr(options, name) for name in ("format", "since", "until", "series")}
-        report = pipeline.report(options.output, **choices)
-    if options.output is None:
-        sys.stdout.write(render(report, options.format))
-    return DONE if report["ok"] else LOSS
+        return _show(pipeline, options.since, options.until, options.format, options.output, options.series)
+
+
+def report(
+    session: Callable[[], SparkSession],
+    out: Location,
+    since: str | None,
+    until: str | None,
+    format: str,
+    output: Path | None,
+    search: str = "",
+    all_hours: bool = False,
+) -> int:
+    """Write a report and return the exit code. With *all_hours*, update gold outside the period too."""
+    pipeline = Pipeline(session(), out)
+    if all_hours and (since or until):
+        pipeline.report()
+    return _show(pipeline, since, until, format, output, search)
+
+
+def written(made: dict[str, Any], format: str) -> str:
+    """Return a report as text in one of `FORMATS`."""
+    return render(made, format)
+
+
+def _show(
+    pipeline: Pipeline, since: str | None, until: str | None, format: str, output: Path | None, series: str
+) -> int:
+    result = pipeline.report(output, format=format, since=since, until=until, series=series)
+    if output is None:
+        sys.stdout.write(render(result, format))
+    return DONE if result["ok"] else LOSS
 
 
 if __name__ == "__main__":
