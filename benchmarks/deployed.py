@@ -19,9 +19,8 @@ import shlex
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator
-from dataclasses import dataclass
-from itertools import zip_longest
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import peers
@@ -38,13 +37,25 @@ PASSWORD = "benchmark"
 ACL = "user subscriber-0\ntopic read load/#\n\npattern readwrite load/%c/#\n"
 MOSQUITTO = "mosquitto"
 TWIN = "identical code"
+VARIANT = "variant"
+# The load generator's arguments for each feature of a set-up.
+LOAD_ARGUMENTS = {
+    "tls": "--tls",
+    "acl": f"--pass {PASSWORD}",
+    "session": "--session",
+    "retain": "--retain",
+    "identifier": "--sub-id 7",
+    "properties": "--properties expiry,content_type,user",
+    "group": "--share --subs 5",
+    "churn": "--churn 100",
+}
 
 
 @dataclass(frozen=True)
 class Setup:
     title: str
     features: str  # words that `pybroker_command`, `mosquitto_settings` and `load_command` understand
-    goals: tuple[float, ...] = ()  # mosquitto / source, mosquitto / compiled, source / 0.2.0
+    goal: float = 0.0  # the highest share of the CPU time of 0.3.0
     load: str = ""  # the generator's arguments for one turn, unless the load is a fleet
 
     def has(self, feature: str) -> bool:
@@ -57,15 +68,24 @@ class Setup:
 
 PIPELINED = f"{VARIED} --secs {TURN_SECONDS} --warmup 0"
 SETUPS = {
-    "plain": Setup("daemon", "", (0.7, 1.0, 0.85)),
-    "embedded": Setup("embedded", "embedded", (0.7, 1.0, 0.85)),
-    "acl": Setup("passwords and ACL patterns", "acl", (0.65, 0.9, 0.85)),
-    "tls": Setup("TLS", "tls", (0.7, 0.9, 0.85)),
-    "log": Setup("message log", "log", (0.55, 0.8, 0.85)),
-    "hook": Setup("embedded, with `async on_publish`", "embedded hook", (0.55, 0.8, 0.7)),
-    "combined": Setup("TLS, ACL, log and persistent sessions", "tls acl log session", (0.6, 0.8, 0.7)),
-    "retained": Setup("retained, QoS 0", "retain", (0.6, 0.6)),
-    "connect": Setup("One device connects and subscribes", "connect", (0.5, 0.7, 0.7)),
+    "plain": Setup("daemon", "", 0.8),
+    "churn": Setup("a device reconnects after every 100 messages", "churn", 0.8),
+    "home": Setup("retained, to a Subscription Identifier", "retain identifier", 0.55),
+    "properties": Setup("properties and persistent sessions", "properties session", 0.55),
+    "group": Setup("a shared group of five, and persistent sessions", "group session", 0.55),
+    "real": Setup(
+        "TLS, ACL, reconnects, retained, properties and persistent sessions",
+        "tls acl churn retain identifier properties session",
+        0.65,
+    ),
+    "embedded": Setup("embedded", "embedded"),
+    "hook": Setup("embedded, with `async on_publish`", "embedded hook", 0.8),
+    "acl": Setup("passwords and ACL patterns", "acl"),
+    "tls": Setup("TLS", "tls"),
+    "log": Setup("message log", "log"),
+    "qos-0": Setup("QoS 0", "qos-0"),
+    "retained": Setup("retained, QoS 0", "retain qos-0"),
+    "connect": Setup("One device connects and subscribes", "connect", 0.6),
     "pipelined-0": Setup("Pipelined: QoS 0", "", load=PIPELINED),
     "pipelined-1": Setup("Pipelined: QoS 1", "", load=f"{PIPELINED} --qos 1"),
     "offline": Setup(
@@ -80,6 +100,11 @@ class Build:
 
     python: str
     tree: str  # empty if the interpreter has it installed
+    arguments: tuple[str, ...] = ()  # of the interpreter, before the program
+    environment: tuple[tuple[str, str], ...] = ()
+
+
+SOURCE_BUILD = Build(sys.executable, str(peers.HERE.parent))
 
 
 def login_files(devices: int) -> tuple[Path, Path]:
@@ -100,11 +125,12 @@ def tls_files() -> tuple[Path, Path]:
     return peers.certificate() or sys.exit("the TLS set-ups need openssl")
 
 
-def pybroker_command(setup: Setup, python: str, devices: int) -> str:
+def pybroker_command(setup: Setup, installed: Build, devices: int) -> str:
     address = "tcp://127.0.0.1:{port}"
+    python = [installed.python, *installed.arguments]
     if setup.has("embedded"):
-        return shlex.join([python, str(peers.HERE / "embedded.py"), address, *["hook"] * setup.has("hook")])
-    words = [python, "-m", "broker", "--listen", address]
+        return shlex.join([*python, str(peers.HERE / "embedded.py"), address, *["hook"] * setup.has("hook")])
+    words = [*python, "-m", "broker", "--listen", address]
     settings: dict[str, object] = {"store.path": "{dir}/b.db"}
     if setup.has("tls"):
         words += ["--listen", "tls://127.0.0.1:{port2}"]
@@ -134,11 +160,10 @@ def on_core(core: int) -> int:
 
 
 def load_command(setup: Setup, port: int) -> list[str]:
-    fleet = f"fleet --devices --warmup 0 {'--retain' if setup.has('retain') else '--qos 1'}"
+    fleet = f"fleet --devices --warmup 0 --qos {0 if setup.has('qos-0') else 1}"
     words = [str(build()[0]), *(setup.load or fleet).split(), "--port", str(port), "--stall", "20"]
-    words += [f"--{feature}" for feature in ("tls", "session") if setup.has(feature)]
-    if setup.has("acl"):
-        words += ["--pass", PASSWORD]
+    for feature in setup.features.split():
+        words += LOAD_ARGUMENTS.get(feature, "").split()
     return words if on_core(1) < 0 else ["taskset", "-c", "1", *words]
 
 
@@ -153,8 +178,9 @@ class Contender:
             command = shlex.quote(peers.find_program(options.mosquitto)) + " -c {conf}"
             settings, env = mosquitto_settings(setup, options.devices), {}
         else:
-            command = pybroker_command(setup, installed.python, options.devices)
-            settings, env = None, {**peers.BYTECODE, "PYTHONPATH": installed.tree}
+            command = pybroker_command(setup, installed, options.devices)
+            settings = None
+            env = {**peers.BYTECODE, "PYTHONPATH": installed.tree, **dict(installed.environment)}
         self._broker = compare.Broker(setup.title, command, settings, on_core(0), str(peers.CACHE), True, env)
         ports = free_ports()
         plain_port, tls_port = next(ports), next(ports)
@@ -171,26 +197,32 @@ class Contender:
             )
             self._fleet = stack.enter_context(fleet)
         self._cpu_seconds = 0.0
-        self._delivered = 0
+        self.count = 0  # of the messages or devices in all turns
 
-    def take_turn(self) -> tuple[float, float]:
+    @property
+    def pid(self) -> int:
+        return int(self._broker.pids()[0])
+
+    def take_turn(self, rate: float = 0) -> tuple[float, float]:
         """Return the CPU time for each message or device, and the p99 latency, both in µs.
 
         The time runs from the end of the previous turn, so it includes any work that the broker put off.
+        A fleet changes to *rate* messages a second, if that is given.
         """
         pids = self._broker.pids()
         if self._setup.has("connect"):
             flags = ["--pubs", str(CONNECTS_PER_TURN), "--secs", "0", "--pid", ",".join(map(str, pids))]
+            self.count += CONNECTS_PER_TURN
             return json.loads(subprocess.check_output([*self._load, *flags]))["connect_cpu_us"], 0.0
         if self._fleet is None:
             result = json.loads(subprocess.check_output(self._load))
             count = result["delivered"]
         else:
             assert self._fleet.stdin is not None and self._fleet.stdout is not None
-            print(file=self._fleet.stdin, flush=True)
+            print(f"0 {rate}" if rate else "", file=self._fleet.stdin, flush=True)
             result = json.loads(self._fleet.stdout.readline() or sys.exit("the load generator failed"))
-            count = result["delivered"] - self._delivered
-            self._delivered += count
+            count = result["delivered"] - self.count
+        self.count += count
         if result["lost"] or result["duplicated"]:
             sys.exit(f"messages were lost or reordered: {result}")
         before, self._cpu_seconds = self._cpu_seconds, compare.cpu_seconds(pids)
@@ -240,10 +272,11 @@ def describe(setup: Setup, rounds: list[Round]) -> Iterator[tuple[str, str]]:
     yield "Set-up", setup.title
     for name in names:
         yield f"{name}, µs", short(median_cpu(rounds, name))
-    pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (SOURCE, TWIN)]
-    for (above, below), goal in zip_longest(pairs, setup.goals):
-        if below in names:
-            yield f"{above} / {below}", ratio(rounds, above, below) + (f", goal {goal}" if goal else "")
+    pairs = [(MOSQUITTO, SOURCE), (MOSQUITTO, COMPILED), (SOURCE, RELEASE), (SOURCE, TWIN), (VARIANT, SOURCE)]
+    for above, below in pairs:
+        if above in names and below in names:
+            goal = f", goal {setup.goal}" if below == RELEASE and setup.goal else ""
+            yield f"{above} / {below}", ratio(rounds, above, below) + goal
     yield "p99, µs", " / ".join(short(median_p99(rounds, name)) for name in names if setup.is_fleet)
 
 
@@ -288,42 +321,66 @@ def describe_machine(options: argparse.Namespace) -> str:
     )
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+def make_parser(description: str | None, setups: Iterable[str], devices: int) -> argparse.ArgumentParser:
+    """Return a parser for the options that choose the set-ups and the brokers."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawTextHelpFormatter)
     add = parser.add_argument
-    add("setups", nargs="*", metavar="SETUP", help=f"any of {', '.join(SETUPS)} (default: all)")
+    add("setups", nargs="*", metavar="SETUP", help=f"any of {', '.join(setups)} (default: all)")
     add("--compiled", metavar="PYTHON", help="add the compiled build that this interpreter has installed")
     add("--release", type=Path, metavar="FOLDER", help="add the source tree of an earlier release")
-    add("--twin", action="store_true", help="add this tree a second time, to see the noise")
-    add("--write", action="store_true", help="update docs/performance.md; needs --compiled and all set-ups")
     add("--mosquitto", default="mosquitto", metavar="BINARY")
-    add("--rounds", type=int, default=3, help="each round starts new brokers")
-    add("--turns", type=int, default=8, help="measured turns in a round")
-    add("--warm-turns", type=int, default=4, help="earlier turns that are not measured; at least 1")
-    add("--devices", type=int, default=2000)
+    add("--devices", type=int, default=devices)
     add("--rate", type=int, default=3000, help="messages a second")
-    options = parser.parse_args()
-    if unknown := set(options.setups) - set(SETUPS):
+    return parser
+
+
+def choose_setups(
+    parser: argparse.ArgumentParser, names: list[str], known: Mapping[str, Setup]
+) -> dict[str, Setup]:
+    if unknown := set(names) - set(known):
         parser.error(f"unknown set-up: {', '.join(sorted(unknown))}")
-    if min(options.rounds, options.turns, options.warm_turns, options.devices, options.rate) < 1:
-        parser.error("all numbers must be at least 1")
-    if options.write and (options.setups or not options.compiled):
-        parser.error("--write needs --compiled, and measures all set-ups")
-    builds = {MOSQUITTO: None, SOURCE: Build(sys.executable, str(peers.HERE.parent))}
+    return {name: known[name] for name in names or known}
+
+
+def prepare(options: argparse.Namespace) -> dict[str, Build | None]:
+    """Build the load generator, raise the limit on open files, and return the brokers to compare."""
+    builds = {MOSQUITTO: None, SOURCE: SOURCE_BUILD}
     if options.compiled:
         peers.compiled(options.compiled)  # exits unless it has a compiled build
         builds[COMPILED] = Build(peers.find_program(options.compiled), "")
     if options.release:
         peers.release(options.release)  # exits unless it is a source tree
         builds[RELEASE] = Build(sys.executable, str(options.release.resolve()))
-    if options.twin:
-        builds[TWIN] = builds[SOURCE]
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     build()
+    return builds
+
+
+def main() -> None:
+    parser = make_parser(__doc__, SETUPS, devices=2000)
+    add = parser.add_argument
+    add("--twin", action="store_true", help="add this tree a second time, to see the noise")
+    add("--variant", metavar="NAME=VALUE", help="add this tree with a setting in its environment")
+    add("--write", action="store_true", help="update docs/performance.md; needs --compiled and all set-ups")
+    add("--rounds", type=int, default=3, help="each round starts new brokers")
+    add("--turns", type=int, default=8, help="measured turns in a round")
+    add("--warm-turns", type=int, default=4, help="earlier turns that are not measured; at least 1")
+    options = parser.parse_args()
+    setups = choose_setups(parser, options.setups, SETUPS)
+    if min(options.rounds, options.turns, options.warm_turns, options.devices, options.rate) < 1:
+        parser.error("all numbers must be at least 1")
+    if options.write and (options.setups or not options.compiled):
+        parser.error("--write needs --compiled, and measures all set-ups")
+    builds = prepare(options)
+    if options.twin:
+        builds[TWIN] = SOURCE_BUILD
+    if options.variant:
+        name, _, value = options.variant.partition("=")
+        builds[VARIANT] = replace(SOURCE_BUILD, environment=((name, value),))
     results = {}
     rows = []
-    for setup in (SETUPS[name] for name in options.setups or SETUPS):
+    for setup in setups.values():
         results[setup] = [measure(setup, builds, options) for _ in range(options.rounds)]
         rows.append(dict(describe(setup, results[setup])))
         print("#", *rows[-1].values(), sep="  ", file=sys.stderr, flush=True)

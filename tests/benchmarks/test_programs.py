@@ -90,8 +90,17 @@ def test_deployed_measures_each_set_up() -> None:
     require_tool("mosquitto")
     size = ["--rounds", "1", "--turns", "1", "--warm-turns", "1", "--devices", "20", "--rate", "200"]
     _, _, *body = rows(run("deployed", *size))
-    assert len(body) == 12
+    assert len(body) == 17
     assert all(float(cell.replace(",", "")) > 0 for row in body for cell in row[1:3])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("command", ["calls home hook connect", "capacity group retained plain --steps 2"])
+def test_fleet_programs_measure_each_set_up(command: str) -> None:
+    require_tool("mosquitto")
+    _, _, *body = rows(run(*command.split(), "--turns", "1", "--devices", "20", "--rate", "200"))
+    assert len(body) == 3
+    assert all(float(cell.replace(",", "")) >= 0 for row in body for cell in row[1:])
 
 
 @pytest.mark.full
