@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import ceil
 from typing import Final
 
+from broker.bounded import BoundedCache
 from broker.bridge.context import LOOP_DIGEST_BYTES, LOOP_PROPERTY, RETAIN, BridgeContext
 from broker.config import Limits
 from broker.errors import MqttError, PacketTooLarge
@@ -15,7 +16,7 @@ from broker.packet.wire import VARINT_MAX, decode_text, string_bytes, varint_byt
 from broker.queue_storage import Record
 
 MAX_CACHED_TOPICS: Final = 10_000
-MAX_CACHED_TOPIC_BYTES: Final = 300
+MAX_CACHED_TOPIC_LENGTH: Final = 300
 # The properties of a message that has only the loop mark, without the digest.
 _MARK: Final = (LOOP_PROPERTY, "00" * LOOP_DIGEST_BYTES)
 _ONLY_MARK: Final = property_block({"user_property": [_MARK]}, Place.PUBLISH)
@@ -36,7 +37,7 @@ class Encoder:
         # The loop mark can take a message over the limit, at which another pybroker disconnects.
         own_limit = context.core.config.limits.maximum_user_properties
         self._maximum_user_properties = max(own_limit, Limits().maximum_user_properties)
-        self._topics: dict[str, bytes] = {}
+        self._topics = BoundedCache[str, bytes](MAX_CACHED_TOPICS, MAX_CACHED_TOPIC_LENGTH)
 
     def check_age(self, record: Record, now: float) -> None:
         """Raise Obsolete if the message has waited too long."""
@@ -69,12 +70,7 @@ class Encoder:
 
     def _encode_topic(self, topic_name: str) -> bytes:
         decode_text(topic_name.encode(), self._context.is_strict)  # only MQTT clients' text has been checked
-        topic = string_bytes(topic_name)
-        if len(topic) <= MAX_CACHED_TOPIC_BYTES:
-            if len(self._topics) >= MAX_CACHED_TOPICS:
-                self._topics.clear()
-            self._topics[topic_name] = topic
-        return topic
+        return self._topics.store(topic_name, string_bytes(topic_name))
 
     def _encode_properties(self, message: Message, now: float) -> bytes:
         properties = self._context.mark(message)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from broker.bounded import BoundedCache
 from broker.config.bridge import Bridge
 from broker.topic.match import match
 
@@ -49,7 +50,7 @@ class Rules:
 
     def __init__(self, rules: list[Rule]) -> None:
         self.all = rules
-        self._cache: dict[str, Target | None] = {}
+        self._cache = BoundedCache[str, Target | None](MAX_CACHED_TOPICS, MAX_CACHED_TOPIC_LENGTH)
 
     def translate(self, topic_name: str) -> Target | None:
         """Return the topic on the other side, or None if no rule applies.
@@ -66,11 +67,7 @@ class Rules:
             first = matching[0]
             qos = max(rule.qos for rule in matching if not first.is_exception_to(rule))
             target = Target(first.rename(topic_name), qos, first)
-        if len(topic_name) <= MAX_CACHED_TOPIC_LENGTH:
-            if len(self._cache) >= MAX_CACHED_TOPICS:
-                self._cache.clear()
-            self._cache[topic_name] = target
-        return target
+        return self._cache.store(topic_name, target)
 
 
 def build_rules(settings: Bridge) -> tuple[Rules, Rules]:

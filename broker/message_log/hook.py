@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from broker.bounded import BoundedCache
 from broker.config import MessageLog as Settings
 from broker.errors import ConfigError, ImplementationSpecificError, MqttError, QuotaExceeded, ReasonCode
 from broker.futures import fail, resolve
@@ -106,7 +107,7 @@ class MessageLog(HookBase):
         self._disk = disk
         self._root = Path(path.path).absolute()  # the program may change its working directory
         self._logs_all_topics = path.topics == ("#",) and not path.topics_out
-        self._logged_topics: dict[str, bool] = {}
+        self._logged_topics = BoundedCache[str, bool](MAX_CACHED_TOPICS)
         for topic_filter in (*path.topics, *path.topics_out):
             _check_filter(topic_filter)
         self._max_payload_bytes = path.max_payload
@@ -338,9 +339,7 @@ class MessageLog(HookBase):
             settings = self.settings
             wanted = settings.topics == ("#",) or any(match(each, topic_name) for each in settings.topics)
             known = wanted and not any(match(each, topic_name) for each in settings.topics_out)
-            if len(self._logged_topics) >= MAX_CACHED_TOPICS:
-                self._logged_topics.clear()
-            self._logged_topics[topic_name] = known
+            self._logged_topics.store(topic_name, known)
         return known
 
     def _connection(self, client: ClientInfo) -> Connection:

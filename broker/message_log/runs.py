@@ -6,6 +6,7 @@ from binascii import b2a_base64, crc32
 from json.encoder import encode_basestring_ascii as quoted
 from typing import Any
 
+from broker.bounded import BoundedCache
 from broker.message_log.line import FLAGS, properties_text
 from broker.packet.properties import Place, read_properties
 
@@ -23,8 +24,8 @@ class RunFormatter:
 
     def __init__(self, most: int = 0) -> None:
         self._most = most
-        self._topics: dict[bytes, str] = {}
-        self._blocks: dict[bytes, str] = {}
+        self._topics = BoundedCache[bytes, str](MAX_CACHED_TEXTS, MAX_CACHED_TOPIC_BYTES)
+        self._blocks = BoundedCache[bytes, str](MAX_CACHED_TEXTS)
 
     def lines(self, offset: int, record: tuple[Any, ...]) -> list[bytes]:
         """Return the lines of a run, numbered from *offset*. Parsing inline is faster than the codec."""
@@ -67,20 +68,13 @@ class RunFormatter:
         return lines
 
     def _topic(self, topic: bytes) -> str:
-        text = quoted(topic.decode())
-        if len(topic) <= MAX_CACHED_TOPIC_BYTES:
-            if len(self._topics) >= MAX_CACHED_TEXTS:
-                self._topics.clear()
-            self._topics[topic] = text
-        return text
+        return self._topics.store(topic, quoted(topic.decode()))
 
     def _properties(self, block: bytes) -> str:
         text = self._blocks.get(block)
         if text is None:
             text = properties_text(read_properties(block, 0, len(block), Place.PUBLISH, strict=False)[0])
-            if len(self._blocks) >= MAX_CACHED_TEXTS:
-                self._blocks.clear()
-            self._blocks[block] = text
+            self._blocks.store(block, text)
         return text
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from broker.bounded import BoundedCache
 from broker.config.queues import parse_rule
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
 from broker.core.sink import TopicSink
@@ -79,7 +80,8 @@ class LogSink(TopicSink):
         self._stream_filters = core.config.streams.topics
         self._has_filters = bool(self._rules or self._stream_filters)
         self._streams: set[str] = set()
-        self._destinations: dict[str, tuple[str, ...]] = {}  # a cache of log names by topic
+        # The log names, by topic.
+        self._destinations = BoundedCache[str, tuple[str, ...]](MAX_CACHED_TOPICS, MAX_CACHED_TOPIC_LENGTH)
         self.watches_ordinary_topics = self._has_filters
 
     def log_changed(self, log_name: str) -> None:
@@ -108,11 +110,7 @@ class LogSink(TopicSink):
             names = tuple(dict.fromkeys(queues))
             if topic_name in self._streams or self._is_configured_stream(topic_name):
                 names = (topic_name, *names)
-        if len(topic_name) <= MAX_CACHED_TOPIC_LENGTH:
-            if len(self._destinations) >= MAX_CACHED_TOPICS:
-                self._destinations.clear()
-            self._destinations[topic_name] = names
-        return names
+        return self._destinations.store(topic_name, names)
 
     def handles(self, topic_name: str) -> bool:
         if topic_name[0] == "$" and topic_name.startswith(QUEUE):

@@ -6,6 +6,7 @@ import logging
 from collections.abc import AsyncGenerator, Set
 from contextlib import aclosing
 
+from broker.bounded import BoundedCache
 from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.blocks import Block, decode_block
@@ -37,7 +38,7 @@ class SharedStorage(LogStorage):
         self._node = node
         self.logs: dict[int, SharedLog] = {}  # by row ID
         # The sequence at which a sequential reader continues, by row ID and offset.
-        self._bookmarks: dict[tuple[int, int], int] = {}
+        self._bookmarks = BoundedCache[tuple[int, int], int](MAX_BOOKMARKS)
 
     @property
     def is_readable(self) -> bool:
@@ -82,9 +83,7 @@ class SharedStorage(LogStorage):
                     break
         del found[limit:]
         if found:
-            if len(self._bookmarks) >= MAX_BOOKMARKS:
-                self._bookmarks.clear()
-            self._bookmarks[log_id, found[-1].offset + 1] = bookmark
+            self._bookmarks.store((log_id, found[-1].offset + 1), bookmark)
         return found
 
     async def find(self, log_id: int, point: LogPoint, newest: int) -> Record | None:
