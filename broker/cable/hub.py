@@ -18,6 +18,7 @@ from broker.cable.tokens import CableTokens
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, NotAuthorized
+from broker.extension import replaceable
 from broker.hook.cancellation import wait_for_hook
 from broker.queue_storage import Logs
 
@@ -37,7 +38,7 @@ class Hub:
         self.core = core
         self.settings = core.config.cable
         self.log = LogLimiter(logger, core.clock)
-        self.streams, self.presence, self.sessions = self._make_state(logs)
+        self.streams, self.presence, self.sessions = self.make_state(logs)
         self.timers = Timers()
         self.tokens = CableTokens(self.settings) if self.settings.token_secret else None
         self.controller = Controller()
@@ -45,15 +46,19 @@ class Hub:
         self.owners: dict[Revocable, Owner] = {}  # the connections that have been welcomed
         self.errors = dict.fromkeys(("command", "subscription", "slow", "controller", "unsent", "redis"), 0)
 
-    def _make_state(self, logs: Logs) -> tuple[Streams, Presence, Sessions]:
+    @replaceable
+    def make_state(self, logs: Logs) -> tuple[Streams, Presence, Sessions]:
+        """Return the parts that a cluster shares between its nodes. The constructor calls this."""
         streams = Streams(self.core, logs if self.settings.history else None)
         return streams, Presence(streams), Sessions(self.core, self.log)
 
     @property
+    @replaceable
     def maximum_body_size(self) -> int:
         """The most bytes that a publisher may send at once."""
         return self.core.config.limits.maximum_packet_size
 
+    @replaceable
     def check_available(self) -> None:
         """Raise MqttError if clients and publishers should try another node of the cluster."""
 
@@ -84,6 +89,7 @@ class Hub:
         if result is False:
             raise NotAuthorized(f"refused by {name}")
 
+    @replaceable
     async def revoke(self, revocation: Revocation, reconnect: bool) -> int:
         """Close the matching connections and delete their sessions. Return the number of connections.
 
@@ -91,11 +97,12 @@ class Hub:
         """
         journal = self.core.journal
         changes = journal.change_count
-        count = self._revoke_locally(revocation, reconnect)
+        count = self.revoke_locally(revocation, reconnect)
         await journal.wait_committed(journal.require_commit(changes) or journal.pending_batch)
         return count
 
-    def _revoke_locally(self, revocation: Revocation, reconnect: bool) -> int:
+    def revoke_locally(self, revocation: Revocation, reconnect: bool) -> int:
+        """Like `revoke` for this broker's own connections and sessions, without waiting for the store."""
         sockets = [socket for socket, owner in self.owners.items() if revocation.matches(owner)]
         for socket in sockets:
             socket.disconnect("remote", reconnect)

@@ -8,6 +8,7 @@ from sys import getsizeof
 
 from broker.cable.protocol import CommandError, presence_body
 from broker.cable.streams import Streams
+from broker.extension import replaceable
 from broker.web.json_text import dump
 
 MEMBER_OVERHEAD_BYTES = 600
@@ -34,6 +35,7 @@ class Presence:
         self._joined: dict[str, dict[str, Member]] = {}  # by digest and topic
         self._deadlines: OrderedDict[str, float] = OrderedDict()  # by the digest of an ended connection
 
+    @replaceable
     def join(self, digest: str, topic_name: str, presence_id: str, info: str) -> None:
         """Add a member or replace its *info*, which is JSON text. Raise CommandError."""
         self._set(digest, topic_name, presence_id, f'"id":{dump(presence_id)},"info":{info}')
@@ -58,7 +60,9 @@ class Presence:
             self._sets.setdefault(topic_name, {})[member.presence_id] = member
             self._streams.send_event(topic_name, presence_body(f'{{"type":"join",{member.record}}}'))
 
+    @replaceable
     def leave(self, digest: str, topic_name: str) -> None:
+        """Take a connection out of the topic's set, if it is in it. A member's last one sends the event."""
         member = self._joined.get(digest, {}).pop(topic_name, None)
         if member is None:
             return
@@ -81,6 +85,7 @@ class Presence:
             text += ',"records":[' + ",".join(f"{{{member.record}}}" for member in members.values()) + "]"
         return text + "}"
 
+    @replaceable
     def restore(self, old_digest: str, digest: str, topic_name: str) -> None:
         """Give a restored connection the entry of its predecessor, without an event."""
         member = self._joined.get(old_digest, {}).get(topic_name)
@@ -93,6 +98,7 @@ class Presence:
         if digest in self._joined:
             self._deadlines[digest] = self._core.clock() + self._core.config.cable.presence_ttl
 
+    @replaceable
     def clear(self) -> None:
         """Forget all members, without events."""
         for members in self._sets.values():

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 from broker.cable.signing import signature
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter
+from broker.extension import replaceable
 from broker.store.notes import ScopedNotes
 from broker.web.json_text import dump
 
@@ -116,6 +117,7 @@ class Sessions:
         for ended_at, key, session in sorted(found):
             self._keep(key, session, ended_at)
 
+    @replaceable
     async def find(self, sid: str) -> Session | None:
         """Return a copy of the session. The broker may not have noticed yet that its connection is dead."""
         self._expire(self._core.clock())
@@ -123,6 +125,7 @@ class Sessions:
         value = self._notes.get(self._key(sid)) if source is None else self._encode(source.snapshot())
         return Session(**json.loads(value)) if value else None
 
+    @replaceable
     def is_valid(self, sid: str, session: Session) -> bool:
         """Return False if a session has expired or been revoked since `find` returned it."""
         return sid in self._open or self._key(sid) in self._ended
@@ -152,6 +155,7 @@ class Sessions:
         for key in [key for key, ended in self._ended.items() if revocation.matches(ended.owner)]:
             self._delete(key)
 
+    @replaceable
     def revoke_lineage(self, lineage: str) -> None:
         """Close and delete all sessions that stem from one authentication."""
         for sid in tuple(self._lineages.get(lineage, ())):

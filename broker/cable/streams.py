@@ -23,6 +23,7 @@ from broker.core.receipt import MATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import Source
 from broker.core.state import Core
+from broker.extension import replaceable
 from broker.hook.base import ClientInfo
 from broker.packet.message import Message
 from broker.queue_storage import Log, Logs, Reader, Record
@@ -65,11 +66,13 @@ class Streams(TopicSink):
         if core.router.read_permissions is not None:
             core.router.read_permissions.on_change.append(self._disconnect_revoked)
 
+    @replaceable
     async def define(self, topic_name: str) -> None:
         """Start or go on recording a topic for a broadcast. In a cluster, raise MqttError."""
         if self.logs is not None and self.core.journal.failure is None:
             await self.logs.define(topic_name)
 
+    @replaceable
     async def prepare(self, topic_name: str) -> None:
         """Do the waiting that `open` needs in a cluster. Raise MqttError."""
 
@@ -98,6 +101,7 @@ class Streams(TopicSink):
             self.send_unrecorded(message)
         return message, MATCHED
 
+    @replaceable
     def send_unrecorded(self, message: Message, excluded: str = "") -> None:
         """Deliver a message that has no offset, except to the connection whose digest is *excluded*."""
         if stream := self.by_topic.get(message.topic_name):

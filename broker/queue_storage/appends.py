@@ -7,6 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
+from broker.extension import replaceable
 from broker.futures import fail, resolve
 from broker.packet.message import Message
 from broker.queue_storage.history import StreamHistory
@@ -87,10 +88,12 @@ class Append:
         return 0 if self.pending is None else self.pending.number
 
     @property
+    @replaceable
     def future(self) -> asyncio.Future[None] | None:
         """The outcome, shared by all appends of the batch, or None if committed."""
         return None if self.pending is None else self.pending.shared_future()
 
+    @replaceable
     async def wait(self) -> None:
         """Wait for the commit. Raise StoreUnavailable if it fails, even if an owned append is retried."""
         if self.pending is not None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from broker.errors import QuotaExceeded, SessionActive
+from broker.extension import replaceable
 from broker.queue_storage.cursor import Cursor, validate_start
 from broker.queue_storage.lease import Leases
 from broker.queue_storage.log import Log
@@ -66,9 +67,12 @@ class QueueClients:
     def __len__(self) -> int:
         return len(self._clients)
 
+    @replaceable
     def get(self, name: str) -> QueueClient | None:
+        """Return the client, or None. In a cluster it is a snapshot, and changes to it are not stored."""
         return self._clients.get(name)
 
+    @replaceable
     def owner_of(self, name: str, default: str | None) -> str | None:
         """Return the client's User Name, or *default* if it is unknown."""
         client = self._clients.get(name)
@@ -163,19 +167,27 @@ class QueueClients:
         self._delete(Table.CURSOR, cursor.row_id)
         return True
 
+    @replaceable
     def get_cursor(self, name: str, log_name: str) -> Cursor | None:
+        """Return the client's cursor on a log, or None. In a cluster it is a snapshot."""
         client = self._clients.get(name)
         return None if client is None else client.cursors.get(log_name)
 
+    @replaceable
     def with_cursor_on(self, log_name: str) -> list[QueueClient]:
+        """Return the clients that have a cursor on that log."""
         clients = (self._clients.get(cursor.client_name) for cursor in self._cursors.get(log_name, ()))
         return [client for client in clients if client is not None]
 
+    @replaceable
     def cursors_on(self, log_names: Iterable[str]) -> list[Cursor]:
+        """Return the cursors of all clients on these logs, except on those that were deleted."""
         cursors = (cursor for log_name in log_names for cursor in self._cursors.get(log_name, ()))
         return [cursor for cursor in cursors if not cursor.log.deleted]
 
+    @replaceable
     def has_cursor_on(self, log_name: str) -> bool:
+        """Return True if any client has a cursor on that log."""
         return log_name in self._cursors
 
     def _add_cursor(self, row_id: int, client: QueueClient, log: Log, start: int) -> Cursor:
@@ -226,6 +238,7 @@ class QueueClients:
 
     # ---- the store
 
+    @replaceable
     def flush(self) -> None:
         """Pass the cursors that have moved to the journal now."""
         if self._flush_timer is not None:

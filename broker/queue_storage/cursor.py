@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 
 from broker.errors import LeaseLost
+from broker.extension import replaceable
 from broker.queue_storage.lease import Lease
 from broker.queue_storage.log import Log
 from broker.store.base import Row
@@ -43,6 +44,7 @@ class Cursor:
         gaps = sum(oldest <= offset < min(self.acked, end) for offset in self.outstanding)
         return gaps + max(0, end - max(self.acked + 1, oldest))
 
+    @replaceable
     def deliver(self, lease: Lease, offset: int) -> int:
         """Record a delivery and return how often *offset* has now been delivered.
 
@@ -66,6 +68,7 @@ class Cursor:
         self.outstanding.update(dict.fromkeys(range(self.next_offset, self.next_offset + count - 1), 1))
         self.next_offset += count - 1
 
+    @replaceable
     def ack_each(self, lease: Lease, offsets: list[int]) -> None:
         """Like `ack` for each of these outstanding offsets."""
         self._check(lease)
@@ -74,6 +77,7 @@ class Cursor:
         self.acked = max(self.acked, *offsets)
         self._on_change(self)
 
+    @replaceable
     def ack(self, lease: Lease, offset: int) -> bool:
         """Acknowledge *offset*. Return False if it was not outstanding."""
         self._check(lease)
@@ -87,7 +91,7 @@ class Cursor:
     def ack_all(self, lease: Lease, offset: int) -> None:
         """Acknowledge every existing record up to and including *offset*."""
         self._check(lease)
-        self._forget_below(offset + 1)
+        self.forget_below(offset + 1)
         self.acked = max(self.acked, min(offset, self.log.newest))
         self.next_offset = max(self.next_offset, self.acked + 1)
         self._on_change(self)
@@ -103,10 +107,12 @@ class Cursor:
     def discard_dropped(self) -> None:
         """Forget the outstanding offsets that retention has deleted."""
         if next(iter(self.outstanding), self.log.oldest) < self.log.oldest:
-            self._forget_below(self.log.oldest)
+            self.forget_below(self.log.oldest)
             self._on_change(self)
 
-    def _forget_below(self, limit: int) -> None:
+    @replaceable
+    def forget_below(self, limit: int) -> None:
+        """Stop tracking the outstanding offsets below *limit*. The caller reports the change."""
         for offset in [offset for offset in self.outstanding if offset < limit]:
             del self.outstanding[offset]
 

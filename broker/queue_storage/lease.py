@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from broker.errors import SessionActive
+from broker.extension import replaceable
 
 
 @dataclass(eq=False, slots=True)
@@ -36,7 +37,9 @@ class Leases:
     def __iter__(self) -> Iterator[Lease]:
         return iter(tuple(self._held.values()))
 
+    @replaceable
     def get(self, name: str) -> Lease | None:
+        """Return the lease on client *name*, or None. In a cluster it only describes the holder."""
         return self._held.get(name)
 
     def acquire(self, name: str, holder: object = None) -> Lease:

@@ -20,6 +20,7 @@ from contextlib import suppress
 from functools import partial
 
 from broker.errors import StoreUnavailable
+from broker.extension import replaceable
 from broker.packet.message import Message
 from broker.queue_storage.policy import LogPolicy, Unread, check_fits
 from broker.queue_storage.storage import (
@@ -104,6 +105,7 @@ class Log:
         return self._is_one_trim(self.newest + 1, self._end_position)
 
     @property
+    @replaceable
     def records_count_as_use(self) -> bool:
         """False if the log expires although messages keep arriving."""
         return not self.is_on_demand or self.retention.is_always_recorded
@@ -218,6 +220,11 @@ class Log:
 
     def _after_wake(self) -> None:
         del self._unseen[0]
+        self.trim_seen()
+
+    @replaceable
+    def trim_seen(self) -> None:
+        """Delete what retention has spared only until the woken readers had their turn."""
         self._trim_if_overfull()
 
     # ---- appending (called by `Appender`)
@@ -375,6 +382,7 @@ class Log:
             deletable = point.position - self._start_position
         return self.staged_newest + 1 - offset + count, self.staged_size - deletable + size
 
+    @replaceable
     async def trim(self, before_offset: int, *, is_moved: bool = False) -> None:
         """Delete the records below *before_offset*. With *is_moved*, they live on elsewhere."""
         drop = self._drop_before if is_moved else self._drop_and_report

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from broker.errors import Conflict, StoreUnavailable
+from broker.extension import replaceable
 from broker.packet.message import Message
 from broker.queue_storage.appends import Append, Appender
 from broker.queue_storage.clients import QueueClients
@@ -14,7 +15,7 @@ from broker.queue_storage.history import StreamHistory
 from broker.queue_storage.lease import Leases
 from broker.queue_storage.log import Log
 from broker.queue_storage.policy import LogPolicy, check_fits
-from broker.queue_storage.session_states import SessionStates
+from broker.queue_storage.session_states import JournalSessionStates, SessionStates
 from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, LogStorage
 from broker.store.base import Table
 from broker.store.chunks import encode_record
@@ -44,7 +45,8 @@ class Logs:
         self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
         self.leases = Leases("local", storage.wall)
         self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
-        self.session_states = SessionStates(self._storage)
+        self._journal_states = JournalSessionStates(self._storage)
+        self.session_states: SessionStates = self._journal_states  # a cluster keeps them with its sessions
         self.on_change: Callable[[str], object] = lambda name: None  # a log was defined or deleted
         storage.journal.participant = self._appender
 
@@ -60,6 +62,7 @@ class Logs:
             return log.policy
         return self._policies[max(filter(name.startswith, self._policies), key=len)]
 
+    @replaceable
     async def start(self) -> None:
         """Load everything except the records. The journal must be started."""
         store = self._journal.store
@@ -71,13 +74,15 @@ class Logs:
             self._add(Log(self._storage, row_id, name, self._policy_for(name))).restore(row)
             self._report_change(name)
         await self.clients.load(self._logs)
-        await self.session_states.load()
+        await self._journal_states.load()
 
+    @replaceable
     async def stop(self) -> None:
         """End background reads and pass the cursors to the journal, which the caller stops next."""
         self.clients.flush()
         await self._storage.cancel_tasks()
 
+    @replaceable
     async def sync(self) -> None:
         """Wait until all changes so far, cursors included, are committed. Raise StoreUnavailable."""
         journal = self._journal
@@ -85,6 +90,7 @@ class Logs:
         self.clients.flush()
         await journal.wait_committed(journal.require_commit(before) or journal.pending_batch)
 
+    @replaceable
     async def refresh(self) -> None:
         """In a cluster, catch up with the changes that other nodes have stored. Raise StoreUnavailable."""
 
@@ -118,9 +124,12 @@ class Logs:
         if not name.startswith(PRIVATE):
             self.on_change(name)
 
+    @replaceable
     def get(self, name: str) -> Log | None:
+        """Return the log, or None if it is not defined. This never waits, so a node may be behind."""
         return self._logs.get(name)
 
+    @replaceable
     def open(self, name: str) -> Log:
         """Return the log, defining it if necessary. Only a queue raises QuotaExceeded or StoreUnavailable."""
         log = self._logs.get(name)
@@ -136,6 +145,7 @@ class Logs:
         log.mark_used()
         return log
 
+    @replaceable
     async def define(self, name: str) -> Log:
         """Return the log, defining it if necessary. Unlike `open`, this can define one in a cluster."""
         return self.open(name)
@@ -152,6 +162,7 @@ class Logs:
         await self.sync()
         return log
 
+    @replaceable
     async def remove(self, name: str) -> None:
         """Delete a log with its cursors, and wait for the store. A stream with readers begins a new epoch."""
         log = self._logs[name]
@@ -200,6 +211,7 @@ class Logs:
 
     # ---- appending
 
+    @replaceable
     def append(
         self,
         names: Sequence[str],
@@ -289,6 +301,7 @@ class Logs:
             storage.check_room(size, memory)
         return self._appender.stage_run(log, messages, timestamp_ms, encoded)
 
+    @replaceable
     def check_append(self, names: Sequence[str], message: Message, expect: int | None = None) -> None:
         """Raise the error that `append` would raise now, if any."""
         self._journal.check_open()
@@ -344,6 +357,7 @@ class Logs:
 
     # ---- retention
 
+    @replaceable
     async def enforce_retention(self) -> None:
         """Trim every log to its limits and delete the logs that have expired."""
         for count, log in enumerate(self, 1):

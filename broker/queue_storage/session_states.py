@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -21,14 +22,37 @@ class RestoredState:
     parts: dict[str, bytes] = field(default_factory=dict)
 
 
-class SessionStates:
-    """Stores one opaque value for each key, for the next start. Does nothing without a store.
+class SessionStates(ABC):
+    """Stores one opaque value for each key, for the next start.
 
-    Unlike a note, a value is encoded only when its batch closes, so it can be saved on every delivery. A key
+    Unlike a note, a value is encoded only when it is written, so it can be saved on every delivery. A key
     can also have named parts, which are written separately.
     """
 
     has_parts = True  # if False, `save_part` does nothing and the value must contain everything
+
+    @abstractmethod
+    def take_restored(self) -> dict[str, RestoredState]:
+        """Return the states found at start-up, once. They stay stored until replaced or deleted."""
+
+    @abstractmethod
+    def save(self, key: str, encode: Callable[[], bytes], urgent: bool = False) -> None:
+        """Store the result of `encode()` under *key*.
+
+        A cluster waits for its next checkpoint unless the change is *urgent*.
+        """
+
+    @abstractmethod
+    def save_part(self, key: str, part: str, encode: Callable[[], bytes] | None) -> None:
+        """Like `save` for one part. None deletes it."""
+
+    @abstractmethod
+    def delete(self, key: str) -> None:
+        """Delete the value and all parts."""
+
+
+class JournalSessionStates(SessionStates):
+    """Writes each change with the journal's open batch. Does nothing without a store."""
 
     def __init__(self, storage: LogStorage) -> None:
         self._storage = storage
@@ -47,19 +71,13 @@ class SessionStates:
                 state.value = row.blobs[0]
 
     def take_restored(self) -> dict[str, RestoredState]:
-        """Return the states found at start-up, once. They stay stored until replaced or deleted."""
         restored, self._restored = self._restored, {}
         return restored
 
     def save(self, key: str, encode: Callable[[], bytes], urgent: bool = False) -> None:
-        """Store the result of `encode()` under *key*, with the journal's open batch.
-
-        A cluster waits for its next checkpoint unless the change is *urgent*.
-        """
         self.save_part(key, "", encode)
 
     def save_part(self, key: str, part: str, encode: Callable[[], bytes] | None) -> None:
-        """Like `save` for one part. None deletes it."""
         if encode is None:
             row_id = self._row_ids.get(key, {}).pop(part, None)
             if row_id is not None:
@@ -71,7 +89,6 @@ class SessionStates:
             self._journal.put(Table.SESSION_STATE, row_ids[part], _to_row, (key, part, encode))
 
     def delete(self, key: str) -> None:
-        """Delete the value and all parts."""
         for row_id in self._row_ids.pop(key, {}).values():
             self._journal.delete(Table.SESSION_STATE, row_id)
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
 from broker.errors import QuotaExceeded, StoreError, StoreUnavailable
+from broker.extension import replaceable
 from broker.futures import cancel_and_wait
 from broker.queue_storage.policy import Unread
 from broker.store.base import LogPoint, Row, Table
@@ -89,7 +90,9 @@ class LogStorage:
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
+    @replaceable
     def is_readable(self) -> bool:
+        """False while `read` and `find` cannot reach the store."""
         return self.journal.ready
 
     # ---- room
@@ -159,6 +162,7 @@ class LogStorage:
             if count % ROWS_PER_STEP == 0:
                 await sleep(0)
 
+    @replaceable
     async def read(self, log_id: int, start: int, limit: int) -> list[Record]:
         """Return up to *limit* consecutive stored records, from the first at or after *start*."""
         async with self._read_slots:
@@ -182,6 +186,7 @@ class LogStorage:
             records += following
         return records[:limit]
 
+    @replaceable
     async def find(self, log_id: int, point: LogPoint, newest: int) -> Record | None:
         """Return the first stored record at or after *point*, up to offset *newest*."""
         async with self._read_slots:

@@ -6,6 +6,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Container
 
+from broker.extension import replaceable
 from broker.queue_storage import Cursor, Lease, Reader, Record
 from broker.queue_storage.storage import RECORD_OVERHEAD_BYTES, memory_cost
 from broker.queues.names import QUEUE
@@ -49,14 +50,18 @@ class Backlog:
         self._read_ahead()
 
     @property
+    @replaceable
     def size(self) -> int:
         """About how many records wait."""
         return self._cursor.log.newest + 1 - self._cursor.next_offset + len(self._returned)
 
     @property
+    @replaceable
     def has_returned(self) -> bool:
+        """True if a returned record is still to be delivered, so that a retry must wait its turn."""
         return bool(self._returned)
 
+    @replaceable
     def pop(self, only_returned: bool = False) -> Record | None:
         """Return the next record if it is in memory. The caller must deliver it to the cursor."""
         while self._returned:
@@ -87,6 +92,7 @@ class Backlog:
             self.note_dropped(self._cursor.next_offset, record.offset - 1)
         return record
 
+    @replaceable
     def peek_new(self, limit: int) -> list[Record]:
         """Return some of the records that `pop` would, if they are new and follow the cursor directly."""
         if self._returned or self.dropped or self._reads_ahead:
@@ -97,14 +103,18 @@ class Backlog:
         """Pass over that many records from `peek_new`."""
         self._reader.position += count
 
+    @replaceable
     def put_back(self, offset: int) -> None:
+        """Offer an outstanding record again, before any new one."""
         heapq.heappush(self._returned, offset)
 
     def note_dropped(self, first: int, last: int) -> None:
         known_first, known_last = self.dropped or (first, last)
         self.dropped = (min(first, known_first), max(last, known_last))
 
+    @replaceable
     def close(self) -> None:
+        """Stop watching the log, and release the records that were read ahead."""
         self._reader.close()
         self._rereader.close()
         self._budget.release(sum(record.size + RECORD_OVERHEAD_BYTES for record in self._ahead))

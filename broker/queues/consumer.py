@@ -15,6 +15,7 @@ from broker.config.limits import Default
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError
+from broker.extension import replaceable
 from broker.packet.message import Message
 from broker.queue_storage import Cursor, Lease, Logs, Record
 from broker.queues.attempts import SUSPECT_AFTER_LOSSES, AttemptHistory, Attempts, chances_left
@@ -123,7 +124,7 @@ class Consumer:
         self.longest_job_seconds = 0.0  # of the recent jobs of pushed members
         self._assigned: dict[int, Assignment] = {}
         self.builder = MessageBuilder(cursor.log, self._settings.properties)
-        self._backlog = self._new_backlog()
+        self._backlog = self.make_backlog()
         self._resting: list[tuple[float, int]] = []  # a heap of the times and offsets of retries
         self._due: deque[int] = deque()  # retries that take turns with the other records
         self._is_retry_turn = True
@@ -131,7 +132,9 @@ class Consumer:
         self._known_oldest = 0
         self._generation = 0  # grows when earlier assignments can no longer be acknowledged
 
-    def _new_backlog(self) -> Backlog:
+    @replaceable
+    def make_backlog(self) -> Backlog:
+        """Return a backlog that starts at the cursor's position. The constructor and `restart` call this."""
         return Backlog(self.cursor, self.lease, self._assigned, self._core.budget, self._wake_enough)
 
     # ---- members
@@ -177,7 +180,9 @@ class Consumer:
     def is_assigned(self, offset: int) -> bool:
         return offset in self._assigned
 
+    @replaceable
     def count_workers(self) -> int:
+        """Return how many members share the backlog."""
         return len(self.members)
 
     def wake(self) -> None:
@@ -212,6 +217,7 @@ class Consumer:
 
     # ---- delivering
 
+    @replaceable
     def take(self, member: Member) -> Assignment | None:
         """Return the member's next message, or None if there is none yet or its window is full."""
         if member.may_receive is not None and not member.may_read(self.log.name):
@@ -235,6 +241,7 @@ class Consumer:
         asyncio.get_running_loop().call_soon(self.wake)
         return None
 
+    @replaceable
     def peek_run(self, member: Member, limit: int) -> list[Record]:
         """Return new records that `assign_run` may give to *member* together, or none if `take` decides."""
         if self._due or self._resting or self._known_oldest != self.log.oldest or member.is_draining:
@@ -441,6 +448,7 @@ class Consumer:
             self._context.deadlines[assignment] = self._core.clock() + seconds
         return True
 
+    @replaceable
     def reject(self, assignment: Assignment, requeue: bool, delay: float | None = None) -> bool:
         """Redeliver or dead-letter the record. Return False if the member no longer holds it.
 
@@ -574,6 +582,7 @@ class Consumer:
         else:
             self._hold(assignment, retry_delay)
 
+    @replaceable
     def move(self, assignment: Assignment, log_names: list[str], message: Message) -> None:
         """Append *message* to other logs, whatever their limits, and acknowledge the record."""
         logs = self._context.logs
@@ -594,7 +603,7 @@ class Consumer:
         for assigned in tuple(self._assigned):
             self._unassign(assigned)
         self.close()
-        self._backlog = self._new_backlog()
+        self._backlog = self.make_backlog()
         self.wake()
 
     def discard_dropped(self) -> None:

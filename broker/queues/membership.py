@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 from broker.diagnostics import quote
-from broker.errors import MqttError, NotAuthorized, SessionActive
-from broker.queue_storage import Cursor, Lease, Leases, Log, QueueClient
+from broker.errors import MqttError, NotAuthorized
+from broker.extension import replaceable
+from broker.queue_storage import Cursor, Leases, Log, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
-from broker.queues.expiry import TransientClients
 from broker.queues.feed import PROGRAM, Feed
 from broker.queues.names import (
     GROUP,
@@ -32,16 +32,17 @@ from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
 logger = logging.getLogger("broker.queues")
 
 
-class Membership:
-    """Owns every consumer, and holds a client's lease while one of its cursors has a consumer."""
+class Membership(ABC):
+    """Owns every consumer, and holds a client's lease while one of its cursors has a consumer.
+
+    A subclass decides where clients, leases and cursors are kept: `StandaloneMembership`, or the cluster's.
+    """
 
     def __init__(self, context: ConsumerContext, policies: Mapping[str, QueuePolicy]) -> None:
         self._context = context
         self._logs = context.logs
         self._policies = policies
         self._consumers: dict[Cursor, Consumer] = {}
-        self._transient = TransientClients(context.core, context.logs.clients)
-        self._lease_users: Counter[Lease] = Counter()
         self._feeds: dict[str, dict[Member, Feed]] = {}  # of the connected members, by log name
         self._waiting: dict[Member, Feed] = {}  # connected members without a consumer
         # Each stream cursor belongs to one subscription, so one lease that never ends serves them all.
@@ -62,38 +63,49 @@ class Membership:
 
     # ---- registrations
 
+    @abstractmethod
     async def register(self, name: str, persistent: bool, user_name: str | None) -> QueueClient:
-        client = self._logs.clients.register(name, persistent, user_name)
-        await self._logs.sync()
-        return client
+        """Create or update a queue client, and wait until that is stored. Raise MqttError."""
 
+    @abstractmethod
     def update_registration(self, feed: Feed) -> None:
         """Apply `persistent` of a resumed session, which need not subscribe again. Raise MqttError."""
-        lease = self._logs.leases.get(feed.client_id)
-        if lease is not None and lease.holder is feed:
-            self._logs.clients.register(feed.client_id, bool(feed.registration().persistent))
 
+    @abstractmethod
     async def unregister(self, name: str) -> bool:
-        existed = self._logs.clients.unregister(name)
-        await self._logs.sync()
-        return existed
+        """Delete a client and its cursors. Return False if there is none. Raise SessionActive if it reads."""
 
+    @abstractmethod
     async def forget(self, name: str, log_name: str) -> bool:
-        client = self._logs.clients.get(name)
-        if client is None or log_name not in client.cursors:
-            return False
-        lease = self._logs.leases.get(name)
-        if lease is not None and client.cursors[log_name] in self._consumers:
-            raise SessionActive(lease.node, lease.connected_at)
-        self._logs.clients.delete_cursor(client, log_name)
-        await self._logs.sync()
-        return True
+        """Delete one cursor. Return False if there is none. Raise SessionActive if it is in use."""
 
+    @abstractmethod
     async def expire_transient(self) -> None:
-        self._transient.expire({lease.name for lease in self._logs.leases})
+        """Delete the transient clients that have no session and were idle for `transient_retention`."""
+
+    # ---- the leases and cursors of queues; a stream's cursor is neither leased nor stored
+
+    @abstractmethod
+    def check_lease(self, feed: Feed) -> None:
+        """Raise SessionActive if it is known without waiting that another feed holds the client's lease."""
+
+    @abstractmethod
+    def open_queue_cursor(self, feed: Feed, member: Member, options: ReadOptions, undo: ExitStack) -> Cursor:
+        """Return the cursor that *member* will read, or raise MqttError. Add to *undo* what reverts this."""
+
+    @abstractmethod
+    def make_queue_consumer(
+        self, feed: Feed, member: Member, cursor: Cursor, policy: QueuePolicy
+    ) -> Consumer:
+        """Return a consumer that holds the lease for a result of `open_queue_cursor`. This must not fail."""
+
+    @abstractmethod
+    def release_lease(self, consumer: Consumer) -> None:
+        """End a closed consumer's use of its lease. The client's other consumers may still need it."""
 
     # ---- joining
 
+    @replaceable
     async def prepare(self, feed: Feed, targets: Sequence[Target], options: ReadOptions) -> list[ReadOptions]:
         """Do the part of joining that has to wait. Return each target's options for `join`."""
         return [await self._resolve_times(target.log_name, options) for target in targets]
@@ -109,6 +121,7 @@ class Membership:
 
         return replace(options, start=await resolve(options.start), seek=await resolve(options.seek))
 
+    @replaceable
     def join(self, feed: Feed, requests: Sequence[tuple[Member, ReadOptions]]) -> None:
         """Start or update all the subscriptions, or raise MqttError and change nothing."""
         for member, options in requests:
@@ -132,6 +145,7 @@ class Membership:
                 self._logs.clients.flush()
                 log_seek(member, cursor.next_offset)
 
+    @replaceable
     def rejoin(self, feed: Feed, member: Member) -> None:
         """Resume an accepted subscription, now or as soon as possible. A deleted queue stays deleted."""
         log_name = member.target.log_name
@@ -155,18 +169,13 @@ class Membership:
         is_reserved = owner == PROGRAM or self._context.core.access.can_log_in(owner)
         if is_reserved and self._has_other_owner(feed, member, owner):
             raise refusal(NotAuthorized, "the queue client belongs to another user")
-        self._check_lease(feed)
+        self.check_lease(feed)
 
     def _has_other_owner(self, feed: Feed, member: Member, owner: str | None) -> bool:
         wanted = feed.registration()
         return (
             wanted.check_owner and not member.target.group and (owner or None) != (wanted.user_name or None)
         )
-
-    def _check_lease(self, feed: Feed) -> None:
-        lease = self._logs.leases.get(feed.client_id)
-        if lease is not None and lease.holder is not feed:
-            raise SessionActive(lease.node, lease.connected_at)
 
     def _check_position(self, member: Member, options: ReadOptions) -> None:
         log = self._logs.get(member.target.log_name)
@@ -186,33 +195,17 @@ class Membership:
         return None if cursor is None or cursor.log.deleted else cursor
 
     def _open_cursor(self, feed: Feed, member: Member, options: ReadOptions, undo: ExitStack) -> Cursor:
-        log_name = member.target.log_name
+        if not member.target.is_stream:
+            return self.open_queue_cursor(feed, member, options, undo)
+        log = self._open_log(member.target.log_name, undo)
+        if member.cursor is not None and member.cursor.log is log:
+            return member.cursor
+        return stream_cursor(log, start_offset(log, NEWEST if member.cursor is None else OLDEST))
+
+    def _open_log(self, log_name: str, undo: ExitStack) -> Log:
         if log_name not in self._logs:
             undo.callback(self._logs.delete, log_name)
-        log = self._logs.open(log_name)
-        if member.target.is_stream:
-            if member.cursor is not None and member.cursor.log is log:
-                return member.cursor
-            return stream_cursor(log, start_offset(log, NEWEST if member.cursor is None else OLDEST))
-
-        clients = self._logs.clients
-        name = client_name(member)
-        persistent, user_name = self._registration(feed, member.target)
-        known = clients.get(name)
-        was_persistent = known is not None and known.persistent
-        client = clients.register(name, was_persistent if persistent is None else persistent, user_name)
-        if known is None:
-            undo.callback(clients.unregister, name)
-        else:
-            undo.callback(clients.register, name, was_persistent)
-            if self._has_other_owner(feed, member, known.user_name):  # who can no longer log in
-                undo.callback(clients.transfer, known, known.user_name)
-                clients.transfer(known, user_name)
-        if (cursor := self.registered_cursor(member)) is not None:
-            return cursor
-        self._context.core.journal.check_writable()
-        undo.callback(clients.delete_cursor, client, log_name)
-        return clients.open_cursor(client, log, start_offset(log, options.seek or options.start or OLDEST))
+        return self._logs.open(log_name)
 
     def _registration(self, feed: Feed, target: Target) -> tuple[bool | None, str | None]:
         """Return `persistent` and the User Name for the client that reads *target*."""
@@ -225,16 +218,12 @@ class Membership:
         return persistent, user_name
 
     def _start_consumer(self, feed: Feed, member: Member, cursor: Cursor) -> Consumer:
-        is_stream = member.target.is_stream
-        lease = self._stream_lease
-        policy = DEFAULT_POLICY
-        if not is_stream:
-            leases = self._logs.leases
-            holder = None if member.target.group else feed
-            lease = leases.get(cursor.client_name) or leases.acquire(cursor.client_name, holder)
-            self._lease_users[lease] += 1
+        if member.target.is_stream:
+            consumer = Consumer(self._context, cursor, self._stream_lease, DEFAULT_POLICY, is_stream=True)
+        else:
             policy = self._policies.get(cursor.log.name, DEFAULT_POLICY)
-        consumer = self._consumers[cursor] = Consumer(self._context, cursor, lease, policy, is_stream)
+            consumer = self.make_queue_consumer(feed, member, cursor, policy)
+        self._consumers[cursor] = consumer
         return consumer
 
     # ---- leaving
@@ -258,15 +247,7 @@ class Membership:
         consumer.close()
         del self._consumers[consumer.cursor]
         if consumer.lease is not self._stream_lease:
-            self._release(consumer)
-
-    def _release(self, consumer: Consumer) -> None:
-        lease = consumer.lease
-        self._lease_users[lease] -= 1
-        if not self._lease_users[lease]:
-            del self._lease_users[lease]
-            lease.release()
-            self._transient.mark_used(lease.name)
+            self.release_lease(consumer)
 
     # ---- housekeeping
 
@@ -282,7 +263,9 @@ class Membership:
         if member in self._waiting:
             self.rejoin(self._waiting[member], member)
 
+    @replaceable
     def sweep(self, now: float) -> None:
+        """Apply the deadlines that have passed, and try again to resume the waiting members."""
         context = self._context
         for assignment in [each for each, due in context.deadlines.items() if due <= now]:
             assignment.consumer.withdraw([assignment])

@@ -12,6 +12,7 @@ from broker.core.service import Problem, Service
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import BrokerError
+from broker.extension import replaceable
 from broker.packet.message import Message
 from broker.queue_storage import Log, Logs
 from broker.queue_storage.storage import LogStorage
@@ -21,6 +22,7 @@ from broker.queues.names import DELAYS, QUEUE, STREAM
 from broker.queues.policy import QueuePolicy, delay_limits, queue_limits, stream_limits
 from broker.queues.provider import QueueProvider
 from broker.queues.sink import LogSink, ProgramAppend
+from broker.queues.standalone_membership import StandaloneMembership
 from broker.queues.status import StatusTopics
 from broker.threads import await_in_loop, running_loop
 
@@ -43,7 +45,7 @@ class QueueService(Service):
         settings = core.config.queues
         self.core = core
         self.policies: dict[str, QueuePolicy] = {}  # by log name
-        self.logs = self._make_logs()
+        self.logs = self.make_logs()
         self.logs.set_policy(QUEUE, queue_limits(settings, self.policies))
         self.logs.set_policy(DELAYS, delay_limits(settings))
         self.logs.set_policy("", stream_limits(core.config.streams))
@@ -57,10 +59,10 @@ class QueueService(Service):
         context = self._context = ConsumerContext(core, self.logs, LogLimiter(logger, core.clock))
         self.logs.clients.on_unread_deleted = self._report_unread
         self._delays: Delays | None = None
-        self.membership = self._make_membership(context)
+        self.membership = self.make_membership(context)
         self._provider = QueueProvider(context, self.membership, self._prefixes)
         self._status = StatusTopics(core, self.logs)
-        self._sink = self._make_sink()
+        self._sink = self.make_sink()
         if settings.enabled:
             core.sinks.add(self._sink)
 
@@ -68,20 +70,28 @@ class QueueService(Service):
         self.on_stop: set[Callable[[], None]] = set()  # ends the open Python subscriptions
         self._due = {"retention": core.clock() + RETENTION_INTERVAL_SECONDS, "status": 0.0, "dropped": 0.0}
 
-    # A cluster replaces these three parts.
+    # ---- the parts; the constructor calls these in order
 
-    def _make_logs(self) -> Logs:
+    @replaceable
+    def make_logs(self) -> Logs:
+        """Return the registry of logs, without policies and not yet started."""
         core = self.core
         storage = LogStorage(core.journal, core.budget, core.wall, core.shortage)
         logs = Logs(storage, core.config.queues.cursor_interval, core.config.queues.maximum_clients)
         core.shortage.history = logs.history
         return logs
 
-    def _make_membership(self, context: ConsumerContext) -> Membership:
-        return Membership(context, self.policies)
+    @replaceable
+    def make_membership(self, context: ConsumerContext) -> Membership:
+        """Return the owner of the consumers that read `logs`."""
+        return StandaloneMembership(context, self.policies)
 
-    def _make_sink(self) -> LogSink:
+    @replaceable
+    def make_sink(self) -> LogSink:
+        """Return the sink that appends to `logs`."""
         return LogSink(self.core, self.logs, self.policies, self.has_queues)
+
+    # ---- running
 
     def _log_changed(self, log_name: str) -> None:
         self._sink.log_changed(log_name)
@@ -165,6 +175,7 @@ class QueueService(Service):
         loop = self.loop
         return work if loop is None or loop is running_loop() else await_in_loop(loop, work)
 
+    @replaceable
     def check_usable(self, needs_queues: bool) -> None:
         """Raise BrokerError if the feature is disabled or the store is not open."""
         if not self.has_streams:
@@ -174,9 +185,12 @@ class QueueService(Service):
         self.core.journal.check_open()
         self.core.flush_pending()
 
+    @replaceable
     async def publish(self, source: ProgramAppend, message: Message) -> None:
+        """Publish a job for the program, and wait until it is stored. Raise MqttError."""
         await self.core.publishing.publish(source, message)
 
+    @replaceable
     async def sync(self, log_name: str) -> None:
         """Wait until every cursor is stored as durably as the messages of that log."""
         self.logs.clients.flush()

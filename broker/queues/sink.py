@@ -15,6 +15,7 @@ from broker.core.sink import TopicSink
 from broker.core.source import PROGRAM, Source
 from broker.core.state import Core
 from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
+from broker.extension import replaceable
 from broker.hook.base import ClientInfo, Hold, Origin
 from broker.packet.message import Message
 from broker.packet.properties import EncodedProperties
@@ -202,12 +203,14 @@ class LogSink(TopicSink):
             append.owned = True  # there is no sender to try again after a failed commit
         if type(source) is StreamPublisher:
             source.result = append
-            return None, self._receipt(source, message, append)
+            return None, self.make_receipt(source, message, append)
         if type(source) is ProgramAppend:
             source.result = append
-        return message, self._receipt(source, message, append)
+        return message, self.make_receipt(source, message, append)
 
-    def _receipt(self, source: Source, message: Message, append: Append) -> Receipt:
+    @replaceable
+    def make_receipt(self, source: Source, message: Message, append: Append) -> Receipt:
+        """Return what the acknowledgement waits for, and the offsets that it reports. *append* has begun."""
         if type(source) is StreamPublisher:
             return MATCHED if append.is_history else Receipt(True, append.batch)
         if not append.logs:

@@ -31,10 +31,10 @@ class ClusterHub(Hub):
 
     def __init__(self, node: Node, core: Core, logs: Logs) -> None:
         self._node = node
-        self.revocations = Revocations(node, self._revoke_locally)
+        self.revocations = Revocations(node, self._apply_revocation)
         super().__init__(core, logs)
 
-    def _make_state(self, logs: Logs) -> tuple[ClusterStreams, ClusterPresence, ClusterSessions]:
+    def make_state(self, logs: Logs) -> tuple[ClusterStreams, ClusterPresence, ClusterSessions]:
         node = self._node
         streams = ClusterStreams(node, logs)
         return streams, ClusterPresence(node, streams), ClusterSessions(node, self.log, self.revocations)
@@ -49,11 +49,11 @@ class ClusterHub(Hub):
     async def revoke(self, revocation: Revocation, reconnect: bool) -> int:
         return await self.revocations.revoke(revocation, reconnect)
 
-    def _revoke_locally(self, revocation: Revocation, reconnect: bool) -> int:
+    def _apply_revocation(self, revocation: Revocation, reconnect: bool) -> int:
         if revocation.field == "lineage":  # has an index, and nobody asks for its count
             self.sessions.revoke_local_lineage(revocation.value)
             return 0
-        return super()._revoke_locally(revocation, reconnect)
+        return self.revoke_locally(revocation, reconnect)
 
 
 class ClusterCableService(CableService):

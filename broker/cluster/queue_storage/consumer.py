@@ -26,10 +26,10 @@ class SharedConsumer(Consumer):
     def peek_run(self, member: Member, limit: int) -> list[Record]:
         return [] if self.cursor.reservations else super().peek_run(member, limit)
 
-    def _new_backlog(self) -> Backlog:
+    def make_backlog(self) -> Backlog:
         if isinstance(self.cursor, GroupCursor):
             return GroupBacklog(self.cursor, self.lease, self._assigned, self._core.budget, self.wake)
-        return super()._new_backlog()
+        return super().make_backlog()
 
     def count_workers(self) -> int:
         """Assume that the other nodes have as many members as this one."""

@@ -106,9 +106,9 @@ class GroupCursor(OpenCursor):
     def count_unclaimed(self) -> int:
         return max(0, self.log.newest + 1 - self._next_unclaimed)
 
-    def _forget_below(self, limit: int) -> None:
+    def forget_below(self, limit: int) -> None:
         self._acknowledged.update(offset for offset in self.outstanding if offset < limit)
-        super()._forget_below(limit)
+        super().forget_below(limit)
 
     def put_back(self, offset: int) -> None:
         if offset not in self.dead_letters:

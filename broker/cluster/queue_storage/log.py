@@ -71,8 +71,8 @@ class SharedLog(Log):
         self._follow_start()
         self._report_change(True)
 
-    def _after_wake(self) -> None:
-        super()._after_wake()
+    def trim_seen(self) -> None:
+        super().trim_seen()
         self._follow_start()
 
     def _follow_start(self) -> None:

@@ -23,7 +23,7 @@ from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import Feed
 from broker.queues.membership import Membership, client_name, log_seek, start_offset
 from broker.queues.names import GROUP, OLDEST, ReadOptions, Target
-from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
+from broker.queues.policy import QueuePolicy
 from broker.queues.session_feed import SessionFeed
 from broker.timing import sleep
 
@@ -201,12 +201,10 @@ class SharedMembership(Membership):
 
     # ---- joining
 
-    def _check_lease(self, feed: Feed) -> None:
+    def check_lease(self, feed: Feed) -> None:
         """Do nothing, because `_grant` checks the lease in the stored record."""
 
-    def _open_cursor(self, feed: Feed, member: Member, options: ReadOptions, undo: ExitStack) -> Cursor:
-        if member.target.is_stream:
-            return super()._open_cursor(feed, member, options, undo)
+    def open_queue_cursor(self, feed: Feed, member: Member, options: ReadOptions, undo: ExitStack) -> Cursor:
         active = self._clients.active.get(client_name(member))
         if active is not None and (member.target.group or active.lease.holder is feed):
             cursor = active.cursors.get(member.target.log_name)
@@ -220,14 +218,12 @@ class SharedMembership(Membership):
             if isinstance(member.cursor, OpenCursor):
                 member.cursor.reservations.pop(feed, None)
 
-    def _start_consumer(self, feed: Feed, member: Member, cursor: Cursor) -> Consumer:
-        if not isinstance(cursor, OpenCursor):
-            return super()._start_consumer(feed, member, cursor)
+    def make_queue_consumer(
+        self, feed: Feed, member: Member, cursor: Cursor, policy: QueuePolicy
+    ) -> Consumer:
+        assert isinstance(cursor, OpenCursor)
         lease = self._clients.active[cursor.client_name].lease
-        policy = self._policies.get(cursor.log.name, DEFAULT_POLICY)
-        cursor.consumer = self._consumers[cursor] = SharedConsumer(
-            self._context, cursor, lease, policy, False
-        )
+        cursor.consumer = SharedConsumer(self._context, cursor, lease, policy, is_stream=False)
         return cursor.consumer
 
     def rejoin(self, feed: Feed, member: Member) -> None:
@@ -246,7 +242,7 @@ class SharedMembership(Membership):
 
     # ---- leaving
 
-    def _release(self, consumer: Consumer) -> None:
+    def release_lease(self, consumer: Consumer) -> None:
         cursor = consumer.cursor
         assert isinstance(cursor, OpenCursor)
         cursor.consumer = None

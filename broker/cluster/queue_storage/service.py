@@ -51,13 +51,13 @@ class SharedQueueService(QueueService):
         self._node = node
         super().__init__(node.core)
 
-    def _make_logs(self) -> SharedLogs:
+    def make_logs(self) -> SharedLogs:
         return SharedLogs(self._node)
 
-    def _make_membership(self, context: ConsumerContext) -> SharedMembership:
+    def make_membership(self, context: ConsumerContext) -> SharedMembership:
         return SharedMembership(context, self.policies, self._node)
 
-    def _make_sink(self) -> SharedSink:
+    def make_sink(self) -> SharedSink:
         return SharedSink(self.core, self.logs, self.policies, self.has_queues)
 
     async def load(self) -> None:

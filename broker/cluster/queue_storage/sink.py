@@ -49,7 +49,7 @@ class SharedSink(LogSink):
     def write_run(self, source: Source, messages: list[Message]) -> None:
         return None
 
-    def _receipt(self, source: Source, message: Message, append: Append) -> Receipt:
+    def make_receipt(self, source: Source, message: Message, append: Append) -> Receipt:
         assert isinstance(append, SharedAppend)
         stored = append.done
         directory = self._core.sessions.directory
