@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import random
 from collections.abc import Iterator
 from typing import Final
 
+from broker.backoff import Backoff
 from broker.bridge.backlog import Backlog
 from broker.bridge.context import BridgeContext, log
 from broker.bridge.dialer import Dialer, load_tls_files
@@ -109,7 +109,7 @@ class Link:
     async def run(self) -> None:
         """Connect again and again, until cancelled."""
         settings = self._settings
-        delay = settings.retry_delay
+        backoff = Backoff(settings.retry_delay, max(settings.retry_delay, settings.maximum_retry_delay))
         while True:
             self._may_blame_message = False
             for dialer in self._dialers:
@@ -126,13 +126,12 @@ class Link:
                         await self._publish_local_state()
                 if self.connections > connections:
                     if self._core.clock() - began >= STABLE_SECONDS:
-                        delay = settings.retry_delay
+                        backoff.reset()
                     break
             if self._may_blame_message:
                 await sleep(min(settings.retry_delay, QUICK_RETRY_SECONDS))
             else:
-                await sleep(delay * random.uniform(0.5, 1))
-                delay = max(settings.retry_delay, min(2 * delay, settings.maximum_retry_delay))
+                await sleep(backoff.next_delay())
 
     async def _attempt(self, dialer: Dialer) -> None:
         """Use one connection until it ends, and log why."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from broker.backoff import Backoff
 from broker.bridge.progress import Flight, Stage
 from broker.errors import ReasonCode
 
@@ -74,7 +75,9 @@ class Retries:
     """Holds the flights that wait to be sent again. Times are seconds on the broker's clock."""
 
     def __init__(self, retry_delay: float) -> None:
-        self._first_delay = min(retry_delay, MAX_DELAY_SECONDS)
+        first_delay = min(retry_delay, MAX_DELAY_SECONDS)
+        self._backoff = Backoff(first_delay, MAX_DELAY_SECONDS)
+        self._idle_backoff = Backoff(first_delay, MAX_IDLE_DELAY_SECONDS)
         self.waiting: list[Flight] = []  # in the order of the backlog
         self.histories: dict[Flight, History] = {}
         self.has_changed = False  # set when a topic is blocked or opened; the sender resets it
@@ -192,11 +195,11 @@ class Retries:
         history = self.histories.get(flight)
         blocker = self._blockers.get(flight.topic_name)
         if history is not None and (blocker is flight or history.is_overtaken):
-            longest = MAX_DELAY_SECONDS
+            backoff = self._backoff
             is_harmless = not has_followers and self.last_accepted < flight.number
             if history.failure is Failure.DISCONNECTION and is_harmless:
-                longest = MAX_IDLE_DELAY_SECONDS
-            delay: float = min(self._first_delay * 2 ** min(history.count - 1, 20), longest)
+                backoff = self._idle_backoff
+            delay = backoff.full_delay(history.count)  # each call must give the same answer
             is_postponed = is_early and history.failure in COSTLY_FAILURES
             waits_for_probe = has_followers and flight.topic_name in self._probes
             return now >= history.last_at + delay and not (is_postponed or waits_for_probe)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeVar
 
 from broker.broadcast.backend import Backlog, BrokerStopped, Feed, LockLost, ReceiverActive, Start
-from broker.broadcast.retry import backoff_delays, retry
+from broker.broadcast.retry import make_backoff, retry
 from broker.threads import wait_despite_cancellation
 from broker.timing import sleep
 
@@ -90,7 +90,7 @@ class Receiver:
     async def _process(self, number: int) -> bool:
         """Call the handler as `on_error` directs. Return False if the message has been deleted."""
         attempts = self.maximum_attempts if self.on_error == "retry" else 1
-        delays = backoff_delays()
+        backoff = make_backoff()
         for attempt in range(1, attempts + 1):
             data = await retry(lambda: self.feed.read(number))  # each attempt needs the lock
             if data is None:
@@ -106,7 +106,7 @@ class Receiver:
                     self.on_skip()
                 else:
                     log.warning("the handler of node %r failed on message %d: %r", self.node, number, error)
-                    await sleep(next(delays))
+                    await sleep(backoff.next_delay())
         return True
 
     async def _write_mark(self, number: int) -> bool:

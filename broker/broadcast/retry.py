@@ -3,31 +3,27 @@
 from __future__ import annotations
 
 import logging
-import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from broker.backoff import Backoff
 from broker.broadcast.backend import QueueUnavailable
 from broker.timing import sleep
 
 T = TypeVar("T")
 log = logging.getLogger("broker.broadcast")
 
-MIN_DELAY_SECONDS = 0.1
+FIRST_DELAY_SECONDS = 0.1
 MAX_DELAY_SECONDS = 5.0
 
 
-def backoff_delays() -> Iterator[float]:
-    """Yield growing delays, randomized so that nodes do not all retry at the same moment."""
-    delay = MIN_DELAY_SECONDS
-    while True:
-        yield delay
-        delay = min(delay * random.uniform(1.5, 2.5), MAX_DELAY_SECONDS)
+def make_backoff() -> Backoff:
+    return Backoff(FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS)
 
 
 async def retry(operation: Callable[[], Awaitable[T]]) -> T:
     """Repeat *operation* for as long as it raises QueueUnavailable. Log the first failure."""
-    delays = backoff_delays()
+    backoff = make_backoff()
     level = logging.WARNING
     while True:
         try:
@@ -35,4 +31,4 @@ async def retry(operation: Callable[[], Awaitable[T]]) -> T:
         except QueueUnavailable as error:
             log.log(level, "%s; retrying", error)
             level = logging.DEBUG
-        await sleep(next(delays))
+        await sleep(backoff.next_delay())

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
+from broker.backoff import Backoff
 from broker.cable.broadcaster import PendingPublication, stage
 from broker.cable.extras import missing_extra
 from broker.cable.hub import Hub, logger
@@ -54,7 +55,7 @@ class RedisReader:
             protocol="cable",
         )
         self._redis = self._make_client()  # reports a bad URL before the broker starts
-        self._delay = FIRST_RETRY_SECONDS
+        self._backoff = Backoff(FIRST_RETRY_SECONDS, self.maximum_delay)
         self._busy = asyncio.Lock()  # held while broadcasts are being stored
 
     async def _connect(self) -> None:
@@ -110,13 +111,12 @@ class RedisReader:
             except Exception:
                 logger.exception("unexpected error while reading from Redis")
             tried.set()
-            await sleep(self._delay)
-            self._delay = min(2 * self._delay, self.maximum_delay)
+            await sleep(self._backoff.next_delay())
 
     def _reset_delay(self) -> None:
-        if self._delay > FIRST_RETRY_SECONDS:
+        if self._backoff.failures:
             logger.info("reading from Redis again")
-        self._delay = FIRST_RETRY_SECONDS
+        self._backoff.reset()
 
     async def _stage(self, body: bytes) -> list[PendingPublication]:
         """Take the publications in *body*, or run its remote command. Raise ValueError or MqttError."""

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 from weakref import WeakValueDictionary
 
+from broker.backoff import Backoff
 from broker.cable.calls import check_wanted
 from broker.cable.controller import CallNotSent, Channel, Connection, Controller, ControllerError
 from broker.cable.extras import missing_extra
@@ -173,7 +174,7 @@ class RpcController(Controller):
         """Wait for a slot and send the request. Try again while no connection can be made."""
         clock = asyncio.get_running_loop().time
         patience = WAIT_FACTOR * self._settings.rpc_timeout
-        delay = FIRST_RETRY_SECONDS
+        backoff = Backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
         async with self._hub.calls.slot(name, connection, len(body), patience, is_subscribe):
             # Nothing is lost if a connect fails early, because the client connects again.
             deadline = clock() + (self._settings.rpc_timeout if name == "connect" else patience)
@@ -183,16 +184,17 @@ class RpcController(Controller):
                     return await self._attempt(name, connection.sid, body)
                 except Unreachable as error:
                     problem = str(error)
+                    delay = backoff.next_delay()
                     if name != "disconnect" and clock() + delay > deadline:
                         raise (ControllerError if name == "connect" else CallNotSent)(problem) from None
                 except CallNotSent as error:  # the call may have run, and only a disconnect can be repeated
                     problem = str(error)
+                    delay = backoff.next_delay()
                     if name != "disconnect" or clock() + delay > deadline:
                         raise
                 self._is_unreachable = True
                 self._hub.log.log(logging.WARNING, "unreachable", "", "%s (retrying)", problem)
                 await sleep(delay)
-                delay = min(2 * delay, MAX_RETRY_SECONDS)
 
     async def _attempt(self, name: str, sid: str, body: bytes) -> Reply:
         seconds = self._settings.rpc_timeout

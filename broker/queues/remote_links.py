@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from broker import errors
+from broker.backoff import Backoff
 from broker.config.bridge import ADDRESS_FORMS, parse_remote_address
 from broker.errors import BrokerError, LeaseLost, MqttError, ReasonCode
 from broker.futures import cancel_and_wait
@@ -85,7 +86,7 @@ class Server:
         packet = Connect(
             client_id, keep_alive=self._keep_alive, user_name=self._user_name, password=self._password
         )
-        pause = FIRST_RETRY_SECONDS
+        backoff = Backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS, factor=1.5)
         while True:
             address = self._addresses[0]
             try:
@@ -95,12 +96,11 @@ class Server:
             except OSError as error:
                 if isinstance(error, ConnectRefused) and error.reason_code in LASTING_REFUSALS:
                     raise _error_for(error.reason_code, error.properties, "the connection") from None
-                if pause == FIRST_RETRY_SECONDS:
+                if not backoff.failures:
                     log.warning("cannot connect to %s, trying again: %s", address, error)
             if self._addresses[0] is address:
                 self._addresses.rotate(-1)
-            await sleep(pause * random.uniform(0.5, 1))
-            pause = min(1.5 * pause, MAX_RETRY_SECONDS)
+            await sleep(backoff.next_delay())
 
 
 class Publisher:
