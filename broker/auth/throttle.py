@@ -17,10 +17,10 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from broker.auth.slots import Slots
 from broker.diagnostics import LogLimiter
 from broker.errors import MqttError, NotAuthorized, ReasonCode
 from broker.hook.login import Login, LoginExpired
+from broker.slots import Slots
 from broker.timing import sleep
 from broker.transport.base import host_of
 

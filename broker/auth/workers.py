@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from broker.auth.slots import Slots
+from broker.slots import Slots
 
 T = TypeVar("T")
 

@@ -9,7 +9,6 @@ import time
 import pytest
 
 from broker import Version
-from broker.auth import slots
 from broker.auth.hashes import Sha512Hash
 from broker.auth.throttle import FORGET_AFTER_SECONDS, FREE_FAILURES, SLOTS_PER_ADDRESS
 from broker.packet.codec import encode
@@ -105,25 +104,6 @@ async def test_hash_that_outlasts_its_login_serves_the_next_attempt(hashing):
         while (result := await login(broker, "ann", "ann-secret")) == BUSY:
             pass
         assert (result, hashing.passwords) == ("ann", ["ann-secret"])
-
-
-@run_async
-async def test_overloaded_line_serves_the_newest_login_first(monkeypatch):
-    async def wait(number):
-        await line.acquire()
-        served.append(number)
-        line.release()
-
-    for seconds, expected in ((3600, [0, 1, 2]), (-1, [2, 1, 0])):
-        monkeypatch.setattr(slots, "OVERLOAD_SECONDS", seconds)
-        line = slots.Slots(1)
-        served = []
-        await line.acquire()
-        waiting = asyncio.gather(*map(wait, range(3)))
-        await asyncio.sleep(0)
-        line.release()
-        await waiting
-        assert served == expected
 
 
 @pytest.mark.parametrize("limit", LIMITS)

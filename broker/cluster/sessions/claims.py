@@ -22,13 +22,13 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
 from broker.cluster.sessions.recorder import Recorder
-from broker.cluster.sessions.slots import NewestFirstSlots
 from broker.cluster.sessions.writer import RecordWriter
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
 from broker.futures import resolve
 from broker.mqtt.session_lifecycle import check_session_owner, detach_lost_connection, detach_session
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
+from broker.slots import Slots, mostly_newest
 from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
@@ -53,7 +53,7 @@ class Claims:
         self._writer = writer
         self._loader = Loader(node, writer, restore_source)
         self._tasks: dict[str, asyncio.Task[Any]] = {}  # by ClientID
-        self._slots = NewestFirstSlots(CONCURRENT_CLAIMS)
+        self._slots = Slots(CONCURRENT_CLAIMS, mostly_newest())
         self._reminder_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by owner
         self.takes_offers = True  # until the node begins to stop
         self._waiters: set[asyncio.Future[None]] = set()  # one for each client that waits for a claim
