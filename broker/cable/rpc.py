@@ -7,7 +7,6 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
-from weakref import WeakValueDictionary
 
 from broker.backoff import Backoff
 from broker.cable.calls import check_wanted
@@ -18,6 +17,7 @@ from broker.cable.protocol import parse_object
 from broker.cable.publications import optional
 from broker.cable.signing import derive_key
 from broker.diagnostics import quote
+from broker.locks import KeyedLocks
 from broker.timing import monotonic, sleep
 from broker.web.json_text import dump, is_json, parse
 
@@ -82,7 +82,7 @@ class RpcController(Controller):
         self._cancelled_disconnects = 0
         self._is_unreachable = False
         self._header_names = {name.lower() for name in self._settings.rpc_headers}
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by sid
+        self._locks = KeyedLocks()  # by sid
         self._http: aiohttp.ClientSession | None = None
 
     @asynccontextmanager
@@ -160,7 +160,7 @@ class RpcController(Controller):
         """Make a call after the connection's earlier ones, and merge the returned state."""
         headers = {key: value for key, value in connection.headers.items() if key in self._header_names}
         headers["REMOTE_ADDR"] = connection.address.rpartition(":")[0].strip("[]")
-        async with self._locks.setdefault(connection.sid, asyncio.Lock()):
+        async with self._locks.lock(connection.sid):
             env = {"url": connection.url, "headers": headers, "cstate": connection.state, "istate": state}
             body = dump({**request, "env": env}).encode()
             reply = await self._post(name, connection, body, request.get("command") == "subscribe")

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from weakref import WeakKeyDictionary
 
 from broker.errors import StoreUnavailable
+from broker.locks import KeyedLocks
 from broker.packet.message import Message
 from broker.queue_storage import Append, Log, Logs, Record
 from broker.queues.messages import DEAD_TIME, moved_dead_letter, read_dead_letter, retry_copy
 from broker.queues.names import QUEUE, dead_log_name
 
-_locks: WeakKeyDictionary[Log, asyncio.Lock] = WeakKeyDictionary()
+_locks = KeyedLocks()  # by log
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +90,7 @@ async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer
         name = letter.consumer or unnamed
         return retry_copy(letter.message, name, 0) if name and consumer in (None, name) else None
 
-    async with _locks.setdefault(log, asyncio.Lock()):
+    async with _locks.lock(log):
         end = log.newest + 1
         start = log.oldest
         count = 0

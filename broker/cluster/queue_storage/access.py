@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from weakref import WeakValueDictionary
 
 from broker.cluster.errors import ClusterError, Fenced
 from broker.errors import StoreError, StoreUnavailable
@@ -22,13 +20,3 @@ def store_errors() -> Iterator[None]:
         yield
     except (Fenced, ClusterError) as error:
         raise unavailable(str(error)) from None
-
-
-class NamedLocks:
-    """One lock for each name that is in use."""
-
-    def __init__(self) -> None:
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-
-    def __getitem__(self, name: str) -> asyncio.Lock:
-        return self._locks.setdefault(name, asyncio.Lock())

@@ -12,12 +12,13 @@ from itertools import starmap
 
 from broker.cluster.errors import WriteConflict
 from broker.cluster.node import Node
-from broker.cluster.queue_storage.access import NamedLocks, store_errors
+from broker.cluster.queue_storage.access import store_errors
 from broker.cluster.queue_storage.client_record import ClientRecord, CursorRecord, Outstanding, decode_client
 from broker.cluster.queue_storage.cursors import GroupCursor, OpenCursor
 from broker.cluster.records import Record
 from broker.diagnostics import LogLimiter
 from broker.errors import QuotaExceeded, StoreUnavailable
+from broker.locks import KeyedLocks
 from broker.queue_storage import Cursor, Lease, Leases, Log, QueueClient, QueueClients
 from broker.queue_storage.clients import CLIENT_OVERHEAD_BYTES, CURSOR_OVERHEAD_BYTES
 from broker.queue_storage.storage import LogStorage
@@ -63,7 +64,7 @@ class SharedClients(QueueClients):
         self._node = node
         self._logs = logs
         self._warnings = LogLimiter(logger, node.core.clock)
-        self._locks = NamedLocks()
+        self._locks = KeyedLocks()
         self.active: dict[str, ActiveClient] = {}
         self.on_lost: Callable[[ActiveClient], None] = lambda active: None
         self._timers: dict[str, asyncio.TimerHandle] = {}  # a timer stays here until its write begins
@@ -217,7 +218,7 @@ class SharedClients(QueueClients):
 
     async def update(self, name: str, change: Callable[[ClientRecord], None] | None = None) -> ClientRecord:
         """Store this node's progress together with *change*, which runs again after each conflict."""
-        async with self._locks[name]:
+        async with self._locks.lock(name):
             self._writing.add(name)
             try:
                 with store_errors():

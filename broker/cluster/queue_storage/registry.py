@@ -13,7 +13,7 @@ from typing import cast
 
 from broker.cluster.connection import Stored
 from broker.cluster.node import Node
-from broker.cluster.queue_storage.access import NamedLocks, store_errors, unavailable
+from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.appends import Mirror, SharedAppend, SharedAppender
 from broker.cluster.queue_storage.blocks import Block, decode_block
 from broker.cluster.queue_storage.clients import SharedClients
@@ -22,6 +22,7 @@ from broker.cluster.queue_storage.log import SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
 from broker.cluster.queue_storage.writer import BlockWriter
 from broker.errors import StoreUnavailable
+from broker.locks import KeyedLocks
 from broker.packet.message import Message
 from broker.queue_storage import Append, Log, LogPolicy, Logs
 from broker.queue_storage.registry import LOGS_PER_STEP
@@ -62,7 +63,7 @@ class SharedLogs(Logs):
         )
         self.appender = SharedAppender(node, self._storage, self._writer, mirror)
         self._row_ids = count(1)
-        self._defining = NamedLocks()
+        self._defining = KeyedLocks()
         self._pending_names: defaultdict[LogPolicy, set[str]] = defaultdict(set)  # appends will define these
         self._compacting: set[SharedLog] = set()
         self._deleting_idle: asyncio.Task[None] | None = None
@@ -185,7 +186,7 @@ class SharedLogs(Logs):
 
     async def define(self, name: str, client_id: str | None = None) -> Log:
         """For the MQTT client *client_id*, only the SUBACK waits for the other nodes."""
-        async with self._defining[name]:
+        async with self._defining.lock(name):
             if name not in self._logs:
                 self.check_define([name])
                 await self._writer.write(name, lambda block, log: log is None)

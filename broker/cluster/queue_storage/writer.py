@@ -9,10 +9,11 @@ from itertools import count
 
 from broker.cluster.errors import WriteConflict
 from broker.cluster.node import Node
-from broker.cluster.queue_storage.access import NamedLocks, store_errors, unavailable
+from broker.cluster.queue_storage.access import store_errors, unavailable
 from broker.cluster.queue_storage.blocks import Block
 from broker.cluster.queue_storage.log import ORIGIN, SharedLog
 from broker.cluster.queue_storage.storage import SharedStorage
+from broker.locks import KeyedLocks
 from broker.timing import sleep
 
 STARVING_EVENT = "logs-starving"
@@ -34,7 +35,7 @@ class BlockWriter:
         self._storage = storage
         self._get_log = get_log
         self._reach = reach
-        self._locks = NamedLocks()
+        self._locks = KeyedLocks()
         self._give_way: set[str] = set()
         node.on_event(STARVING_EVENT, self._on_starving)
 
@@ -52,7 +53,7 @@ class BlockWriter:
         """
         stream = self._node.streams.logs
         subject = self._storage.subject(name)
-        async with self._locks[name]:
+        async with self._locks.lock(name):
             if name in self._give_way:
                 await sleep(GIVE_WAY_SECONDS)
                 self._give_way.discard(name)
