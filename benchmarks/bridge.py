@@ -27,7 +27,7 @@ from tables import markdown
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
-from broker.mqtt_client import Connection, connect  # noqa: E402
+from broker.mqtt_client import OutgoingConnection, connect  # noqa: E402
 from broker.packet.packets import Connect, Publish, SubscribeRequest  # noqa: E402
 
 TURN_SECONDS = 0.25
@@ -90,7 +90,7 @@ def cpu_seconds(pid: int) -> float:
     return sum(int(path.read_text().split()[0]) for path in threads) / 1e9
 
 
-async def open_client(port: int, topic_filter: str = "") -> Connection:
+async def open_client(port: int, topic_filter: str = "") -> OutgoingConnection:
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:
             try:
@@ -103,14 +103,14 @@ async def open_client(port: int, topic_filter: str = "") -> Connection:
     return connection
 
 
-async def receive(connection: Connection, count: int) -> None:
+async def receive(connection: OutgoingConnection, count: int) -> None:
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while count > 0:
             count -= len(await connection.receive())
 
 
 async def publish(
-    connection: Connection, window: int, seconds: float, limit: int = 1_000_000, prefix: str = "a"
+    connection: OutgoingConnection, window: int, seconds: float, limit: int = 1_000_000, prefix: str = "a"
 ) -> int:
     """Keep *window* messages unacknowledged, for *seconds* or *limit* messages. Return their number."""
     deadline = time.monotonic() + seconds
@@ -126,7 +126,9 @@ async def publish(
     return count
 
 
-async def measure_cpu(port: int, pid: int, remote: Connection, window: int, has_subscriber: bool) -> float:
+async def measure_cpu(
+    port: int, pid: int, remote: OutgoingConnection, window: int, has_subscriber: bool
+) -> float:
     """Return the bridged broker's CPU time for each message of one turn, in microseconds."""
     publisher = await open_client(port)
     subscriber = await open_client(port, "a/#" if has_subscriber else "")
@@ -150,7 +152,7 @@ async def measure_round_trip(link_port: int) -> float:
     return seconds / count
 
 
-async def measure_window(port: int, remote: Connection, round_trip: float) -> float:
+async def measure_window(port: int, remote: OutgoingConnection, round_trip: float) -> float:
     """Return the messages for each round trip while a backlog drains."""
     publisher = await open_client(port)
     await publish(publisher, 1, TIMEOUT_SECONDS, 1)

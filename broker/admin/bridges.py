@@ -16,7 +16,7 @@ from broker.transport.http11 import HttpError
 
 if TYPE_CHECKING:
     from broker.bridge.link import Link
-    from broker.bridge.set_aside import Entry
+    from broker.bridge.set_aside import SetAsideMessage
 
 MAX_LISTED_RETRIES = 20
 COUNTS = ("connections", "sent", "received", "queued", "queued_bytes", "retrying", "set_aside")
@@ -113,7 +113,7 @@ class BridgeRoutes:
             ],
         }
 
-    def _describe_entry(self, entry: Entry, maximum_bytes: int | None) -> Json:
+    def _describe_entry(self, entry: SetAsideMessage, maximum_bytes: int | None) -> Json:
         message = entry.message
         return {
             "index": entry.offset,

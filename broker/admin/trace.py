@@ -52,7 +52,7 @@ EVENT = record(
 
 
 @dataclass(slots=True)
-class Connection:
+class TracedConnection:
     """What a trace knows about one connection."""
 
     client_id: str
@@ -71,7 +71,7 @@ class LiveTrace(Trace):
         self._pause = pause
         # Every matching Topic Name contains this.
         self._literal = max(re.split(r"/?[+#]/?", topic_filter), key=len).encode()
-        self._connections: dict[Client, Connection] = {}
+        self._connections: dict[Client, TracedConnection] = {}
         self.follows_connects = bool(client_id) and not topic_filter
         self.has_topics = not client_id
         self.events: list[Json] = []
@@ -105,7 +105,7 @@ class LiveTrace(Trace):
         if not self._filter:
             if client not in self._connections:
                 self.add_closed()
-                self._connections[client] = Connection(client_id)
+                self._connections[client] = TracedConnection(client_id)
             client_id = self._connections[client].client_id
         elif not self._concerns_topic(client, packet, is_incoming):
             return
@@ -127,7 +127,7 @@ class LiveTrace(Trace):
         else:
             return False
         if is_followed and packet.packet_id:
-            exchanges = self._connections.setdefault(client, Connection(client.client_id)).exchanges
+            exchanges = self._connections.setdefault(client, TracedConnection(client.client_id)).exchanges
             if len(exchanges) < MAX_EXCHANGES:
                 exchanges.add((is_incoming, packet.packet_id))
         return is_followed

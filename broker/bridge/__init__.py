@@ -1,7 +1,7 @@
 """Bridges to other brokers. This package is imported only if one is configured.
 
-    publish pipeline -> Backlog -> Sender -> Connection -> remote broker
-    publish pipeline <------- Receiver <---- Connection <- remote broker
+    publish pipeline -> BridgeBacklog -> Sender -> OutgoingConnection -> remote broker
+    publish pipeline <------------- Receiver <---- OutgoingConnection <- remote broker
 
 A `Link` makes one connection after another, each with a new `Sender` and `Receiver`. The `Outbox` outlasts
 them: its `Progress` records which messages of the backlog are finished, and its `Retries` decide when a

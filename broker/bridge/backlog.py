@@ -29,7 +29,7 @@ CHANGED: Final = b"changed"
 DELETED: Final = b"deleted"
 
 
-class Backlog(TopicSink):
+class BridgeBacklog(TopicSink):
     """Appends to a private log, in the commit that the publisher's acknowledgement waits for.
 
     Of the messages that are not queued while the link is down, only the latest retained one of each topic

@@ -10,7 +10,7 @@ from broker.bridge.context import BridgeContext, log
 from broker.bridge.progress import MAX_PUBLISH_ID
 from broker.config.bridge import Bridge, parse_remote_address
 from broker.errors import ConfigError, ReasonCode
-from broker.mqtt_client import Connection, ConnectRefused, connect, tls_context
+from broker.mqtt_client import ConnectRefused, OutgoingConnection, connect, tls_context
 from broker.packet.packets import Connect, Will
 from broker.packet.raw import MAX_PACKET_ID
 from broker.session.session import NEVER_EXPIRES_INTERVAL
@@ -38,7 +38,7 @@ class Dialer:
         self._context = context
         self.address = parse_remote_address(url)
 
-    async def dial(self) -> Connection:
+    async def dial(self) -> OutgoingConnection:
         """Return an accepted connection. Raise OSError, or ConfigError if the TLS files are unreadable.
 
         Each call begins with the configured options and files, because the remote broker or they may change.

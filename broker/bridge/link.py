@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from broker.backoff import Backoff
-from broker.bridge.backlog import Backlog
+from broker.bridge.backlog import BridgeBacklog
 from broker.bridge.context import BridgeContext, log
 from broker.bridge.dialer import Dialer, load_tls_files
 from broker.bridge.outbox import Outbox
@@ -22,7 +22,7 @@ from broker.core.state import Core
 from broker.diagnostics import quote
 from broker.errors import BrokerError, ReasonCode
 from broker.futures import cancel_and_wait
-from broker.mqtt_client import Connection, ConnectRefused, ServerLimits, describe_reason
+from broker.mqtt_client import ConnectRefused, OutgoingConnection, ServerLimits, describe_reason
 from broker.mqtt_client.connection import FIRST_FAILURE_CODE
 from broker.packet.message import Message
 from broker.packet.packets import Publish, SubscribeRequest
@@ -43,7 +43,7 @@ class Link:
         self._settings = settings
         self.context = context = BridgeContext(core, settings)
         core.access.reserved_client_ids.add(context.source.client_id)
-        self.backlog = Backlog(context, logs)
+        self.backlog = BridgeBacklog(context, logs)
         self.set_aside = SetAside(context, logs, self.backlog)
         self.outbox = Outbox(context, self.backlog, self.set_aside)
         self._dialers = [Dialer(context, url) for url in (settings.address, *settings.fallback_addresses)]
@@ -166,7 +166,7 @@ class Link:
             self._core.notes.put(context.note_key, json.dumps(stored).encode())
             await self._core.journal.drain(STABLE_SECONDS)
 
-    async def _serve(self, connection: Connection) -> None:
+    async def _serve(self, connection: OutgoingConnection) -> None:
         context = self.context
         sender = None
         try:
@@ -225,7 +225,7 @@ class Link:
             if not isinstance(result, Receipt):
                 await result
 
-    async def _publish_remote_state(self, connection: Connection) -> None:
+    async def _publish_remote_state(self, connection: OutgoingConnection) -> None:
         if topic_name := self.context.state_topic:
             limits = connection.limits
             retain = self._settings.retain and limits.retain_available
@@ -233,7 +233,7 @@ class Link:
                 async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                     await connection.publish(Publish(topic_name, b"1", min(1, limits.maximum_qos), retain))
 
-    async def _subscribe(self, connection: Connection, two_way: bool) -> None:
+    async def _subscribe(self, connection: OutgoingConnection, two_way: bool) -> None:
         """Subscribe even if the session exists, which also fetches the current retained messages."""
         context = self.context
         levels: dict[str, int] = {}
@@ -246,7 +246,7 @@ class Link:
             async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                 await asyncio.gather(*requests)
 
-    async def _subscribe_to(self, connection: Connection, topic_filter: str, qos: int) -> None:
+    async def _subscribe_to(self, connection: OutgoingConnection, topic_filter: str, qos: int) -> None:
         no_local = not topic_filter.startswith("$share/")  # [MQTT-3.8.3-4]
         qos = min(qos, connection.limits.maximum_qos)
         answer = await connection.subscribe([SubscribeRequest(topic_filter, qos, no_local, True)])
@@ -255,7 +255,7 @@ class Link:
             self.context.refused_filters[topic_filter] = reason
             self.context.warn("subscribe", f"cannot subscribe to {quote(topic_filter)}: {reason}")
 
-    async def _synchronize(self, connection: Connection) -> None:
+    async def _synchronize(self, connection: OutgoingConnection) -> None:
         """Bring the remote broker up to date after an outage, a new session or a change of the rules."""
         context = self.context
         settings = self._settings
@@ -284,5 +284,5 @@ def _count_messages(count: int) -> str:
     return "1 message" if count == 1 else f"{count} messages"
 
 
-async def _raise_when_ended(connection: Connection) -> None:
+async def _raise_when_ended(connection: OutgoingConnection) -> None:
     raise await connection.wait_ended()

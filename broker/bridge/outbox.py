@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.bridge.backlog import Backlog
+from broker.bridge.backlog import BridgeBacklog
 from broker.bridge.context import BridgeContext
 from broker.bridge.encoder import Obsolete
 from broker.bridge.progress import NEW, Flight, Stage
@@ -17,7 +17,7 @@ from broker.packet.message import Message
 class Outbox:
     """Shared by the senders of one bridge."""
 
-    def __init__(self, context: BridgeContext, backlog: Backlog, set_aside: SetAside) -> None:
+    def __init__(self, context: BridgeContext, backlog: BridgeBacklog, set_aside: SetAside) -> None:
         self._context = context
         self._set_aside = set_aside
         self.backlog = backlog

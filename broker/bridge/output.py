@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 
-from broker.mqtt_client import Connection
+from broker.mqtt_client import OutgoingConnection
 from broker.store.journal import Journal
 
 
 class GatedOutput:
     """A QoS 2 packet must not leave before the store knows of it, and later packets must not overtake it."""
 
-    def __init__(self, connection: Connection, journal: Journal) -> None:
+    def __init__(self, connection: OutgoingConnection, journal: Journal) -> None:
         self._connection = connection
         self._journal = journal
         self._held: deque[tuple[int, bytes]] = deque()  # each with the journal batch that it waits for

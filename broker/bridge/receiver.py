@@ -29,7 +29,7 @@ from broker.errors import (
 )
 from broker.hook.base import Hold
 from broker.hook.validation import future_error
-from broker.mqtt_client import Connection, InvalidPublish
+from broker.mqtt_client import InvalidPublish, OutgoingConnection
 from broker.mqtt_client.connection import Incoming
 from broker.packet.codec import encode
 from broker.packet.message import Message
@@ -71,7 +71,7 @@ class RetriedCommit(FutureWaiter):
 class Receiver:
     """Skips `Admission.admit`: the bridge's topic rules are its permissions."""
 
-    def __init__(self, context: BridgeContext, connection: Connection) -> None:
+    def __init__(self, context: BridgeContext, connection: OutgoingConnection) -> None:
         core = context.core
         self._context = context
         self._connection = connection

@@ -16,7 +16,7 @@ from broker.config.limits import DEFAULT_QOS_2_WINDOW_3X
 from broker.diagnostics import quote
 from broker.errors import MqttError, ReasonCode
 from broker.futures import resolve
-from broker.mqtt_client import Connection, describe_reason
+from broker.mqtt_client import OutgoingConnection, describe_reason
 from broker.mqtt_client.connection import FIRST_FAILURE_CODE, Acknowledgement
 from broker.packet.codec import encode
 from broker.packet.packets import Pubcomp, Pubrec, Pubrel
@@ -44,7 +44,7 @@ UNRELATED_CODES: Final = frozenset(
 class Sender:
     """Sends over one connection. It has no task: new records and acknowledgements call `_send`."""
 
-    def __init__(self, context: BridgeContext, outbox: Outbox, connection: Connection) -> None:
+    def __init__(self, context: BridgeContext, outbox: Outbox, connection: OutgoingConnection) -> None:
         self._context = context
         self._clock = context.core.clock
         self._outbox = outbox

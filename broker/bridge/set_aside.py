@@ -6,7 +6,7 @@ import json
 from collections.abc import AsyncIterator
 from typing import Final, NamedTuple
 
-from broker.bridge.backlog import Backlog
+from broker.bridge.backlog import BridgeBacklog
 from broker.bridge.context import BridgeContext
 from broker.errors import MqttError
 from broker.packet.message import Message
@@ -18,7 +18,7 @@ MAX_REASON_LENGTH: Final = 400
 LOG_SUFFIX: Final = "/set-aside"
 
 
-class Entry(NamedTuple):
+class SetAsideMessage(NamedTuple):
     offset: int
     timestamp_ms: int  # when it was set aside
     reason: str
@@ -28,7 +28,7 @@ class Entry(NamedTuple):
 class SetAside:
     """A private log. A note lists the removed records that cannot be trimmed yet."""
 
-    def __init__(self, context: BridgeContext, logs: Logs, backlog: Backlog) -> None:
+    def __init__(self, context: BridgeContext, logs: Logs, backlog: BridgeBacklog) -> None:
         self._notes = context.core.notes
         self._logs = logs
         self._backlog = backlog
@@ -61,7 +61,7 @@ class SetAside:
             return False
         return True
 
-    async def entries(self, first: int = 1, last: int = 0) -> AsyncIterator[Entry]:
+    async def entries(self, first: int = 1, last: int = 0) -> AsyncIterator[SetAsideMessage]:
         """Yield the messages from index *first* to *last*, or to the current end. Raise StoreUnavailable."""
         log = self._logs.get(self._log_name)
         if log is None:
@@ -108,6 +108,6 @@ class SetAside:
             self._notes.delete(self._key)
 
 
-def _entry_of(record: Record) -> Entry:
+def _entry_of(record: Record) -> SetAsideMessage:
     flag, _, reason = record.message.client_id.partition(":")
-    return Entry(record.offset, record.timestamp_ms, reason, record.message.with_(client_id=flag))
+    return SetAsideMessage(record.offset, record.timestamp_ms, reason, record.message.with_(client_id=flag))

@@ -8,7 +8,7 @@ from math import inf
 from typing import Final
 
 from broker.bridge.progress import Flight
-from broker.mqtt_client import Connection
+from broker.mqtt_client import OutgoingConnection
 
 SHORTEST_TIMEOUT_SECONDS: Final = 8.0
 LONGEST_TIMEOUT_SECONDS: Final = 64.0
@@ -43,7 +43,9 @@ class Watchdog:
     def has_recent_answer(self, now: float) -> bool:
         return now - self._answered_at < self._timeout
 
-    def find_overdue(self, connection: Connection, unanswered: list[Flight], now: float) -> list[Flight]:
+    def find_overdue(
+        self, connection: OutgoingConnection, unanswered: list[Flight], now: float
+    ) -> list[Flight]:
         """Return the flights that the remote broker has had for too long. Call this regularly."""
         if self._ping is None:
             if sent_by(unanswered, now - self._timeout / 2):

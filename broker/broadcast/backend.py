@@ -39,7 +39,7 @@ class BrokerStopped(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Backlog:
+class FeedBacklog:
     """The state of the queue as one node sees it."""
 
     mark: int
@@ -67,7 +67,7 @@ class Feed(Protocol):
     async def lock(self, start: Start) -> None:
         """Take the node's lock or raise ReceiverActive. *start* applies if the node has no mark."""
 
-    async def poll(self) -> Backlog:
+    async def poll(self) -> FeedBacklog:
         """Return the backlog. Wait for a change if the previous one was processed completely."""
 
     async def read(self, number: int) -> bytes | None:

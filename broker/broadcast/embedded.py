@@ -6,9 +6,9 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 
 from broker.broadcast.backend import (
-    Backlog,
     BrokerStopped,
     Feed,
+    FeedBacklog,
     Inventory,
     LockLost,
     QueueUnavailable,
@@ -81,7 +81,7 @@ class EmbeddedFeed:
             if start == "newest" and not self._mark:
                 self._mark = _mark_of(await self._queues.describe_client(self._node))
 
-    async def poll(self) -> Backlog:
+    async def poll(self) -> FeedBacklog:
         assert self._session is not None
         with _translate_errors(self._node):
             if self._delivery is None:
@@ -90,7 +90,7 @@ class EmbeddedFeed:
                 raise BrokerStopped
             stored = await _stored_numbers(self._queues)
         number = self._delivery.index
-        return Backlog(self._mark, min(stored.start, number), max(stored.stop - 1, number), [number])
+        return FeedBacklog(self._mark, min(stored.start, number), max(stored.stop - 1, number), [number])
 
     async def read(self, number: int) -> bytes | None:
         assert self._delivery is not None

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Literal, TypeVar
 
-from broker.broadcast.backend import Backlog, BrokerStopped, Feed, LockLost, ReceiverActive, Start
+from broker.broadcast.backend import BrokerStopped, Feed, FeedBacklog, LockLost, ReceiverActive, Start
 from broker.broadcast.retry import make_backoff, retry
 from broker.threads import wait_despite_cancellation
 from broker.timing import sleep
@@ -63,7 +63,7 @@ class Receiver:
                     raise
             await sleep(LOCK_POLL_SECONDS)
 
-    async def _receive(self, backlog: Backlog) -> None:
+    async def _receive(self, backlog: FeedBacklog) -> None:
         """Process *backlog*, returning early if it turns out to be outdated."""
         mark = backlog.mark
         if backlog.newest < mark:

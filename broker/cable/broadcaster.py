@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from broker.cable.publications import Publication
-from broker.cable.streams import Streams
+from broker.cable.streams import CableStreams
 from broker.core.receipt import Receipt
 from broker.errors import AcknowledgeOnly, MqttError, ReasonCode
 from broker.hook.base import ClientInfo
@@ -22,7 +22,7 @@ OUTAGE_REASONS = (ReasonCode.SERVER_UNAVAILABLE, ReasonCode.SERVER_BUSY)
 class PendingPublication:
     """One publication on its way. MQTT subscribers get it after the commit, when its offset is certain."""
 
-    def __init__(self, streams: Streams, publication: Publication, info: ClientInfo | None) -> None:
+    def __init__(self, streams: CableStreams, publication: Publication, info: ClientInfo | None) -> None:
         self._streams = streams
         self._admission = streams.core.admission
         self._pipeline = streams.core.publishing
@@ -124,7 +124,7 @@ class PendingPublication:
 
 
 async def stage(
-    streams: Streams, publications: Sequence[Publication], info: ClientInfo | None
+    streams: CableStreams, publications: Sequence[Publication], info: ClientInfo | None
 ) -> list[PendingPublication]:
     """Take the publications in order, without waiting for the store. *info* is None for the program.
 
@@ -145,7 +145,9 @@ async def stage(
     return pending
 
 
-async def publish(streams: Streams, publications: Sequence[Publication], info: ClientInfo | None) -> None:
+async def publish(
+    streams: CableStreams, publications: Sequence[Publication], info: ClientInfo | None
+) -> None:
     """Like `stage`, but also wait until the publications are stored."""
     for pending in await stage(streams, publications, info):
         await pending.wait()

@@ -12,7 +12,7 @@ from broker.cable.controller import CallDiscarded, CallNotSent, Controller, Cont
 from broker.cable.presence import Presence
 from broker.cable.publications import RemoteDisconnect
 from broker.cable.sessions import Owner, Revocation, Sessions
-from broker.cable.streams import Streams
+from broker.cable.streams import CableStreams
 from broker.cable.timers import Timers
 from broker.cable.tokens import CableTokens
 from broker.core.state import Core
@@ -47,9 +47,9 @@ class Hub:
         self.errors = dict.fromkeys(("command", "subscription", "slow", "controller", "unsent", "redis"), 0)
 
     @replaceable
-    def make_state(self, logs: Logs) -> tuple[Streams, Presence, Sessions]:
+    def make_state(self, logs: Logs) -> tuple[CableStreams, Presence, Sessions]:
         """Return the parts that a cluster shares between its nodes. The constructor calls this."""
-        streams = Streams(self.core, logs if self.settings.history else None)
+        streams = CableStreams(self.core, logs if self.settings.history else None)
         return streams, Presence(streams), Sessions(self.core, self.log)
 
     @property

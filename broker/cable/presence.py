@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from sys import getsizeof
 
 from broker.cable.protocol import CommandError, presence_body
-from broker.cable.streams import Streams
+from broker.cable.streams import CableStreams
 from broker.extension import replaceable
 from broker.web.json_text import dump
 
@@ -15,7 +15,7 @@ MEMBER_OVERHEAD_BYTES = 600
 
 
 @dataclass(slots=True)
-class Member:
+class PresenceMember:
     presence_id: str
     record: str = ""  # the JSON members "id" and "info"
     size: int = 0  # reserved in the memory budget
@@ -28,11 +28,11 @@ class Presence:
     A connection is identified by the digest of its sid.
     """
 
-    def __init__(self, streams: Streams) -> None:
+    def __init__(self, streams: CableStreams) -> None:
         self._streams = streams
         self._core = streams.core
-        self._sets: dict[str, dict[str, Member]] = {}  # by topic and presence id
-        self._joined: dict[str, dict[str, Member]] = {}  # by digest and topic
+        self._sets: dict[str, dict[str, PresenceMember]] = {}  # by topic and presence id
+        self._joined: dict[str, dict[str, PresenceMember]] = {}  # by digest and topic
         self._deadlines: OrderedDict[str, float] = OrderedDict()  # by the digest of an ended connection
 
     @replaceable
@@ -44,7 +44,7 @@ class Presence:
         current = self._joined.get(digest, {}).get(topic_name)
         if current is not None and current.presence_id != presence_id:
             raise CommandError("the connection has already joined with another id")
-        member = self._sets.get(topic_name, {}).get(presence_id) or Member(presence_id)
+        member = self._sets.get(topic_name, {}).get(presence_id) or PresenceMember(presence_id)
         size = getsizeof(record) + getsizeof(presence_id) + MEMBER_OVERHEAD_BYTES
         if not self._core.budget.try_reserve(size - member.size):
             raise CommandError("not enough memory to join (capacity.maximum_bytes)")
@@ -53,7 +53,7 @@ class Presence:
         if current is None:
             self._add(digest, topic_name, member)
 
-    def _add(self, digest: str, topic_name: str, member: Member) -> None:
+    def _add(self, digest: str, topic_name: str, member: PresenceMember) -> None:
         self._joined.setdefault(digest, {})[topic_name] = member
         member.connections += 1
         if member.connections == 1:

@@ -12,7 +12,7 @@ from broker.cable.hub import Hub
 from broker.cable.redis_reader import BATCH_SIZE, RedisReader, ResponseError
 from broker.errors import MqttError, QuotaExceeded, StoreUnavailable
 
-Entry = tuple[bytes, dict[bytes, bytes] | None]
+RedisEntry = tuple[bytes, dict[bytes, bytes] | None]
 
 BLOCK_MS = 2000
 CLAIM_IDLE_MS = 30_000
@@ -61,14 +61,14 @@ class RedisConsumer(RedisReader):
                 await self._handle(await self._read(b">"))
             self._reset_delay()
 
-    async def _read(self, after: bytes) -> list[Entry]:
+    async def _read(self, after: bytes) -> list[RedisEntry]:
         self._hub.check_available()  # reading an entry again would keep other nodes from claiming it
         reply = await self._redis.xreadgroup(
             self._group, self._name, {self._key: after}, BATCH_SIZE, BLOCK_MS
         )
         return list(reply[0][1]) if reply else []
 
-    async def _handle(self, entries: list[Entry]) -> None:
+    async def _handle(self, entries: list[RedisEntry]) -> None:
         """Append the entries in order, and then wait for their common commit."""
         async with self._busy:
             staged = []

@@ -50,7 +50,7 @@ class Recipient(Protocol):
     def drop_as_slow(self, cause: str = ...) -> None: ...
 
 
-class Streams(TopicSink):
+class CableStreams(TopicSink):
     """The streams that have subscribers, by topic. Without logs, it gets their messages as a sink."""
 
     watches_ordinary_topics = True
@@ -178,7 +178,7 @@ class Stream:
 
     __slots__ = ("_core", "_streams", "audiences", "reader", "sent_skipped", "topic_name")
 
-    def __init__(self, streams: Streams, topic_name: str, log: Log | None) -> None:
+    def __init__(self, streams: CableStreams, topic_name: str, log: Log | None) -> None:
         self._streams = streams
         self._core = streams.core
         self.topic_name = topic_name

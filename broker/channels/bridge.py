@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from uuid import uuid4
 
-from broker.channels.hub import REQUEST_TYPES, Fields, Hub, Member
+from broker.channels.hub import REQUEST_TYPES, Fields, Hub, HubMember
 from broker.core.receipt import MATCHED, Receipt
 from broker.core.sink import TopicSink
 from broker.core.source import Source
@@ -64,7 +64,7 @@ class Bridge(TopicSink):
     def __init__(self, core: Core, hub: Hub) -> None:
         self._core = core
         self._hub = hub
-        self._members: dict[Session, Member] = {}
+        self._members: dict[Session, HubMember] = {}
         self._clients: dict[Session, object] = {}  # the current connections of those sessions
         self._offline: set[Session] = set()
         core.sinks.add(self)
@@ -90,7 +90,7 @@ class Bridge(TopicSink):
         link = ResponseLink(self._core, session, message)
         member = self._members.get(session)
         if member is None:
-            member = Member(link, source, self._core.config.channels.failures == "typed", str(uuid4()))
+            member = HubMember(link, source, self._core.config.channels.failures == "typed", str(uuid4()))
         member.source = source
         reply = self._hub.handle(member, REQUEST_TOPICS[message.topic_name], _parse(message))
         if member.role is not None:

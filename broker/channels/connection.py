@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from uuid import uuid4
 
-from broker.channels.hub import REQUEST_TYPES, Hub, Member
+from broker.channels.hub import REQUEST_TYPES, Hub, HubMember
 from broker.errors import ReasonCode
 from broker.packet.packets import Connect
 from broker.transport.base import Peer, RawConnection
@@ -53,7 +53,7 @@ class ChannelSocket(WebSocket):
         super().__init__(group, raw, peer)
         self._hub = hub
         self._pings = pings
-        self._member: Member | None = None
+        self._member: HubMember | None = None
         self._unanswered_pings = 0
 
     async def handshake(self, request: Request) -> None:
@@ -65,7 +65,7 @@ class ChannelSocket(WebSocket):
         user_name, password = credentials(request, core.access.accepts_tokens(self.peer))
         client = await self.authenticate(Connect(connection_id, user_name=user_name, password=password))
         if not self.closed:
-            self._member = Member(self, client, dialect == "typed", connection_id)
+            self._member = HubMember(self, client, dialect == "typed", connection_id)
             self._pings.add(self, core.clock())
             self.accept(request, request.subprotocol(SUBPROTOCOLS))
 

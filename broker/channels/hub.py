@@ -42,7 +42,7 @@ class Link(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Member:
+class HubMember:
     """A connection. It is registered once it has a role."""
 
     link: Link
@@ -50,7 +50,7 @@ class Member:
     typed_failures: bool
     id: str
     role: str | None = None
-    channels: dict[str, Member] = field(default_factory=dict)  # the other end, by channel ID
+    channels: dict[str, HubMember] = field(default_factory=dict)  # the other end, by channel ID
 
 
 class Failure(Exception):
@@ -65,10 +65,10 @@ class Hub:
         self._presence = presence
         self._next_id = count(1).__next__
         self._roles: dict[str, dict[str, None]] = {}  # connection IDs in the order of registration
-        self.members: dict[str, Member] = {}  # registered ones
+        self.members: dict[str, HubMember] = {}  # registered ones
         self.channel_ids: set[str] = set()
 
-    def handle(self, member: Member, request: RequestType, fields: Fields) -> str:
+    def handle(self, member: HubMember, request: RequestType, fields: Fields) -> str:
         """Carry out a request and return the reply."""
         try:
             reply_type = request.success
@@ -82,7 +82,7 @@ class Hub:
             return f'{{"type":"{reply_type}","id":{self._next_id()},"replyTo":{fields["id"]},{result}}}'
         return self._encode(reply_type, result)
 
-    def relay(self, member: Member, text: str) -> str | None:
+    def relay(self, member: HubMember, text: str) -> str | None:
         """Deliver a compact `message` request without splitting it, and return the reply.
 
         This only saves time. It returns None for any other text and for failures, which `handle` reports.
@@ -110,7 +110,7 @@ class Hub:
             f'"replyTo":{request_id},"channelId":"{channel_id}"}}'
         )
 
-    def remove(self, member: Member) -> None:
+    def remove(self, member: HubMember) -> None:
         """Forget a connection that has ended, and close its channels."""
         if member.role is None or self.members.pop(member.id, None) is None:
             return
@@ -124,7 +124,7 @@ class Hub:
 
     # ---- requests; each returns the members of its reply, or raises Failure
 
-    def register(self, member: Member, fields: Fields) -> str:
+    def register(self, member: HubMember, fields: Fields) -> str:
         role = _role(fields)
         if len(role) > MAX_ROLE_CHARACTERS:
             raise Failure("Role is too long")
@@ -138,13 +138,13 @@ class Hub:
         self._presence.joined(role, member.id)
         return f'"connectionId":"{member.id}"'
 
-    def list_by_role(self, member: Member, fields: Fields) -> str:
+    def list_by_role(self, member: HubMember, fields: Fields) -> str:
         role = _role(fields)
         if len(role) <= MAX_ROLE_CHARACTERS:  # a longer role has no members and may not fit in a topic
             self._authorize(member, "list_by_role", role)
         return f'"ids":{dump(list(self._roles.get(role, ())))}'
 
-    def open(self, member: Member, fields: Fields) -> str:
+    def open(self, member: HubMember, fields: Fields) -> str:
         target = self.members.get(string_value(fields.get("targetId")) or "")
         if target is None or target.role is None:
             raise Failure("Target connection not found")
@@ -165,7 +165,7 @@ class Hub:
         target.channels[channel_id] = member
         return f'"channelId":"{channel_id}","targetId":"{target.id}"'
 
-    def message(self, member: Member, fields: Fields) -> str:
+    def message(self, member: HubMember, fields: Fields) -> str:
         channel_id = self._own_channel(member, fields)
         channel = f'"channelId":"{channel_id}"'
         content = f'{channel},"payload":{fields["payload"]}' if "payload" in fields else channel
@@ -173,12 +173,12 @@ class Hub:
             raise Failure("Recipient is too slow")
         return channel
 
-    def close(self, member: Member, fields: Fields) -> str:
+    def close(self, member: HubMember, fields: Fields) -> str:
         channel_id = self._own_channel(member, fields)
         self._end_channel(member, channel_id)
         return f'"channelId":"{channel_id}"'
 
-    def _own_channel(self, member: Member, fields: Fields) -> str:
+    def _own_channel(self, member: HubMember, fields: Fields) -> str:
         channel_id = string_value(fields.get("channelId")) or ""
         if channel_id in member.channels:
             return channel_id
@@ -188,7 +188,7 @@ class Hub:
             raise Failure("Connection not registered")
         raise Failure("Not authorized for this channel")
 
-    def _end_channel(self, member: Member, channel_id: str) -> None:
+    def _end_channel(self, member: HubMember, channel_id: str) -> None:
         other = member.channels.pop(channel_id, None)
         if other is not None:
             other.channels.pop(channel_id, None)
@@ -196,7 +196,7 @@ class Hub:
             self._core.budget.release(CHANNEL_BYTES)
             other.link.send_text(self._encode("channel_closed_notification", f'"channelId":"{channel_id}"'))
 
-    def _authorize(self, member: Member, request_name: str, role: str) -> None:
+    def _authorize(self, member: HubMember, request_name: str, role: str) -> None:
         try:
             self._core.access.check_publish(member.source, f"$channels/{request_name}/{role_level(role)}")
         except MqttError:
@@ -215,7 +215,7 @@ def _role(fields: Fields) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RequestType:
-    run: Callable[[Hub, Member, Fields], str]
+    run: Callable[[Hub, HubMember, Fields], str]
     success: str  # the type of the reply
     failure: str  # the type of a typed failure
     subject: str = ""  # the key that a typed failure repeats

@@ -15,7 +15,7 @@ from math import inf
 from typing import Any
 
 from broker.cluster.errors import NoAnswer
-from broker.cluster.streams import PURGE_FREES_ROOM_FROM, Streams
+from broker.cluster.streams import PURGE_FREES_ROOM_FROM, NatsStreams
 
 INSUFFICIENT_STORAGE = 10047
 SUBJECTS_OVERLAP = 10065
@@ -31,7 +31,7 @@ Json = dict[str, Any]
 class Capacity:
     """The room in one copy of the streams, apart from the log, which has reserved its whole size."""
 
-    def __init__(self, streams: Streams, replicas: int) -> None:
+    def __init__(self, streams: NatsStreams, replicas: int) -> None:
         self._nats = streams.log.nats
         self._log = streams.log
         self.streams = (streams.shared, streams.state, streams.logs)  # which share the room

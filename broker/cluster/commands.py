@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from broker.cluster.connection import Connection, Msg
+from broker.cluster.connection import Msg, NatsConnection
 from broker.cluster.errors import Fenced, NoAnswer
 from broker.core.cluster import CommandHandler
 
@@ -19,7 +19,7 @@ FAILURE = b"-"
 
 
 class Commands:
-    def __init__(self, nats: Connection, prefix: str) -> None:
+    def __init__(self, nats: NatsConnection, prefix: str) -> None:
         self.handlers: dict[str, CommandHandler] = {}
         self.listeners: dict[str, EventCallback] = {}
         self._nats = nats

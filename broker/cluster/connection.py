@@ -74,7 +74,7 @@ class Sockets(NamedTuple):
     bulk: Client
 
 
-class Connection:
+class NatsConnection:
     """Stays connected to one of the configured servers for the duration of a lease."""
 
     def __init__(

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from broker.cluster.congestion import Congestion
-from broker.cluster.connection import Connection
+from broker.cluster.connection import NatsConnection
 from broker.cluster.departures import Departure, Departures
 from broker.cluster.entries import Addressee, Codec
 from broker.cluster.errors import WriteConflict
@@ -65,13 +65,13 @@ class MemberState(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Member:
+class GroupMember:
     """A member on any node, as `SharedGroup` sees it."""
 
     key: Key
     state: MemberState
     sequence: int
-    readiness: Callable[[Member, Message], MemberReadiness]
+    readiness: Callable[[GroupMember, Message], MemberReadiness]
 
     def turn(self, message: Message, subscription: Subscription) -> int:
         return self.readiness(self, message)
@@ -83,7 +83,7 @@ class Groups:
     def __init__(
         self,
         core: Core,
-        nats: Connection,
+        nats: NatsConnection,
         shared: SharedRecords,
         nodes: Members,
         codec: Codec,
@@ -113,7 +113,7 @@ class Groups:
 
     def reset(self) -> None:
         """Forget the state of an ended lease. Only the program's own subscriptions outlast it."""
-        self.members: dict[Key, Member] = {}
+        self.members: dict[Key, GroupMember] = {}
         self._tree: SubscriptionTree[Any] = SubscriptionTree()
         self._local = {key: each for key, each in self._local.items() if _kind(each.subscriber) == "program"}
         self._changed: set[Key] = set()
@@ -297,7 +297,7 @@ class Groups:
     def _add_member(self, key: Key, state: MemberState, sequence: int) -> None:
         member = self.members.get(key)
         if member is None:
-            member = self.members[key] = Member(key, state, sequence, self._readiness)
+            member = self.members[key] = GroupMember(key, state, sequence, self._readiness)
             self._tree.subscribe(member, Subscription(key[0]))
         member.state = state
         member.sequence = sequence
@@ -313,14 +313,14 @@ class Groups:
                     with contextlib.suppress(WriteConflict):
                         await self._shared.delete(KIND, "\0".join(member.key), sequence)
 
-    def _is_orphan(self, member: Member) -> bool:
+    def _is_orphan(self, member: GroupMember) -> bool:
         if member.state.node_id == self._lease.node_id:
             return member.key not in self._local
         return not self._nodes.is_known(member.state.node_id) and self._nodes.is_first()
 
     # ---- messages
 
-    def _readiness(self, member: Member, message: Message) -> MemberReadiness:
+    def _readiness(self, member: GroupMember, message: Message) -> MemberReadiness:
         state = member.state
         local = self._local.get(member.key)
         if member.key in self._leaving and not self._is_other_live_node(state.node_id):
@@ -354,7 +354,7 @@ class Groups:
             if chosen is None:
                 self._core.dropped("", message, "no_shared_member")
                 continue
-            member: Member = chosen[0]
+            member: GroupMember = chosen[0]
             addressees.append((*member.key, member.state.node_id))
             backlog = self._congestion.reported.get((member.state.node_id, member.state.client_id))
             if backlog is not None and message.qos:
@@ -401,7 +401,7 @@ class Groups:
         chosen = None if group is None else group.choose(message, self.members.get(key))
         if chosen is None or self._readiness(chosen[0], message) > worst:
             return False
-        member: Member = chosen[0]
+        member: GroupMember = chosen[0]
         members = ((*member.key, member.state.node_id),)
         entry = self._codec.encode(message, 0, members)
         if len(entry) >= self._nats.max_bytes:

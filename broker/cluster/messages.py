@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Sequence
 
 from broker.cluster.congestion import Congestion
-from broker.cluster.connection import Connection
+from broker.cluster.connection import NatsConnection
 from broker.cluster.entries import DIRECT, KEEP, Addressee, Codec, encode_properties
 from broker.cluster.errors import Fenced
 from broker.cluster.groups import Groups
@@ -41,7 +41,7 @@ class ClusterDistributor:
     def __init__(
         self,
         core: Core,
-        nats: Connection,
+        nats: NatsConnection,
         codec: Codec,
         log: Sequencer,
         groups: Groups,

@@ -19,7 +19,7 @@ from broker.cluster.errors import ClusterError
 from broker.cluster.members import KIND as NODE_KIND
 from broker.cluster.records import Record, Records
 from broker.cluster.snapshot import Snapshots
-from broker.cluster.streams import Streams
+from broker.cluster.streams import NatsStreams
 from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
@@ -32,7 +32,7 @@ POLL_SECONDS = 0.25
 class Migration:
     """Reports its progress to *snapshots*."""
 
-    def __init__(self, streams: Streams, snapshots: Snapshots) -> None:
+    def __init__(self, streams: NatsStreams, snapshots: Snapshots) -> None:
         self._streams = streams
         self._snapshots = snapshots
         self._shared = Records(streams.shared)

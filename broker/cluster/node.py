@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from broker.cluster.commands import Commands, EventCallback
 from broker.cluster.congestion import Congestion
-from broker.cluster.connection import RETRY_SECONDS, Connection, Msg, Stored
+from broker.cluster.connection import RETRY_SECONDS, Msg, NatsConnection, Stored
 from broker.cluster.entries import Codec
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer
 from broker.cluster.groups import Groups
@@ -30,7 +30,7 @@ from broker.cluster.quota import Quota
 from broker.cluster.records import Records, SharedRecords
 from broker.cluster.sequencer import POLL_SECONDS, Sequencer
 from broker.cluster.snapshot import Snapshots
-from broker.cluster.streams import Streams
+from broker.cluster.streams import NatsStreams
 from broker.core.cluster import ClusterNode, CommandHandler
 from broker.errors import MqttError, ReasonCode
 from broker.mqtt.state import MqttState
@@ -63,8 +63,8 @@ class Node(ClusterNode):
         self.background_syncs: dict[str, asyncio.Task[None]] = {}  # the latest of each ClientID
 
         self._lease = lease = Lease(self.settings.lease, self._fence)
-        self.nats = nats = Connection(self.settings, self.name, lease, self._on_traffic, self._on_command)
-        self.streams = Streams(nats, self.settings)
+        self.nats = nats = NatsConnection(self.settings, self.name, lease, self._on_traffic, self._on_command)
+        self.streams = NatsStreams(nats, self.settings)
         self._snapshots = Snapshots(self.streams)
         self.quota = Quota(core, self.streams, self._snapshots, lambda: len(self.members.live()))
         self.records = Records(self.streams.state)

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 
 from broker.cluster.batch_format import Choice, encode_batch
-from broker.cluster.connection import Connection
+from broker.cluster.connection import NatsConnection
 from broker.cluster.entries import Addressee
 from broker.cluster.lease import Lease
 from broker.cluster.tick import Tick
@@ -53,7 +53,7 @@ class Batch:
 
 class Outbox:
     def __init__(
-        self, nats: Connection, budget: ByteBudget, send: Callable[[Batch], Awaitable[None]], tick: Tick
+        self, nats: NatsConnection, budget: ByteBudget, send: Callable[[Batch], Awaitable[None]], tick: Tick
     ) -> None:
         self._nats = nats
         self._lease = nats.lease

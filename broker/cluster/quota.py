@@ -20,7 +20,7 @@ from broker.cluster.capacity import Capacity
 from broker.cluster.errors import NoAnswer
 from broker.cluster.retained import ENTRY_OVERHEAD_BYTES
 from broker.cluster.snapshot import Snapshots
-from broker.cluster.streams import Streams
+from broker.cluster.streams import NatsStreams
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import QuotaExceeded
@@ -43,7 +43,7 @@ FULL = "the store of NATS is nearly full"
 
 class Quota:
     def __init__(
-        self, core: Core, streams: Streams, snapshots: Snapshots, count_nodes: Callable[[], int]
+        self, core: Core, streams: NatsStreams, snapshots: Snapshots, count_nodes: Callable[[], int]
     ) -> None:
         self._core = core
         self._lease = streams.log.nats.lease

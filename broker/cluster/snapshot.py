@@ -22,7 +22,7 @@ from broker.cluster.batch_format import kept_entries, read_index
 from broker.cluster.entries import HEADER_BYTES, entry_end, has_payload, topic_of
 from broker.cluster.errors import ClusterError, WriteConflict
 from broker.cluster.records import Records
-from broker.cluster.streams import Streams
+from broker.cluster.streams import NatsStreams
 from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
@@ -50,7 +50,7 @@ class Head(NamedTuple):
 class Snapshots:
     """Calls `on_progress` for each page or record that it reads or writes."""
 
-    def __init__(self, streams: Streams) -> None:
+    def __init__(self, streams: NatsStreams) -> None:
         self._log = streams.log
         self._state = streams.state
         self._records = Records(streams.state)
@@ -203,14 +203,14 @@ def _cut(parts: Iterable[bytes], size: int) -> Iterator[bytes]:
         yield bytes(buffer)
 
 
-async def read_retained(streams: Streams) -> dict[str, bytes]:
+async def read_retained(streams: NatsStreams) -> dict[str, bytes]:
     """Return the entry of each retained message by topic, for `Codec.decode`. Some may have expired."""
     entries: dict[str, bytes] = {}
     await Snapshots(streams).load(entries.clear, lambda changes, *_: entries.update(changes))
     return {topic_name: entry for topic_name, entry in entries.items() if has_payload(entry)}
 
 
-async def replace_retained(streams: Streams, entries: Iterable[bytes]) -> None:
+async def replace_retained(streams: NatsStreams, entries: Iterable[bytes]) -> None:
     """Make these results of `Codec.encode` the only retained messages. All nodes must be stopped."""
     if not await Snapshots(streams).write((await streams.log.bounds()).last, entries):
         raise ClusterError("a node has changed the retained messages meanwhile; stop all nodes and try again")

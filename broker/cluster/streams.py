@@ -11,7 +11,7 @@ from hashlib import blake2b
 from math import inf
 from typing import Any, NamedTuple
 
-from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Connection, Msg, Stored
+from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Msg, NatsConnection, Stored
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer, NoResponders, WriteConflict
 from broker.config.cluster import Cluster
 from broker.timing import monotonic, sleep
@@ -66,7 +66,7 @@ class Mark(NamedTuple):
 class Stream:
     """One stream. Reads are answered by its leader. One that was just elected may lack the newest records."""
 
-    def __init__(self, nats: Connection, name: str, subjects: str, config: dict[str, Any]) -> None:
+    def __init__(self, nats: NatsConnection, name: str, subjects: str, config: dict[str, Any]) -> None:
         self.nats = nats
         self.name = name
         self.subjects = subjects
@@ -325,8 +325,8 @@ def _delivery_numbers(reply: Msg) -> tuple[int, int, int]:
     return metadata.sequence.stream, metadata.sequence.consumer, metadata.num_pending
 
 
-class Streams:
-    def __init__(self, nats: Connection, settings: Cluster) -> None:
+class NatsStreams:
+    def __init__(self, nats: NatsConnection, settings: Cluster) -> None:
         self._nats = nats
         self._settings = settings
         self.log = self._define("LOG", "log", max_bytes=settings.log_bytes, discard="new")  # batches

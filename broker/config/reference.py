@@ -44,7 +44,7 @@ COMMON_SETTINGS = (
 )
 
 
-class Entry(NamedTuple):
+class SettingEntry(NamedTuple):
     """The documentation of one setting."""
 
     key: str
@@ -58,7 +58,7 @@ class Group(NamedTuple):
 
     header: str  # "[name]", "[[name]]", or "" for the top level
     description: str
-    entries: list[Entry]
+    entries: list[SettingEntry]
 
 
 def describe(section: type[Section] = Config, header: str = "") -> Iterator[Group]:
@@ -76,7 +76,9 @@ def describe(section: type[Section] = Config, header: str = "") -> Iterator[Grou
         elif issubclass(setting.type, Section):
             children += describe(setting.type, f"[{key}]")
         else:
-            entries.append(Entry(key, _default(setting), _allowed(setting), descriptions.get(name, "")))
+            entries.append(
+                SettingEntry(key, _default(setting), _allowed(setting), descriptions.get(name, ""))
+            )
     yield Group(header, inspect.cleandoc(section.__doc__ or "") if header else "", entries)
     yield from children
 

@@ -44,7 +44,7 @@ RECORD_OVERHEAD_BYTES = 300  # the approximate memory of a record, without its t
 STOP_TIMEOUT_SECONDS = 8.0  # how long `stop` waits for the disk
 RETENTION_INTERVAL_SECONDS = 60.0
 MAX_CACHED_TOPICS = 10_000  # for the topic filters
-CONNECTION_ATTRIBUTE = "message_log"  # the key of the Connection in a client's attributes
+CONNECTION_ATTRIBUTE = "message_log"  # the key of the LoggedConnection in a client's attributes
 ENDED_BY = {
     ReasonCode.SESSION_TAKEN_OVER: "takeover",
     ReasonCode.KEEP_ALIVE_TIMEOUT: "keepalive",
@@ -56,7 +56,7 @@ Fields = tuple[tuple[str, "str | int | None"], ...]
 Redact = Callable[[MessageRecord], "MessageRecord | None"]
 
 
-class Connection(Publisher):
+class LoggedConnection(Publisher):
     """One connection of a client."""
 
     __slots__ = ("since",)
@@ -128,7 +128,7 @@ class MessageLog(HookBase):
         self._is_running = False
         self._is_open = False  # the folder is recovered and the epoch is recorded
         self._connections = 0  # in this epoch
-        self._live: dict[str, Connection] = {}  # by ClientID
+        self._live: dict[str, LoggedConnection] = {}  # by ClientID
         self._last: tuple[ClientInfo | None, Publisher] = (None, NO_PUBLISHER)  # the latest publisher
         self._groups: deque[SyncGroup] = deque()  # the last one may grow
         self._growing = False
@@ -342,14 +342,16 @@ class MessageLog(HookBase):
             self._logged_topics.store(topic_name, known)
         return known
 
-    def _connection(self, client: ClientInfo) -> Connection:
+    def _connection(self, client: ClientInfo) -> LoggedConnection:
         found = client.attributes.get(CONNECTION_ATTRIBUTE)
-        return found if isinstance(found, Connection) else self._new_connection(client)
+        return found if isinstance(found, LoggedConnection) else self._new_connection(client)
 
-    def _new_connection(self, client: ClientInfo) -> Connection:
+    def _new_connection(self, client: ClientInfo) -> LoggedConnection:
         self._connections += 1
         self._last = None, NO_PUBLISHER
-        made = client.attributes[CONNECTION_ATTRIBUTE] = Connection(client, self._connections, self._now())
+        made = client.attributes[CONNECTION_ATTRIBUTE] = LoggedConnection(
+            client, self._connections, self._now()
+        )
         return made
 
     # ---- acknowledgements that wait for the disk

@@ -9,19 +9,19 @@
     finally:
         await connection.close()
 
-A `Connection` lasts as long as its socket. The caller reconnects, and keeps any session state.
+An `OutgoingConnection` lasts as long as its socket. The caller reconnects, and keeps any session state.
 """
 
-from broker.mqtt_client.connection import Connection, ServerLimits
+from broker.mqtt_client.connection import OutgoingConnection, ServerLimits
 from broker.mqtt_client.decoder import InvalidPublish
 from broker.mqtt_client.errors import ConnectionEnded, ConnectRefused, describe_reason
 from broker.mqtt_client.opening import connect, tls_context
 
 __all__ = [
     "ConnectRefused",
-    "Connection",
     "ConnectionEnded",
     "InvalidPublish",
+    "OutgoingConnection",
     "ServerLimits",
     "connect",
     "describe_reason",

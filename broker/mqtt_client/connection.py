@@ -66,7 +66,7 @@ class ServerLimits(NamedTuple):
     retain_available: bool = True
 
 
-class Connection(asyncio.BufferedProtocol):
+class OutgoingConnection(asyncio.BufferedProtocol):
     """A connection from `connect`. Once it has ended, its coroutines raise ConnectionEnded.
 
     `publish` suits a caller without session state. One that resumes QoS flows after a reconnection sends its

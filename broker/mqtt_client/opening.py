@@ -9,7 +9,7 @@ from typing import Final
 
 from broker.config.bridge import ADDRESS_FORMS, RemoteAddress, parse_remote_address
 from broker.errors import ConfigError
-from broker.mqtt_client.connection import Connection
+from broker.mqtt_client.connection import OutgoingConnection
 from broker.packet.packets import Connect
 from broker.transport.frames import Text
 from broker.transport.websocket_protocol import WebSocketProtocol
@@ -48,7 +48,7 @@ async def connect(
     tls: ssl.SSLContext | None = None,
     timeout: float = CONNECT_TIMEOUT_SECONDS,
     strict: bool = False,
-) -> Connection:
+) -> OutgoingConnection:
     """Send *packet* to the server at a `tcp://`, `tls://`, `ws://` or `wss://` URL, and wait for CONNACK.
 
     Without *tls*, an encrypted connection trusts the system's authorities. With *strict*, a message with a
@@ -69,7 +69,7 @@ async def connect(
     websocket = None
     if address.websocket_path:
         websocket = WebSocketProtocol(MAX_MESSAGE_BYTES, refused_type=Text, make_mask=lambda: os.urandom(4))
-    connection = Connection(packet, strict, websocket)
+    connection = OutgoingConnection(packet, strict, websocket)
     deadline = asyncio.timeout(timeout)
     try:
         async with deadline:
@@ -83,7 +83,7 @@ async def connect(
     return connection
 
 
-async def _open(connection: Connection, address: RemoteAddress, tls: ssl.SSLContext | None) -> None:
+async def _open(connection: OutgoingConnection, address: RemoteAddress, tls: ssl.SSLContext | None) -> None:
     if not address.websocket_path:
         loop = asyncio.get_running_loop()
         await loop.create_connection(lambda: connection, address.host, address.port, ssl=tls)

@@ -17,7 +17,7 @@ READ_AHEAD_STEP = 16  # records
 READ_AHEAD_BUDGET_SHARE = 0.25  # no reading ahead once this much of the broker's memory is in use
 
 
-class Backlog:
+class CursorBacklog:
     """The records that a cursor has not acknowledged and that no subscriber currently holds.
 
     *assigned* is a live view of the offsets that subscribers hold. After `pop` has returned None,

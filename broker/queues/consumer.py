@@ -19,7 +19,7 @@ from broker.extension import replaceable
 from broker.packet.message import Message
 from broker.queue_storage import Cursor, Lease, Logs, Record
 from broker.queues.attempts import SUSPECT_AFTER_LOSSES, AttemptHistory, Attempts, chances_left
-from broker.queues.backlog import Backlog
+from broker.queues.backlog import CursorBacklog
 from broker.queues.messages import MessageBuilder, dead_letter, delayed, read_retry, retry_copy
 from broker.queues.names import GROUP, QUEUE, Target, dead_log_name, delay_log_name
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
@@ -133,9 +133,9 @@ class Consumer:
         self._generation = 0  # grows when earlier assignments can no longer be acknowledged
 
     @replaceable
-    def make_backlog(self) -> Backlog:
+    def make_backlog(self) -> CursorBacklog:
         """Return a backlog that starts at the cursor's position. The constructor and `restart` call this."""
-        return Backlog(self.cursor, self.lease, self._assigned, self._core.budget, self._wake_enough)
+        return CursorBacklog(self.cursor, self.lease, self._assigned, self._core.budget, self._wake_enough)
 
     # ---- members
 

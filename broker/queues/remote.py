@@ -22,7 +22,7 @@ from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties, Publish
 from broker.queues.arguments import build_job, check_client_name, check_group, queue_log_names
 from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, parse_in_flight, parse_start
-from broker.queues.remote_links import Answer, Job, Publisher, Server, Subscriber
+from broker.queues.remote_links import Answer, Job, JobPublisher, Server, Subscriber
 from broker.threads import await_in_loop
 from broker.timing import monotonic
 
@@ -58,7 +58,7 @@ class RemoteQueues:
         self._server = Server(addresses, user_name, secret, tls, keep_alive)
         self._timeout = timeout
         self._thread: BrokerThread | None = None
-        self._publishers: dict[str, Publisher] = {}  # by client name
+        self._publishers: dict[str, JobPublisher] = {}  # by client name
         self._sessions: set[RemoteSession] = set()
         self._is_closed = False
 
@@ -117,7 +117,7 @@ class RemoteQueues:
         if expect is not None:
             sent["user_property"] = [("expect", str(expect)), *sent.get("user_property", ())]
         if client not in self._publishers:
-            self._publishers[client] = Publisher(self._server, _unique_id(client))
+            self._publishers[client] = JobPublisher(self._server, _unique_id(client))
         packet = Publish(built.topic_name, built.payload, 1, properties=sent)
         pairs = await self._call(self._publishers[client].publish(packet, self._timeout))
         offsets = [int(value.rpartition("=")[2]) for name, value in pairs if name == "offset"]

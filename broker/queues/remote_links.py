@@ -18,7 +18,7 @@ from broker.backoff import Backoff
 from broker.config.bridge import ADDRESS_FORMS, parse_remote_address
 from broker.errors import BrokerError, LeaseLost, MqttError, ReasonCode
 from broker.futures import cancel_and_wait
-from broker.mqtt_client import Connection, ConnectionEnded, ConnectRefused, connect, describe_reason
+from broker.mqtt_client import ConnectionEnded, ConnectRefused, OutgoingConnection, connect, describe_reason
 from broker.packet.packets import Connect, Properties, Publish, SubscribeRequest
 from broker.queues.names import GROUP
 from broker.timing import monotonic, sleep
@@ -81,7 +81,7 @@ class Server:
         self._tls = tls
         self._keep_alive = keep_alive
 
-    async def connect(self, client_id: str) -> Connection:
+    async def connect(self, client_id: str) -> OutgoingConnection:
         """Try the addresses in turn until one answers. Raise MqttError if trying again cannot help."""
         packet = Connect(
             client_id, keep_alive=self._keep_alive, user_name=self._user_name, password=self._password
@@ -103,11 +103,11 @@ class Server:
             await sleep(backoff.next_delay())
 
 
-class Publisher:
+class JobPublisher:
     def __init__(self, server: Server, client_id: str) -> None:
         self._server = server
         self._client_id = client_id
-        self._connection: Connection | None = None
+        self._connection: OutgoingConnection | None = None
         self._connecting = asyncio.Lock()
 
     async def publish(self, packet: Publish, timeout: float) -> Pairs:
@@ -150,7 +150,7 @@ class Job:
 
     __slots__ = ("answer", "connection", "fields", "key", "packet", "received_at")
 
-    def __init__(self, packet: Publish, connection: Connection) -> None:
+    def __init__(self, packet: Publish, connection: OutgoingConnection) -> None:
         self.packet = packet
         self.connection = connection
         self.received_at = monotonic()
@@ -176,7 +176,7 @@ class Subscriber:
         self._filters: dict[str, None] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[None] | None = None
-        self._connection: Connection | None = None
+        self._connection: OutgoingConnection | None = None
         self._is_connected = asyncio.Event()
         self._is_paused = False  # unsubscribed until the program asks for a job
         self._tasks: set[asyncio.Task[None]] = set()
@@ -344,7 +344,7 @@ class Subscriber:
         if isinstance(error, ConnectionEnded) and error.reason_code == ReasonCode.SESSION_TAKEN_OVER:
             raise LeaseLost(f"another connection has taken over client {self.client_id!r:.100}")
 
-    async def _serve(self, connection: Connection) -> None:
+    async def _serve(self, connection: OutgoingConnection) -> None:
         self._is_paused = False
         receiving = self._spawn(self._receive)  # the broker may send jobs before its SUBACK
         watching = self._spawn(self._give_back_waiting_jobs)
@@ -370,7 +370,7 @@ class Subscriber:
             while True:
                 self._accept(connection, await connection.receive())
 
-    def _accept(self, connection: Connection, packets: Sequence[Any]) -> None:
+    def _accept(self, connection: OutgoingConnection, packets: Sequence[Any]) -> None:
         jobs = []
         for packet in packets:
             if not isinstance(packet, Publish):  # it would fail for every worker
@@ -397,7 +397,7 @@ class Subscriber:
         self._send_answers()
         return True
 
-    def _forget_connection(self, connection: Connection) -> None:
+    def _forget_connection(self, connection: OutgoingConnection) -> None:
         connection.abort()
         with self._lock:
             self._inbox.clear()

@@ -12,7 +12,7 @@ import pytest
 
 from broker import Broker
 from broker.cluster import snapshot
-from broker.cluster.connection import Connection
+from broker.cluster.connection import NatsConnection
 from broker.cluster.errors import ClusterError
 from tests.cable.support import after, pubsub
 from tests.cluster import harness
@@ -100,7 +100,7 @@ def check_state(cluster, facts):
 
 def test_state_opens_whole_although_the_migration_ends_after_each_write(cluster, monkeypatch):
     facts = restore_release(cluster, monkeypatch)
-    call = Connection.call
+    call = NatsConnection.call
     steps = [STEPS["update"], STEPS["head"], STEPS["page"], *[STEPS["head"]] * 2, STEPS["purge"]]
     survived = {3}  # of these writes, counted from 0; it lets the second write of the head follow the first
     written = []
@@ -113,7 +113,7 @@ def test_state_opens_whole_although_the_migration_ends_after_each_write(cluster,
                 raise ClusterError("crash")
         return answer
 
-    monkeypatch.setattr(Connection, "call", call_and_crash)
+    monkeypatch.setattr(NatsConnection, "call", call_and_crash)
     monkeypatch.setattr(snapshot, "ABANDONED_AFTER_SECONDS", 0.05)
     while len(written) < len(steps):
         with pytest.raises(ClusterError, match="crash"):

@@ -17,7 +17,7 @@ from broker.config import (
     settings_of,
     to_toml,
 )
-from broker.config.reference import Entry, describe
+from broker.config.reference import SettingEntry, describe
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +72,7 @@ def test_errors_name_the_entry(text, message):
 def test_reference():
     groups = list(describe(Root))
     assert [group.header for group in groups] == ["", "[auth]", "[[auth.users]]"]
-    assert groups[2].entries[0] == Entry("auth.users.name", "", "a string", "Login name.")
+    assert groups[2].entries[0] == SettingEntry("auth.users.name", "", "a string", "Login name.")
 
 
 def sections_below(section):

@@ -12,7 +12,7 @@ from broker.broadcast.backend import Feed, Inventory, PublishTimeout, QueueUnava
 from broker.broadcast.consul.client import MAX_OPERATIONS, ConnectFailed, ConsulClient, operation
 from broker.broadcast.consul.feed import ConsulFeed, receiver_active
 from broker.broadcast.consul.keys import Keys
-from broker.broadcast.consul.publisher import Publisher
+from broker.broadcast.consul.publisher import ConsulPublisher
 from broker.broadcast.retry import retry
 
 T = TypeVar("T")
@@ -25,7 +25,7 @@ class ConsulBackend:
         self._client = client
         self._keys = keys
         self._timeout = timeout
-        self._publisher = Publisher(client, keys)
+        self._publisher = ConsulPublisher(client, keys)
         self._feeds: WeakSet[ConsulFeed] = WeakSet()
 
     async def open(self) -> None:

@@ -39,7 +39,7 @@ class TransactionFailed(BrokerError):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class KeyValue:
     """A key and its value. The defaults describe a missing key."""
 
     key: str
@@ -49,7 +49,7 @@ class Entry:
     session: str | None = None
 
     @classmethod
-    def parse(cls, item: dict[str, Any]) -> Entry:
+    def parse(cls, item: dict[str, Any]) -> KeyValue:
         value = base64.b64decode(item["Value"] or "")
         return cls(item["Key"], value, item["ModifyIndex"], item["Flags"], item.get("Session"))
 
@@ -110,19 +110,19 @@ class ConsulClient:
         if http is not None:
             await http.close()
 
-    async def get(self, key: str) -> Entry:
+    async def get(self, key: str) -> KeyValue:
         answer = await self._request(f"kv/{key}", {"consistent": ""})
-        return Entry.parse(answer.body[0]) if answer.body else Entry(key)
+        return KeyValue.parse(answer.body[0]) if answer.body else KeyValue(key)
 
     async def check_readable(self, prefix: str) -> None:
         """Raise NotAuthorized unless *prefix* may be read. A listing would merely look empty."""
         await self.get(f"{prefix}0")
 
-    async def entries(self, prefix: str) -> dict[str, Entry]:
+    async def entries(self, prefix: str) -> dict[str, KeyValue]:
         """Return the entries below *prefix*, by the rest of their keys. Leave out folders."""
         await self.check_readable(prefix)
         answer = await self._request(f"kv/{prefix}", {"consistent": "", "recurse": ""})
-        entries = map(Entry.parse, answer.body or ())
+        entries = map(KeyValue.parse, answer.body or ())
         return {entry.key.removeprefix(prefix): entry for entry in entries if not entry.key.endswith("/")}
 
     async def keys(self, prefix: str, after_index: int = 0) -> tuple[list[str], int]:
@@ -135,11 +135,11 @@ class ConsulClient:
             await self.check_readable(prefix)
         return answer.body or [], answer.index
 
-    async def transact(self, *operations: str) -> list[Entry]:
+    async def transact(self, *operations: str) -> list[KeyValue]:
         """Apply all *operations*, or none and raise TransactionFailed."""
         answer = await self._request("txn", {"consistent": ""}, f"[{','.join(operations)}]")
         if answer.status == 200:
-            return [Entry.parse(result["KV"]) for result in answer.body["Results"] or ()]
+            return [KeyValue.parse(result["KV"]) for result in answer.body["Results"] or ()]
         errors = {error["OpIndex"]: error["What"] for error in answer.body["Errors"]}
         for position, text in errors.items():
             if text.startswith("Permission denied"):

@@ -7,8 +7,14 @@ import json
 import logging
 from bisect import bisect_right
 
-from broker.broadcast.backend import Backlog, LockLost, QueueUnavailable, ReceiverActive, Start
-from broker.broadcast.consul.client import ConsulClient, Entry, SessionExpired, TransactionFailed, operation
+from broker.broadcast.backend import FeedBacklog, LockLost, QueueUnavailable, ReceiverActive, Start
+from broker.broadcast.consul.client import (
+    ConsulClient,
+    KeyValue,
+    SessionExpired,
+    TransactionFailed,
+    operation,
+)
 from broker.broadcast.consul.keys import Keys
 from broker.errors import BrokerError
 from broker.timing import sleep
@@ -78,7 +84,7 @@ class ConsulFeed:
                 if isinstance(error, SessionExpired) or not isinstance(error, QueueUnavailable):
                     return
 
-    async def poll(self) -> Backlog:
+    async def poll(self) -> FeedBacklog:
         after_index = self._watch_index
         self._watch_index = 0
         keys, index = await self._watch(after_index)
@@ -95,7 +101,7 @@ class ConsulFeed:
         if index >= after_index and newest >= mark:
             self._watch_index = index
         oldest = numbers[0] if numbers else newest + 1
-        return Backlog(mark, oldest, newest, numbers[bisect_right(numbers, mark) :])
+        return FeedBacklog(mark, oldest, newest, numbers[bisect_right(numbers, mark) :])
 
     async def _watch(self, after_index: int) -> tuple[list[str], int]:
         assert self._renewal is not None
@@ -116,7 +122,7 @@ class ConsulFeed:
                 raise
             return None
 
-    async def _read_mark(self) -> Entry:
+    async def _read_mark(self) -> KeyValue:
         mark = await self._client.get(self._mark_key)
         self._mark_index = mark.index
         return mark
@@ -132,7 +138,7 @@ class ConsulFeed:
             return (await self._read_mark()).number() == number  # true if only the answer was lost
         return True
 
-    async def _apply_locked(self, action: str) -> Entry:
+    async def _apply_locked(self, action: str) -> KeyValue:
         check = operation("check-session", self._lock_key, Session=self._session)
         try:
             return (await self._client.transact(check, action))[-1]

@@ -33,7 +33,7 @@ def check_size(message: bytes) -> None:
         )
 
 
-class Publisher:
+class ConsulPublisher:
     def __init__(self, client: ConsulClient, keys: Keys) -> None:
         self._client = client
         self._keys = keys

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from broker.cable.presence import Presence
 from broker.cable.protocol import CommandError
-from broker.cable.streams import Streams
+from broker.cable.streams import CableStreams
 from broker.cluster.cable.writer import RecordWriter
 from broker.cluster.node import Node
 from broker.cluster.records import Record
@@ -21,17 +21,17 @@ from broker.web.json_text import dump
 KIND = "cablepresence"
 
 
-class Entry(NamedTuple):
+class PresenceEntry(NamedTuple):
     """The value of a record, as a JSON array. Its name is the connection's digest, a space and the topic."""
 
     node_id: str
     presence_id: str
-    record: str  # as in Member
+    record: str  # as in PresenceMember
     predecessor: str  # the digest of the connection that this one was restored from
 
 
 class ClusterPresence(Presence):
-    def __init__(self, node: Node, streams: Streams) -> None:
+    def __init__(self, node: Node, streams: CableStreams) -> None:
         super().__init__(streams)
         self._node = node
         self.writer = RecordWriter(node, node.shared, KIND)
@@ -59,7 +59,7 @@ class ClusterPresence(Presence):
     def _save(self, digest: str, topic_name: str, predecessor: str = "") -> None:
         member = self._joined.get(digest, {}).get(topic_name)
         if member is not None:
-            entry = Entry(self._node.id, member.presence_id, member.record, predecessor)
+            entry = PresenceEntry(self._node.id, member.presence_id, member.record, predecessor)
             self._own.add(f"{digest} {topic_name}")
             self.writer.put(f"{digest} {topic_name}", dump(list(entry)).encode())
 
@@ -69,7 +69,7 @@ class ClusterPresence(Presence):
             if record.name not in self._own:  # otherwise the connection has joined again meanwhile
                 super().leave(digest, topic_name)
             return
-        entry = Entry(*json.loads(record.value))
+        entry = PresenceEntry(*json.loads(record.value))
         member = self._joined.get(digest, {}).get(topic_name)
         is_known = member is not None and member.presence_id == entry.presence_id
         # An own record only sets the info, so that the last write wins on every node.
@@ -95,6 +95,6 @@ class ClusterPresence(Presence):
         """Start `cable.presence_ttl` for the connections of nodes that are gone."""
         for name, record in self._node.shared.copy(KIND).items():
             digest = name.partition(" ")[0]
-            node_id = Entry(*json.loads(record.value)).node_id
+            node_id = PresenceEntry(*json.loads(record.value)).node_id
             if not self._node.members.is_live(node_id) and digest not in self._deadlines:
                 self.connection_ended(digest)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from broker.cable.streams import Streams
+from broker.cable.streams import CableStreams
 from broker.cluster.node import Node
 from broker.errors import StoreUnavailable
 from broker.packet.message import Message
@@ -16,7 +16,7 @@ RETRY_SECONDS = 0.25
 SYNC_SECONDS = 2  # for all nodes to confirm that they record a new stream
 
 
-class ClusterStreams(Streams):
+class ClusterStreams(CableStreams):
     logs: Logs
 
     def __init__(self, node: Node, logs: Logs) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Container
 from broker.cluster.queue_storage.cursors import GroupCursor, OpenCursor
 from broker.packet.message import Message
 from broker.queue_storage import Lease, Record
-from broker.queues.backlog import Backlog
+from broker.queues.backlog import CursorBacklog
 from broker.queues.consumer import DEAD_LETTER_RETRY_SECONDS, Assignment, Consumer, Member
 from broker.store.budget import ByteBudget
 
@@ -26,7 +26,7 @@ class SharedConsumer(Consumer):
     def peek_run(self, member: Member, limit: int) -> list[Record]:
         return [] if self.cursor.reservations else super().peek_run(member, limit)
 
-    def make_backlog(self) -> Backlog:
+    def make_backlog(self) -> CursorBacklog:
         if isinstance(self.cursor, GroupCursor):
             return GroupBacklog(self.cursor, self.lease, self._assigned, self._core.budget, self.wake)
         return super().make_backlog()
@@ -70,7 +70,7 @@ class SharedConsumer(Consumer):
         stored.add_done_callback(finish)
 
 
-class GroupBacklog(Backlog):
+class GroupBacklog(CursorBacklog):
     """Yields only the records that this node has claimed."""
 
     _cursor: GroupCursor

@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from broker.cluster import members
-from broker.cluster.connection import RETRY_SECONDS, Connection, Msg
+from broker.cluster.connection import RETRY_SECONDS, Msg, NatsConnection
 from broker.cluster.errors import ClusterError, Fenced
 from broker.cluster.lease import Lease
 from broker.cluster.records import Records
-from broker.cluster.streams import CREATION_ADVICE, NO_STREAM, Stream, Streams
+from broker.cluster.streams import CREATION_ADVICE, NO_STREAM, NatsStreams, Stream
 from broker.cluster.tools.progress import Progress
 from broker.config.cluster import Cluster
 from broker.timing import monotonic, sleep
@@ -29,14 +29,14 @@ ADVICE = CREATION_ADVICE | {
 
 
 class Maintenance:
-    """Uses a node's `Connection` under a lease that lasts until a request has failed for `join_timeout`."""
+    """Uses a `NatsConnection` under a lease that lasts until a request has failed for `join_timeout`."""
 
     def __init__(self, settings: Cluster, progress: Progress) -> None:
         self.settings = settings
         self.progress = progress
         self.lease = Lease(settings.lease, self._give_up)
-        self.nats = Connection(settings, "cluster command", self.lease, self._ignore, self._receive)
-        self.streams = Streams(self.nats, settings)
+        self.nats = NatsConnection(settings, "cluster command", self.lease, self._ignore, self._receive)
+        self.streams = NatsStreams(self.nats, settings)
         self.on_message: Callable[[Msg], None] | None = None  # for those sent to `address`
         self._failure = ""
 
