@@ -20,7 +20,7 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from statistics import mean
 
-from run import build
+from generator import build
 
 from broker import Broker, Capacity, Config, Http, Version
 from broker.packet.codec import encode

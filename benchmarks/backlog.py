@@ -29,9 +29,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import peers
+from generator import BACKLOG, build
 from mqttload import compare
-from run import build
-from scenarios import BACKLOG, SCENARIOS
 
 from broker.packet.codec import encode
 from broker.packet.enums import Version
@@ -42,7 +41,6 @@ BROKER_CORE = 0
 LOAD_CORE = 1
 TIMEOUT_SECONDS = 600
 VERSION = Version.MQTT_3_1_1
-PLAIN = next(each for each in SCENARIOS if each.name == "backlog")  # selects the peers' settings for TCP
 
 GROWTH_GOAL = 1.5
 GROWTH_MESSAGES = 500_000
@@ -82,8 +80,8 @@ class Row:
 class Server:
     """A broker that keeps its folder across restarts."""
 
-    def __init__(self, contender: peers.Contender, folder: Path, more_settings: str = "") -> None:
-        self._contender = contender
+    def __init__(self, peer: peers.Daemon, folder: Path, more_settings: str = "") -> None:
+        self._peer = peer
         self._folder = Path(tempfile.mkdtemp(dir=folder))
         self._more_settings = more_settings
         self.port = 0
@@ -91,13 +89,10 @@ class Server:
         self.start_seconds = 0.0
 
     def _command(self) -> list[str]:
-        started = self._contender.start(PLAIN)
-        assert started is not None
-        command, settings = started
         file = self._folder / "broker.conf"
         names = {"port": self.port, "dir": self._folder, "conf": file}
-        file.write_text(f"{settings or ''}\n{self._more_settings}\n".format(**names))
-        return ["sh", "-c", f"exec taskset -c {BROKER_CORE} {command.format(**names)}"]
+        file.write_text(f"{self._peer.settings or ''}\n{self._more_settings}\n".format(**names))
+        return ["sh", "-c", f"exec taskset -c {BROKER_CORE} {self._peer.command.format(**names)}"]
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Server]:
@@ -108,14 +103,14 @@ class Server:
         log = self._folder / "log"
         began = time.perf_counter()
         with log.open("w") as output:
-            environment = os.environ | self._contender.env
+            environment = os.environ | self._peer.env
             process = subprocess.Popen(
                 command, stdout=output, stderr=output, cwd=self._folder, env=environment
             )
         try:
             while not compare.answers(self.port):
                 if process.poll() is not None or time.perf_counter() - began > TIMEOUT_SECONDS:
-                    sys.exit(f"{self._contender.title} did not start:\n{log.read_text()}")
+                    sys.exit(f"{self._peer.title} did not start:\n{log.read_text()}")
                 time.sleep(0.002)
             self.start_seconds = time.perf_counter() - began
             self.pid = process.pid

@@ -21,7 +21,7 @@ from statistics import median
 
 sys.path.insert(1, str(Path(__file__).resolve().parents[1]))
 
-from run import build
+from generator import build
 
 from tests.cluster.fleet import connect_fleet
 from tests.cluster.flood import flood, memory_bytes

@@ -24,9 +24,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import peers
+from generator import BACKLOG, SHARED, VARIED, build
 from mqttload import compare
-from run import build, free_ports
-from scenarios import BACKLOG, VARIED
+from peers import free_ports
 from tables import COMPILED, RELEASE, SOURCE, between, markdown, short
 
 DOCUMENT = peers.HERE.parent / "docs" / "performance.md"
@@ -57,6 +57,7 @@ class Setup:
     features: str  # words that `pybroker_command`, `mosquitto_settings` and `load_command` understand
     goal: float = 0.0  # the highest share of the CPU time of 0.3.0
     load: str = ""  # the generator's arguments for one turn, unless the load is a fleet
+    is_optional: bool = False  # it runs only when named, and has no row in the manual
 
     def has(self, feature: str) -> bool:
         return feature in self.features.split()
@@ -66,7 +67,13 @@ class Setup:
         return not (self.load or self.has("connect"))
 
 
-PIPELINED = f"{VARIED} --secs {TURN_SECONDS} --warmup 0"
+def optional(title: str, load: str, features: str = "") -> Setup:
+    """Return a set-up that shows what one of the broker's shortcuts gains."""
+    return Setup(title, features, load=load, is_optional=True)
+
+
+ONE_TURN = f"--secs {TURN_SECONDS} --warmup 0"
+PIPELINED = f"{VARIED} {ONE_TURN}"
 SETUPS = {
     "plain": Setup("daemon", "", 0.8),
     "churn": Setup("a device reconnects after every 100 messages", "churn", 0.8),
@@ -90,6 +97,17 @@ SETUPS = {
     "pipelined-1": Setup("Pipelined: QoS 1", "", load=f"{PIPELINED} --qos 1"),
     "offline": Setup(
         "One at a time to an offline session, then delivered", "", load=f"{BACKLOG} --count 300 --window 1"
+    ),
+    "identical-0": optional("Pipelined: identical packets, QoS 0", f"throughput {ONE_TURN}"),
+    "identical-1": optional("Pipelined: identical packets, QoS 1", f"throughput {ONE_TURN} --qos 1"),
+    "pipelined-2": optional("Pipelined: QoS 2, window 20", f"{PIPELINED} --qos 2 --window 20"),
+    "pipelined-hook": optional(
+        "Pipelined: QoS 1, embedded, with `async on_publish`", f"{PIPELINED} --qos 1", "embedded hook"
+    ),
+    "pipelined-group": optional("Pipelined: QoS 1, a shared group of ten", f"{SHARED} {ONE_TURN} --qos 1"),
+    "pipelined-retained": optional("Pipelined: retained, delivered and deleted", "retained --count 5000"),
+    "pipelined-backlog": optional(
+        "Pipelined to an offline session, then delivered", f"{BACKLOG} --count 5000"
     ),
 }
 
@@ -325,7 +343,7 @@ def make_parser(description: str | None, setups: Iterable[str], devices: int) ->
     """Return a parser for the options that choose the set-ups and the brokers."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawTextHelpFormatter)
     add = parser.add_argument
-    add("setups", nargs="*", metavar="SETUP", help=f"any of {', '.join(setups)} (default: all)")
+    add("setups", nargs="*", metavar="SETUP", help=f"any of {', '.join(setups)} (default: the usual ones)")
     add("--compiled", metavar="PYTHON", help="add the compiled build that this interpreter has installed")
     add("--release", type=Path, metavar="FOLDER", help="add the source tree of an earlier release")
     add("--mosquitto", default="mosquitto", metavar="BINARY")
@@ -339,17 +357,19 @@ def choose_setups(
 ) -> dict[str, Setup]:
     if unknown := set(names) - set(known):
         parser.error(f"unknown set-up: {', '.join(sorted(unknown))}")
-    return {name: known[name] for name in names or known}
+    if names:
+        return {name: known[name] for name in names}
+    return {name: setup for name, setup in known.items() if not setup.is_optional}
 
 
 def prepare(options: argparse.Namespace) -> dict[str, Build | None]:
     """Build the load generator, raise the limit on open files, and return the brokers to compare."""
     builds = {MOSQUITTO: None, SOURCE: SOURCE_BUILD}
     if options.compiled:
-        peers.compiled(options.compiled)  # exits unless it has a compiled build
+        peers.check_compiled(options.compiled)
         builds[COMPILED] = Build(peers.find_program(options.compiled), "")
     if options.release:
-        peers.release(options.release)  # exits unless it is a source tree
+        peers.check_source_tree(options.release)
         builds[RELEASE] = Build(sys.executable, str(options.release.resolve()))
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -362,7 +382,7 @@ def main() -> None:
     add = parser.add_argument
     add("--twin", action="store_true", help="add this tree a second time, to see the noise")
     add("--variant", metavar="NAME=VALUE", help="add this tree with a setting in its environment")
-    add("--write", action="store_true", help="update docs/performance.md; needs --compiled and all set-ups")
+    add("--write", action="store_true", help="update docs/performance.md; needs --compiled and no SETUP")
     add("--rounds", type=int, default=3, help="each round starts new brokers")
     add("--turns", type=int, default=8, help="measured turns in a round")
     add("--warm-turns", type=int, default=4, help="earlier turns that are not measured; at least 1")
@@ -371,7 +391,7 @@ def main() -> None:
     if min(options.rounds, options.turns, options.warm_turns, options.devices, options.rate) < 1:
         parser.error("all numbers must be at least 1")
     if options.write and (options.setups or not options.compiled):
-        parser.error("--write needs --compiled, and measures all set-ups")
+        parser.error("--write needs --compiled, and measures all the usual set-ups")
     builds = prepare(options)
     if options.twin:
         builds[TWIN] = SOURCE_BUILD

@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import base64
 import json
+import os
 import random
 import statistics
 import tempfile
@@ -21,6 +22,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import peers
+from generator import build
+from mqttload import compare
 
 from broker.message_log.line import Publisher, format_message
 from broker.message_log.names import closed_segments
@@ -181,22 +186,28 @@ def slowest(answer: dict[str, Any]) -> float:
 FIGURES = {"messages a second": rate, "CPU us a delivery": cost, "p99 ms": slowest}
 
 
+def run_load(peer: peers.Daemon, load: str, secs: float) -> dict[str, Any]:
+    """Start a new daemon, run *load* once, and return the generator's result."""
+    program = str(build()[0])
+    broker_core, load_core = (0, 1) if len(os.sched_getaffinity(0)) > 1 else (-1, -1)
+    # The folder is on the disk of the sources, because /tmp may be memory, which syncs in no time.
+    daemon = compare.Broker(peer.title, peer.command, None, broker_core, str(peers.CACHE), True, peer.env)
+    words = [*load.split(), "--secs", str(secs), "--warmup", str(secs / 5)]
+    ports = peers.free_ports()
+    answer = compare.one_run(daemon, words, program, load_core, next(ports), next(ports), settle=0.05)
+    if answer["_error"]:
+        raise SystemExit(f"{peer.title}, {load}: {answer['_error']}")
+    return answer
+
+
 def broker(rounds: int, secs: float, loads: list[str]) -> list[Row]:
     """Rate and CPU of the daemon, of each load, log on against log off."""
-    from peers import from_source
-    from run import build, free_ports, one
-    from scenarios import Scenario
-
-    program, ports, rows = str(build()[0]), free_ports(), []
+    rows = []
     for load in loads:
-        scenario = Scenario(load, load, ())
         answers: dict[str, list[dict[str, Any]]] = {}
         for _ in range(rounds):
             for title, flags in ({"": ""} | WAYS).items():
-                answer = one(program, from_source(title, flags), scenario, secs, ports)
-                if answer is None or answer["_error"]:
-                    raise SystemExit(f"{title}, {load}: {answer and answer['_error']}")
-                answers.setdefault(title, []).append(answer)
+                answers.setdefault(title, []).append(run_load(peers.from_source(title, flags), load, secs))
         for title in WAYS:
             for what, figure in FIGURES.items():
                 if figure is slowest and "p99_us" not in answers[title][0]:

@@ -12,12 +12,13 @@ from tests.support.effort import case
 from tests.support.tools import require, require_tool
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
-# Arguments for a short run, where one round is not short enough.
-FEW = {"admin": ["1", "2000"], "tree": ["1", "100"], "message_log": ["1", "3000"]}
+OPTIONAL_SETUPS = (
+    "identical-0 identical-1 pipelined-2 pipelined-hook pipelined-group pipelined-retained pipelined-backlog"
+)
 SPEAKS_PLAIN = """
 import socket, subprocess, sys, threading
 sys.path.insert(0, sys.argv[1])
-from run import build
+from generator import build
 listener = socket.create_server(("127.0.0.1", 0))
 def answer():
     peer, _ = listener.accept()
@@ -52,9 +53,8 @@ def rows(printed: str) -> list[list[str]]:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("name", ["codec", "lane", "message_log", "tree"])
-def test_each_program_in_one_process_prints_a_whole_table(name: str) -> None:
-    head, _, *body = rows(run(name, *FEW.get(name, ["1"])))
+def test_message_log_prints_a_whole_table() -> None:
+    head, _, *body = rows(run("message_log", "1", "3000"))
     assert body
     for row in body:
         assert len(row) == len(head)
@@ -70,27 +70,18 @@ def test_the_broker_with_a_log_delivers_all_that_is_published() -> None:
 
 
 @pytest.mark.parametrize(
-    ("patterns", "row_count"),
+    ("setups", "row_count"),
     [
-        case(["fleet-1k-qos1", "tls-qos1"], 3, quick=True),
-        case(["fleet-1k-*"], 14, quick=False),
-        case(["*hooks-qos1", "ws-qos1", "shared-qos1", "properties-qos0", "aliases"], 6, quick=False),
-        case(["backlog", "retained", "connect", "idle-session", "wildcards"], 7, quick=False),
+        case("tls pipelined-1", 2, quick=True, id="two"),
+        case("", 17, quick=False, id="usual"),
+        case(OPTIONAL_SETUPS, 7, quick=False, id="optional"),
     ],
 )
-def test_scenarios_deliver_everything(patterns: list[str], row_count: int) -> None:
-    require_tool("mosquitto")
-    printed = run("run", "--rounds", "1", "--secs", "0.1", *(f"--scenario={each}" for each in patterns))
-    assert "failed" not in printed and "lost" not in printed, printed
-    assert sum(row[1][0].isdigit() and row[2][0].isdigit() for row in rows(printed)) == row_count, printed
-
-
-@pytest.mark.full
-def test_deployed_measures_each_set_up() -> None:
+def test_deployed_measures_each_set_up(setups: str, row_count: int) -> None:
     require_tool("mosquitto")
     size = ["--rounds", "1", "--turns", "1", "--warm-turns", "1", "--devices", "20", "--rate", "200"]
-    _, _, *body = rows(run("deployed", *size))
-    assert len(body) == 17
+    _, _, *body = rows(run("deployed", *setups.split(), *size))
+    assert len(body) == row_count
     assert all(float(cell.replace(",", "")) > 0 for row in body for cell in row[1:3])
 
 
@@ -104,33 +95,11 @@ def test_fleet_programs_measure_each_set_up(command: str) -> None:
 
 
 @pytest.mark.full
-def test_startup_compares_two_trees() -> None:
-    _, _, row = rows(run("startup", str(BENCHMARKS.parent), "--rounds", "1"))
-    assert all(float(cell) > 0 for cell in row[1:])
-
-
-@pytest.mark.full
-def test_growth_measures_each_series() -> None:
-    printed = run("growth", "--rounds", "1", "--secs", "0.5", "--most", "1")
-    mine = [row for row in rows(printed) if row[0] == "pybroker"]
-    assert len(mine) == 3
-    assert all(float(row[1]) > 0 for row in mine)
-
-
-@pytest.mark.full
 @pytest.mark.parametrize(("part", "row_count"), [("growth", 3), ("drain", 2), ("bystander", 4)])
 def test_backlog_measures_each_part(part: str, row_count: int) -> None:
     require_tool("mosquitto")
     _, _, *body = rows(run("backlog", part, "--scale", "0.01", "--rounds", "1"))
     assert len(body) == row_count
-    assert all(float(row[3]) > 0 for row in body)
-
-
-@pytest.mark.full
-def test_alternate_compares_two_trees() -> None:
-    tree = str(Path(__file__).parents[2])
-    _, _, *body = rows(run("alternate", tree, "varied-qos1", "fleet-8k-retained", "--turns", "2"))
-    assert len(body) == 3
     assert all(float(row[3]) > 0 for row in body)
 
 
