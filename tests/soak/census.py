@@ -17,6 +17,8 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any
 
+from broker.bounded import BoundedCache
+
 TABLES = (dict, list, set, frozenset, deque, tuple)
 PAGE = os.sysconf("SC_PAGESIZE")
 
@@ -58,7 +60,8 @@ def _look(name: str, value: object, sizes: Counter[str], seen: set[int], todo: l
         todo.append(value)
     elif isinstance(value, TABLES) and id(value) not in seen:
         seen.add(id(value))
-        if type(value).__module__.startswith("broker."):
+        # A plain cache keeps the name of its owner, since there are many.
+        if type(value).__module__.startswith("broker.") and type(value) is not BoundedCache:
             name = type(value).__name__
         sizes[name] += len(value)
         inside = [*value.keys(), *value.values()] if isinstance(value, dict) else list(value)
