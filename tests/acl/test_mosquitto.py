@@ -4,15 +4,16 @@ import asyncio
 import getpass
 import random
 import socket
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager
 from itertools import product
 
 import pytest
 
+from broker import Version
+from broker.packet.codec import encode
+from broker.packet.packets import Connect, Pingreq, Pingresp, Puback, Publish, Subscribe, SubscribeRequest
+from broker.packet.reader import PacketReader
 from tests.acl.support import serving
-from tests.conformance import wire
-from tests.conformance.client import Raw
-from tests.conformance.transports import Tcp
 from tests.support.effort import quick_first
 from tests.support.peer import run_async
 from tests.support.tools import require_tool
@@ -64,31 +65,44 @@ async def mosquitto(folder):
         await process.wait()
 
 
-@contextmanager
-def connected(port, user_name, client_id):
-    with closing(Raw(Tcp(f"tcp://127.0.0.1:{port}"))) as client:
-        client.connect(client_id, user_name=user_name)
-        yield client
+@asynccontextmanager
+async def client(port, user_name, client_id):
+    """Yield a function that sends packets and returns the replies up to the next PINGRESP."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    decoder = PacketReader(from_client=False)
+    decoder.version = Version.MQTT_5
+
+    async def exchange(*packets):
+        writer.write(b"".join(encode(packet, Version.MQTT_5) for packet in (*packets, Pingreq())))
+        replies = []
+        while not any(isinstance(reply, Pingresp) for reply in replies):
+            data = await reader.read(65536)
+            assert data, "the broker closed the connection"
+            replies += decoder.feed(data)
+        return [reply for reply in replies if not isinstance(reply, Pingresp)]
+
+    try:
+        (connack,) = await exchange(Connect(client_id, Version.MQTT_5, user_name=user_name))
+        assert connack.reason_code == 0
+        yield exchange
+    finally:
+        writer.close()
 
 
-def observe(port, identities):
+async def observe(port, identities):
     """Return everything that the clients can do, as (action, user, ClientID, topic)."""
     allowed = set()
-    with connected(port, "admin", "admin") as admin:
-        admin.send(*(wire.publish(topic, b"retained", retain=True) for topic in TOPICS))
-        admin.fence()
+    async with client(port, "admin", "admin") as admin:
+        await admin(*(Publish(topic, b"retained", retain=True) for topic in TOPICS))
         for identity in identities:
-            with connected(port, *identity) as client:
-                client.send(*(wire.publish(topic, qos=1, packet_id=n) for n, topic in enumerate(TOPICS, 1)))
-                client.fence()
-                client.send(wire.subscribe(1, ("#", 0), ("$x/#", 0)))
-                client.fence()
-                admin.send(*(wire.publish(topic, b"live") for topic in TOPICS))
-                admin.fence()
-                for reply in client.drain():
-                    if reply.type == wire.PUBLISH:
+            async with client(port, *identity) as exchange:
+                replies = await exchange(*(Publish(t, b"", 1, packet_id=n) for n, t in enumerate(TOPICS, 1)))
+                replies += await exchange(Subscribe(1, [SubscribeRequest("#"), SubscribeRequest("$x/#")]))
+                await admin(*(Publish(topic, b"live") for topic in TOPICS))
+                for reply in replies + await exchange():
+                    if isinstance(reply, Publish):
                         allowed.add((reply.payload.decode(), *identity, reply.topic_name))
-                    elif reply.type == wire.PUBACK and reply.reason_code < 0x80:
+                    elif isinstance(reply, Puback) and reply.reason_code < 0x80:
                         allowed.add(("write", *identity, TOPICS[reply.packet_id - 1]))
     return allowed
 
@@ -104,7 +118,6 @@ async def test_random_file_gives_the_results_of_mosquitto(tmp_path, seed):
         ) as broker,
         mosquitto(tmp_path) as port,
     ):
-        expected = await asyncio.to_thread(observe, port, identities)
+        expected = await observe(port, identities)
         assert {entry[0] for entry in expected} == {"write", "live", "retained"}
-        own_port = int(broker.addresses[0].rpartition(":")[2])
-        assert await asyncio.to_thread(observe, own_port, identities) == expected
+        assert await observe(int(broker.addresses[0].rpartition(":")[2]), identities) == expected

@@ -1,4 +1,4 @@
-"""Runs one configuration on mosquitto and on pybroker, and connects clients to either."""
+"""Runs one configuration on mosquitto and on pybroker, with a client that sends exactly what it is told."""
 
 import getpass
 import os
@@ -7,8 +7,10 @@ import subprocess
 import time
 from contextlib import contextmanager
 
-from tests.conformance.client import Raw
-from tests.conformance.transports import Tcp
+from broker.packet.codec import encode
+from broker.packet.enums import Version
+from broker.packet.packets import Connect, Pingreq, Pingresp, Puback, Publish, Subscribe, SubscribeRequest
+from broker.packet.reader import PacketReader
 from tests.support.tools import require_tool
 
 WAIT = 30
@@ -44,24 +46,63 @@ def mosquitto(folder):
             server.kill()
 
 
-@contextmanager
-def connected(port, client_id="", version=5, expiry=0, **options):
-    """Yield a client that acknowledges nothing by itself. Leave once the broker has noticed its end."""
-    if expiry and version == 5:
-        options["session_expiry_interval"] = expiry
-    transport = Tcp(f"tcp://127.0.0.1:{port}", timeout=WAIT)
-    with transport.sock:
-        client = Raw(transport, version)
-        client.connect(client_id, clean_start=not expiry, **options)
-        yield client
-        transport.sock.shutdown(socket.SHUT_WR)
-        while transport.recv(WAIT):
+class Wire:
+    """A blocking MQTT client that acknowledges nothing by itself."""
+
+    def __init__(self, port, client_id="", version=Version.MQTT_5, expiry=0, **options):
+        self.socket = socket.create_connection(("127.0.0.1", port), WAIT)
+        self.version = version
+        self.reader = PacketReader(from_client=False)
+        self.reader.version = version
+        self.unread = []
+        if expiry and version is Version.MQTT_5:
+            options["properties"] = {"session_expiry_interval": expiry}
+        self.connack = self.ask(Connect(client_id, version, not expiry, **options))
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self.close()
+
+    def close(self):
+        """Return once the broker has noticed."""
+        self.socket.shutdown(socket.SHUT_WR)
+        while self.socket.recv(65536):
             pass
+        self.socket.close()
 
+    def send(self, *packets):
+        self.socket.sendall(b"".join(encode(packet, self.version) for packet in packets))
 
-def read_until(client, topic_name):
-    """Return the packets before the next message on this topic."""
-    packets = []
-    while (packet := client.recv(WAIT)).topic_name != topic_name:
-        packets.append(packet)
-    return packets
+    def read(self):
+        while not self.unread:
+            data = self.socket.recv(65536)
+            assert data, "the broker closed the connection"
+            self.unread += self.reader.feed(data)
+        return self.unread.pop(0)
+
+    def ask(self, packet):
+        self.send(packet)
+        return self.read()
+
+    def subscribe(self, topic_filter, qos=1, properties=None, **options):
+        request = SubscribeRequest(topic_filter, qos, **options)
+        return self.ask(Subscribe(1, [request], properties or {})).reason_codes[0]
+
+    def publish(self, topic_name, payload=b"x", retain=False, **properties):
+        """Publish at QoS 1, and return the Reason Code."""
+        self.send(Publish(topic_name, payload, 1, retain, packet_id=1, properties=properties))
+        while not isinstance(packet := self.read(), Puback):
+            pass
+        return packet.reason_code
+
+    def read_until(self, topic_name):
+        """Return the packets before the next message on this topic."""
+        packets = []
+        while getattr(packet := self.read(), "topic_name", None) != topic_name:
+            packets.append(packet)
+        return packets
+
+    def ping(self):
+        assert self.ask(Pingreq()) == Pingresp()

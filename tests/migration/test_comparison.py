@@ -2,13 +2,10 @@
 
 import re
 import subprocess
-from contextlib import ExitStack
 
-from tests.conformance.client import ACCEPTED
-from tests.migration.support import connected, mosquitto, read_until, write_config
+from tests.migration.support import Wire, mosquitto, write_config
 from tests.support.ports import free_port
 
-ANSWERS = (*ACCEPTED, 0x87)  # the ACL refuses some messages
 TOPICS = ("dev/ann/t", "dev/bob/t", "public/t")
 # mosquitto(8) lists neither. Counting payload bytes would cost every message time.
 MISSING_SYS_TOPICS = {"$SYS/broker/publish/bytes/received", "$SYS/broker/publish/bytes/sent"}
@@ -28,23 +25,23 @@ def test_each_listener_has_its_own_acl(convert, site, tmp_path):
     )
 
     def connect(port):
-        return connected(port, user_name="ann", password=b"right") if port == devices else connected(port)
+        return Wire(port, user_name="ann", password=b"right") if port == devices else Wire(port)
 
     def observe():
-        with ExitStack() as stack:
-            readers = {port: stack.enter_context(connect(port)) for port in ports}
-            for reader in readers.values():
-                reader.subscribe("#")
-            for port in ports:
-                with connect(port) as writer:
-                    for topic_name in TOPICS:
-                        writer.publish(topic_name, str(port), 1, reason=ANSWERS)
-            with connect(application) as writer:
-                writer.publish("end", "x", 1)
-            return {
-                port: [(each.topic_name, int(each.payload)) for each in read_until(reader, "end")]
-                for port, reader in readers.items()
-            }
+        readers = {port: connect(port) for port in ports}
+        for reader in readers.values():
+            reader.subscribe("#", 0)
+        for port in ports:
+            with connect(port) as writer:
+                for topic_name in TOPICS:
+                    writer.publish(topic_name, str(port).encode())
+        with connect(application) as writer:
+            writer.publish("end")
+        seen = {}
+        for port, reader in readers.items():
+            with reader:
+                seen[port] = [(each.topic_name, int(each.payload)) for each in reader.read_until("end")]
+        return seen
 
     with mosquitto(tmp_path):
         expected = observe()
@@ -61,11 +58,11 @@ def test_sys_topics_have_the_names_and_forms_of_mosquitto(convert, site, tmp_pat
 
     def observe():
         forms = {}
-        with connected(port) as client:
-            client.subscribe("$SYS/#")
+        with Wire(port) as client:
+            client.subscribe("$SYS/#", 0)
             uptimes = 0
             while uptimes < 3:  # one whole update lies between the second and the third
-                message = client.recv()
+                message = client.read()
                 uptimes += message.topic_name.endswith("/uptime")
                 text = re.sub(r"^\w+ version .*", "a version", message.payload.decode())
                 forms[message.topic_name] = re.sub(r"[0-9]+", "0", text)

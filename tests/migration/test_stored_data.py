@@ -14,11 +14,12 @@ from broker import Broker, Config, StoreError
 from broker.config import Store
 from broker.migration.database import parse_database
 from broker.migration.store_rows import StoreRows
+from broker.packet.enums import Version
+from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker.store.repair import verify
 from broker.store.validation import find_row_problem
-from tests.conformance import wire
 from tests.end_to_end.process import daemon
-from tests.migration.support import WAIT, connected, mosquitto, read_until, write_config
+from tests.migration.support import Wire, mosquitto, write_config
 from tests.support.ports import free_port
 
 DAY = 86400
@@ -40,34 +41,33 @@ def configure(folder, *lines):
 
 
 def fill(port):
-    with connected(port, "plain", 4, DAY, **ANN) as client:
-        client.subscribe("jobs/#", qos=2)
-        client.subscribe("/leading/+", qos=0)
-    with connected(port, "küche", expiry=DAY) as client:
-        client.subscribe("jobs/+", qos=1, no_local=True, retain_as_published=True, subscription_identifier=7)
-    with connected(port, "anonymous", expiry=DAY) as client:
-        client.subscribe("end", qos=1)
-    with connected(port, "busy", expiry=DAY) as busy, connected(port, "sender", expiry=DAY, **ANN) as sender:
-        busy.subscribe("work/#", qos=2)
-        sender.publish("work/unacknowledged", "x", 1)
-        for name in ("released", "unconfirmed"):
-            sender.publish(f"work/{name}", "2", 2)
-        _, released, _ = (busy.expect("PUBLISH") for _ in range(3))
-        busy.send(wire.pubrec(released.packet_id))
-        busy.expect("PUBREL")
-        sender.send(wire.publish("jobs/held", b"h", qos=2, packet_id=9))
-        sender.expect("PUBREC")
-    with connected(port, "publisher") as publisher:
-        publisher.publish("jobs/1", "first", 1, retain=True, **PROPERTIES)
-        publisher.publish("jobs/2", "", 1, message_expiry_interval=DAY)
-        publisher.publish("state/ü", bytes(range(256)), 1, retain=True, message_expiry_interval=DAY)
-        publisher.publish("/", "slash", 1, retain=True)
+    with Wire(port, "plain", Version.MQTT_3_1_1, DAY, **ANN) as client:
+        client.subscribe("jobs/#", 2)
+        client.subscribe("/leading/+", 0)
+    with Wire(port, "küche", expiry=DAY) as client:
+        client.subscribe("jobs/+", 1, {"subscription_identifier": 7}, no_local=True, retain_as_published=True)
+    with Wire(port, "anonymous", expiry=DAY) as client:
+        client.subscribe("end")
+    with Wire(port, "busy", expiry=DAY) as busy, Wire(port, "sender", expiry=DAY, **ANN) as sender:
+        busy.subscribe("work/#", 2)
+        sender.publish("work/unacknowledged")
+        for number, name in enumerate(("released", "unconfirmed"), 2):
+            sender.ask(Publish(f"work/{name}", b"2", 2, packet_id=number))
+            sender.ask(Pubrel(number))
+        _, released, _ = busy.read(), busy.read(), busy.read()
+        assert isinstance(busy.ask(Pubrec(released.packet_id)), Pubrel)
+        sender.ask(Publish("jobs/held", b"h", 2, packet_id=9))
+    with Wire(port, "publisher") as publisher:
+        publisher.publish("jobs/1", b"first", retain=True, **PROPERTIES)
+        publisher.publish("jobs/2", b"", message_expiry_interval=DAY)
+        publisher.publish("state/ü", bytes(range(256)), retain=True, message_expiry_interval=DAY)
+        publisher.publish("/", b"slash", retain=True)
 
 
 def summarize(packet):
     """Leave out what the brokers may choose differently."""
-    if packet.type != wire.PUBLISH:
-        return packet.name, packet.packet_id, packet.reason_code
+    if not isinstance(packet, Publish):
+        return packet
     properties = dict(packet.properties)
     if "message_expiry_interval" in properties:
         assert DAY - 3600 < properties.pop("message_expiry_interval") <= DAY
@@ -79,28 +79,30 @@ def summarize(packet):
 def observe(port):
     """Return what each client sees when it comes back."""
     seen = {}
-    with connected(port, "sender", expiry=DAY, **ANN) as sender:
-        sender.release(9)
-        sender.publish("/leading/x", "x", 1)
+    with Wire(port, "sender", expiry=DAY, **ANN) as sender:
+        sender.send(Pubrel(9))
+        while sender.read() != Pubcomp(9):  # mosquitto repeats its PUBREC
+            pass
+        sender.publish("/leading/x")
         for topic_name in ("jobs/end", "work/end", "end"):
-            sender.publish(topic_name, "x", 1)
+            sender.publish(topic_name)
     clients = [
-        ("plain", 4, ANN, "jobs/end"),
-        ("küche", 5, {}, "jobs/end"),
-        ("anonymous", 5, {}, "end"),
-        ("busy", 5, {}, "work/end"),
+        ("plain", Version.MQTT_3_1_1, ANN, "jobs/end"),
+        ("küche", Version.MQTT_5, {}, "jobs/end"),
+        ("anonymous", Version.MQTT_5, {}, "end"),
+        ("busy", Version.MQTT_5, {}, "work/end"),
     ]
     for client_id, version, login, last_topic in clients:
-        with connected(port, client_id, version, DAY, **login) as client:
+        with Wire(port, client_id, version, DAY, **login) as client:
             assert client.connack.session_present
-            seen[client_id] = list(map(summarize, read_until(client, last_topic)))
+            seen[client_id] = list(map(summarize, client.read_until(last_topic)))
             if client_id == "plain":
-                with connected(port) as publisher:
-                    publisher.publish("/leading/live", "x", 1)
-                client.expect("PUBLISH", qos=0)
-    with connected(port, "reader") as reader:
-        reader.subscribe("#", qos=1)
-        seen["retained"] = sorted(summarize(reader.recv()) for _ in range(3))
+                with Wire(port) as publisher:
+                    publisher.publish("/leading/live")
+                assert client.read().qos == 0
+    with Wire(port, "reader") as reader:
+        reader.subscribe("#")
+        seen["retained"] = sorted(summarize(reader.read()) for _ in range(3))
         reader.ping()
     return seen
 
@@ -162,8 +164,8 @@ def test_import_happens_once(saved, site, convert, tmp_path, caplog):
     port = configure(tmp_path)
     config, _ = convert("m.conf")
     first = site.serve(config)
-    with connected(port) as client:
-        client.publish("/", "newer", 1, retain=True)
+    with Wire(port) as client:
+        client.publish("/", b"newer", retain=True)
     first.run(first.broker.stop())
     start_once(tmp_path)
     assert "not imported" not in caplog.text
@@ -171,9 +173,9 @@ def test_import_happens_once(saved, site, convert, tmp_path, caplog):
     os.utime(source, (1, 1))
     site.serve(config)
     assert "has changed but is not imported again" in caplog.text
-    with connected(port) as client:
-        client.subscribe("/", qos=1)
-        client.expect("PUBLISH", payload="newer")
+    with Wire(port) as client:
+        client.subscribe("/")
+        assert client.read().payload == b"newer"
 
 
 def test_existing_store_is_kept(saved, tmp_path, caplog):
@@ -205,17 +207,19 @@ def test_bridge_keeps_its_backlog(site, convert, tmp_path, local_id):
     remote_folder = tmp_path / "remote"
     remote_folder.mkdir()
     remote_port = configure(remote_folder)
-    with mosquitto(remote_folder), connected(remote_port, "watcher", expiry=DAY) as watcher:
-        watcher.subscribe("plant/#", qos=1)
+    with mosquitto(remote_folder), Wire(remote_port, "watcher", expiry=DAY) as watcher:
+        watcher.subscribe("plant/#")
     bridge = ["connection up", f"address 127.0.0.1:{remote_port}", "topic # out 1 up/ plant/", local_id]
     port = configure(tmp_path, *bridge, "notifications false")
-    with mosquitto(tmp_path), connected(port) as publisher:
+    with mosquitto(tmp_path), Wire(port) as publisher:
         for number in range(300):
-            publisher.publish(f"up/{number}", "x", 1)
-    with mosquitto(remote_folder), connected(remote_port, "watcher", expiry=DAY) as watcher:
+            publisher.publish(f"up/{number}")
+    with mosquitto(remote_folder), Wire(remote_port, "watcher", expiry=DAY) as watcher:
         site.serve(convert("m.conf")[0])
         for number in range(300):
-            watcher.ack(watcher.expect("PUBLISH", topic_name=f"plant/{number}", timeout=WAIT))
+            message = watcher.read()
+            assert message.topic_name == f"plant/{number}"
+            watcher.send(Puback(message.packet_id))
     assert "session: 0" in str(verify(str(tmp_path / "pybroker.db")).facts)
 
 
