@@ -149,9 +149,7 @@ def main() -> None:
         for _ in range(args.mebibytes):
             mqtt.exchange(frames, len(marker))
         growth = resident_mib(process_id) - before
-        print(
-            f"\nAfter {args.mebibytes} MiB for a stalled subscriber, the server grew by {growth:.1f} MiB."
-        )
+        print(f"\nAfter {args.mebibytes} MiB for a stalled subscriber, the server grew by {growth:.1f} MiB.")
         stalled.sock.close()
 
 

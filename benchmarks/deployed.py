@@ -98,6 +98,7 @@ SETUPS = {
     "offline": Setup(
         "One at a time to an offline session, then delivered", "", load=f"{BACKLOG} --count 300 --window 1"
     ),
+    "fan-out": optional("Single messages to 100 subscribers", f"latency {ONE_TURN} --rate 200 --subs 100"),
     "identical-0": optional("Pipelined: identical packets, QoS 0", f"throughput {ONE_TURN}"),
     "identical-1": optional("Pipelined: identical packets, QoS 1", f"throughput {ONE_TURN} --qos 1"),
     "pipelined-2": optional("Pipelined: QoS 2, window 20", f"{PIPELINED} --qos 2 --window 20"),

@@ -43,6 +43,7 @@ from broker.packet.message import Message
 from broker.packet.wire import Seen
 from broker.queues.service import QueueService
 from broker.session.context import SessionContext
+from broker.session.directory import SessionDirectory
 from broker.session.flow_control import FlowControl
 from broker.session.manager import SessionManager
 from broker.session.session import Session
@@ -130,7 +131,10 @@ def build_core(
     hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)
     clients: dict[str, Client] = {}
     access = Access(config, hooks, stats, clock, clients, wall)
-    tree: SubscriptionTree[Any] = SubscriptionTree(config.protocol.overlap, should_cache=Seen().add)
+    restricts_reading = hooks.user_may_receive.is_handled or hooks.may_join_group.is_handled
+    tree: SubscriptionTree[Any] = SubscriptionTree(
+        config.protocol.overlap, should_cache=Seen().add, shares_routes=not restricts_reading
+    )
     journal = make_journal(config, clock)
     for hook in all_hooks:
         if journal.store is not None and hasattr(hook, "give_way_to"):  # a MessageLog
@@ -177,9 +181,9 @@ def build_core(
         from broker.session.pager import Pager
 
         pager = context.pager = Pager(journal, context)
-    sessions = SessionManager(context)
+    sessions = SessionManager(context, SessionDirectory(journal))
     read_permissions = None
-    if hooks.user_may_receive.is_handled or hooks.may_join_group.is_handled:
+    if restricts_reading:
         read_permissions = ReadPermissions(hooks, access, tree, clock)
     router = Router(
         tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, read_permissions

@@ -186,8 +186,7 @@ class Management:
         subscription = Subscription(topic_filter, qos, share_name=split_share(topic_filter)[0])
         prepared = await core.subscriptions.prepare(source, subscription)
         directory = core.sessions.directory
-        if directory is not None:
-            await directory.before_subscribe(session, bool(subscription.share_name))
+        await directory.before_subscribe(session, bool(subscription.share_name))
         if self._writable_session(client_id) is not session:
             return False
         if topic_filter not in session.subscriptions:
@@ -201,7 +200,7 @@ class Management:
             core.hooks.on_subscribed(client.info, SubscribeRequest(topic_filter, qos), qos, 0)
         if not (existed or subscription.share_name):
             await self._send_retained(session, subscription)
-        if directory is not None and subscription.share_name:
+        if subscription.share_name:
             await directory.sync_groups()
         await self._commit(changes)
         return True
@@ -228,8 +227,7 @@ class Management:
         core = self._core
         check_text("topic_filter", topic_filter)
         check_topic_filter(topic_filter)
-        if core.sessions.directory is not None:
-            await core.sessions.directory.route_earlier_messages()
+        await core.sessions.directory.route_earlier_messages()
         session = self._writable_session(client_id)
         changes = core.journal.change_count
         if session is None or not remove_subscription(core, session, topic_filter):

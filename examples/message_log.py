@@ -1,6 +1,6 @@
 """Write a message log, then read its files.
 
-    python examples/message_log.py
+python examples/message_log.py
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from broker.admin.routing import API, Json, route
 from broker.core.state import Core
 from broker.mqtt.server import MqttServer
 from broker.store.budget import Shortage
+from broker.store.order import Action
 
 # A refusal makes the broker unready for this long. Afterwards a load balancer sends clients again,
 # including those that may resume a session and drain it.
@@ -103,7 +104,7 @@ class CapacityRoutes:
         core = self._core
         capacity = core.config.capacity
         limits = {}
-        if core.budget.is_critical:
+        if not core.budget.allows(Action.NEW_SESSION):
             limits["memory"] = "memory is full (capacity.maximum_bytes)"
         if core.access.client_count >= capacity.maximum_connections:
             limits["connections"] = "too many connections (capacity.maximum_connections)"

@@ -21,7 +21,9 @@ from broker.packet.message import Message
 from broker.queues.names import QUEUE, STREAM, parse_filter
 from broker.queues.service import QueueService
 from broker.queues.session_feed import SessionFeed
+from broker.session import queue_limits
 from broker.session.session import Session
+from broker.store.order import Action
 from broker.topic.match import match
 from broker.topic.name import check_topic_name, split_share
 from broker.topic.subscription import Subscription
@@ -170,7 +172,7 @@ class Explainer:
             yield from self._check_queue(session, message_size + session.context.overhead)
         elif client.full:
             yield _problem("outbound_full", f"The client is behind: {self._causes['outbound_full']}.")
-        if self._core.budget.is_low:
+        if not self._core.budget.allows(Action.KEEP_QOS_0):
             yield Finding("warning", "memory", "The broker is short of memory.", ADVICE["memory"])
 
     def _check_queue(self, session: Session, cost: int) -> Iterator[Finding]:
@@ -182,8 +184,14 @@ class Explainer:
             policy = context.queue_full
             slows = policy == "slow_publishers" and not too_many and context.flow.is_consuming(session)
             evicts = policy == "drop_oldest" and cost <= session.limit_bytes
-            is_at_maximum = too_many or session.backlog_bytes + cost > session.maximum_bytes
-            code = "queue_full" if is_at_maximum else "disk_full" if session.is_limited_by_disk else "memory"
+            is_at_maximum = too_many or session.backlog_bytes + cost > queue_limits.maximum_bytes(session)
+            code = (
+                "queue_full"
+                if is_at_maximum
+                else "disk_full"
+                if queue_limits.is_limited_by_disk(session)
+                else "memory"
+            )
             state = "is full" if is_at_maximum else "cannot grow"
             text = f"Its queue {state} ({session.describe_full_limit(cost)}, limits.queue_full = {policy})."
             yield Finding("delay" if slows or evicts else "problem", code, text, ADVICE[code])

@@ -72,7 +72,6 @@ class LiveTrace(Trace):
         # Every matching Topic Name contains this.
         self._literal = max(re.split(r"/?[+#]/?", topic_filter), key=len).encode()
         self._connections: dict[Client, TracedConnection] = {}
-        self.follows_connects = bool(client_id) and not topic_filter
         self.has_topics = not client_id
         self.events: list[Json] = []
         self.ends_at = 0.0

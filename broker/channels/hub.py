@@ -17,6 +17,7 @@ from broker.channels.presence import Presence, role_level
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.errors import MqttError
+from broker.store.order import Action
 from broker.web.json_text import dump, string_value, value_end
 
 MAX_ROLE_CHARACTERS = 256
@@ -152,7 +153,9 @@ class Hub:
             raise Failure("Connection not registered")
         core = self._core
         most_channels = max(len(member.channels), len(target.channels))
-        if most_channels >= core.config.channels.maximum_channels or core.budget.is_critical:
+        if most_channels >= core.config.channels.maximum_channels or not core.budget.allows(
+            Action.NEW_SESSION
+        ):
             raise Failure("Too many channels")
         self._authorize(member, "open", target.role)
         channel_id = str(uuid4())

@@ -17,7 +17,8 @@ from broker.cluster.commands import Commands
 from broker.cluster.lease import Lease
 from broker.core.state import Core
 from broker.packet.message import Message
-from broker.session.flow_control import Backlog
+from broker.session.flow_control import PacedSubscriber
+from broker.store.order import Action
 from broker.timing import monotonic, sleep
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
@@ -32,7 +33,7 @@ MAX_REPORTED_FILTER_CHARACTERS = 4096  # a subscriber with more slows all publis
 
 @dataclass(eq=False)
 class ReportedBacklog:
-    """A congested subscriber on any node. Implements Backlog."""
+    """A congested subscriber on any node. Implements PacedSubscriber."""
 
     client_id: str
     limit_bytes: int
@@ -56,7 +57,7 @@ class Congestion:
         self._flow = core.flow
         self._lease = lease
         self._commands = commands
-        self._local: dict[Backlog, set[str]] = {}  # with the filters that took each over its limit
+        self._local: dict[PacedSubscriber, set[str]] = {}  # with the filters that took each over its limit
         self.reported: dict[tuple[str, str], ReportedBacklog] = {}  # by node ID and ClientID
         self._tree: SubscriptionTree[Any] = SubscriptionTree()
         self._is_reporting = False
@@ -105,7 +106,7 @@ class Congestion:
         assert cluster is not None
         self._flow.node_count = max(1, sum(node["state"] == "live" for node in cluster.describe_nodes()))
 
-    def _report(self, subscriber: Backlog) -> None:
+    def _report(self, subscriber: PacedSubscriber) -> None:
         flow = self._flow
         filters = list(self._local[subscriber])
         if sum(map(len, filters)) > MAX_REPORTED_FILTER_CHARACTERS:
@@ -135,7 +136,9 @@ class Congestion:
 
     async def wait_for_memory(self) -> None:
         """Leave messages in the log while a consuming subscriber would drop them for lack of memory."""
-        while self._core.budget.is_exhausted and any(not each.waits_for_broker for each in self._local):
+        while not self._core.budget.allows(Action.ROUTE_CLUSTER_LOG) and any(
+            not each.waits_for_broker for each in self._local
+        ):
             await sleep(REPORT_INTERVAL_SECONDS / 10)
 
     def report_lag(self) -> None:
@@ -198,6 +201,4 @@ class Congestion:
         """Delay one append. Appends never stop, because the lagging node may be waiting for one."""
         delay = self._delay_until - monotonic()
         if delay > 0:
-            await sleep(
-                min(delay, entries / SLOWED_ENTRIES_PER_SECOND + size / SLOWED_BYTES_PER_SECOND)
-            )
+            await sleep(min(delay, entries / SLOWED_ENTRIES_PER_SECOND + size / SLOWED_BYTES_PER_SECOND))

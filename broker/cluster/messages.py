@@ -27,6 +27,7 @@ from broker.errors import MqttError
 from broker.futures import fail
 from broker.hook.base import Hold
 from broker.packet.message import Message
+from broker.store.order import Action
 
 FRAMING_BYTES = 64  # the headers of an entry, and of the batch or record around it
 MAX_NAMES_BYTES = 2 * 65535 + FRAMING_BYTES  # the longest topic and ClientID
@@ -77,7 +78,11 @@ class ClusterDistributor:
         outbox = self._log.outbox if message.qos or message.retain else self.live
         if outbox.room is not None and not self._core.budget.has_room(size):
             raise self._core.budget.limit_error()
-        if message.qos == 2 and source.session is not None and self._core.budget.is_low:
+        if (
+            message.qos == 2
+            and source.session is not None
+            and not self._core.budget.allows(Action.HOLD_QOS_2_IN_CLUSTER)
+        ):
             raise self._core.budget.limit_error()  # saving and releasing the held messages needs the rest
         if self._congestion.reported and message.qos:
             for backlog in self._congestion.matching(message.topic_name):

@@ -24,7 +24,8 @@ class Undecoded:
 class EntryStore(MemoryRetainedStore):
     """Also takes and returns entries of the log. An empty entry stands for the absence of a message."""
 
-    _size_of: Any = attrgetter("size")  # a node has no fast lane, so it stores no tuples
+    size_of: Any = attrgetter("size")
+    encodes_plain = False
 
     def __init__(self, *arguments: Any, codec: Codec) -> None:
         super().__init__(*arguments)
@@ -51,7 +52,7 @@ class EntryStore(MemoryRetainedStore):
                 added += 1
                 growth += size
             else:
-                growth += size - self._size_of(replaced[1])
+                growth += size - self.size_of(replaced[1])
         self.size += growth
         self._budget.used += growth + added * self._overhead
 
@@ -62,12 +63,12 @@ class EntryStore(MemoryRetainedStore):
             self.delete(message.topic_name)
 
     def get_entry(self, topic_name: str) -> bytes:
-        retained: Retained | Undecoded | None = super()._get(topic_name)
+        retained: Retained | Undecoded | None = super().find_stored(topic_name)
         if isinstance(retained, Undecoded):
             return retained.entry
         return b"" if retained is None else self._codec.encode(as_message(retained), KEEP)
 
-    def _get(self, topic_name: str) -> Retained | None:
+    def find_stored(self, topic_name: str) -> Retained | None:
         found = self._index.get(topic_name)
         return None if found is None else self._decoded(*found)
 
@@ -79,7 +80,7 @@ class EntryStore(MemoryRetainedStore):
         self._index.set(message.topic_name, (sequence, message))
         return message
 
-    def _find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
+    def find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
         for chunk in self._index.slices(topic_filter):
             messages = [self._decoded(*found) for found in chunk if found[0] <= last_sequence]
             yield [each for each in messages if each.expires_at is None or each.expires_at > now]

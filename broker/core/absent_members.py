@@ -54,7 +54,7 @@ class AbsentMembers(Service):
             )  # fmt: skip
         for session in absent:
             self._core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
-            session.move_shared_on_disk([topic_filter])
+            session.move_shared_later([topic_filter])
 
 
 def has_connected_member(core: Core, shared_filter: str) -> bool:

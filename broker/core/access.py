@@ -373,18 +373,6 @@ class Access:
         if self._next_expiry <= self._wall():
             self.end_invalid_logins()
 
-    def admits_anonymous(self, client_id: str, peer: Peer) -> bool:
-        """Return True if a client without credentials passes every check. It then counts toward the rate."""
-        if self._hooks.authenticates or self.has_login_rules or not self.default_policy.trusts(peer):
-            return False
-        if self.protects_cable and peer.transport in ("ws", "wss"):
-            return False
-        try:
-            self.check_quota(client_id, None)
-        except MqttError:
-            return False
-        return self._connect_rate.allow(self._clock())
-
     def log_refusal(self, peer: Peer, client_id: str, reason: int, cause: str) -> None:
         """Write a rate-limited log line for a connection that ended before it was accepted."""
         if reason in LOGIN_REASONS:

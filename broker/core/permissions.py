@@ -10,7 +10,6 @@ from broker.errors import MqttError, NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.hook.dispatch import HookCaller
 from broker.hook.validation import HookMethod, hook_failure_error, invalid_result_error, raise_if_refusal
-from broker.packet.message import ENCODED_TOPICS
 
 # cached permissions over all connections; the cache is cleared when full
 MAX_CACHED_PERMISSIONS: Final = 16_384
@@ -46,7 +45,8 @@ class PermissionCache:
 
     def check(self, client: ClientInfo, topic_name: str) -> None:
         """Raise MqttError unless the client may publish to the topic. Call the hooks on a cache miss."""
-        topic = ENCODED_TOPICS[topic_name]
+        name = topic_name.encode()
+        topic = len(name).to_bytes(2, "big") + name
         if topic not in self._allowed.get(client, NO_TOPICS):
             self.load(client, topic, topic_name)
 

@@ -1,4 +1,4 @@
-"""The publish pipeline: the one way for a message to enter routing.
+"""The publish pipeline: how a message enters routing, unless the fast lane forwards it in a run.
 
 A client's message first passes `Admission`. `commit` then checks that it can be taken, and `_take` lists the
 remaining steps. For QoS 2, `hold` and `release` are the two halves of `commit`.
@@ -17,13 +17,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from broker.core.admission import Admission
 from broker.core.distribution import Distributor, LocalDistributor
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
 from broker.core.router import Router
-from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy, write_to_sinks
+from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy
 from broker.core.source import Source
 from broker.drop_reporter import DropReporter
 from broker.errors import AcknowledgeOnly, MqttError, QuotaExceeded, ReasonCode
@@ -37,6 +37,8 @@ from broker.session.session import Session
 from broker.store.journal import FutureWaiter, Journal
 from broker.topic.name import check_topic_name
 from broker.topic.subscription import Subscription
+
+REFUSABLE_ORIGINS: Final = ("client", "program")
 
 
 class PublishPipeline:
@@ -125,7 +127,7 @@ class PublishPipeline:
         except MqttError as refusal:
             self.report_refusal(source, message, refusal)
             return
-        result = self._commit_regardless(source, message, append_id)
+        result = self.commit(source, message, append_id=append_id)
         receipt = result if isinstance(result, Receipt) else await result
         if receipt.hold is not None and receipt.hold.acknowledgement is not None:
             await asyncio.wait([receipt.hold.acknowledgement])
@@ -133,76 +135,145 @@ class PublishPipeline:
     # ---- commit
 
     def commit(
-        self, source: Source, message: Message, dup: bool = False, acknowledged: bool = False
+        self,
+        source: Source,
+        message: Message,
+        dup: bool = False,
+        acknowledged: bool = False,
+        append_id: str = "",
     ) -> Receipt | Awaitable[Receipt]:
         """Check and take an admitted message.
 
         Set *acknowledged* if the sender expects an acknowledgement even when a hook has lowered the QoS to 0.
         """
-        origin = source.origin
-        if origin != "client" and origin != "program":
-            return self._commit_regardless(source, message)
         changes = self._journal.change_count
-        if message.qos:
-            acknowledged = True
+        is_refusable = source.origin in REFUSABLE_ORIGINS
+        acknowledged = is_refusable and (acknowledged or message.qos > 0)
         sinks = NO_SINKS
         if self._sinks.watch_ordinary_topics or message.topic_name[0] == "$":
             sinks = self._sinks.find(message.topic_name)
-            if message.retain and origin == "client":
+            if message.retain and source.origin != "program":
                 message = apply_retain_policy(sinks, message)
         if self._has_commit_hooks:
             self._accept(source, message)
         try:
-            self.distributor.check(source, message)
-            if acknowledged and (self._has_store or needs_check(self._context, message)):
-                self._check_recipients(source, message, is_stored=False)
-            if sinks or message.retain:
-                self._check_quotas(source, message, sinks)
-                if message.retain and self._hook_retains:
-                    return self._take_after_hook(source, message, dup, acknowledged, sinks, changes)
-            return self._take(source, message, dup, acknowledged, sinks, changes)
+            if is_refusable:
+                self.distributor.check(source, message)
+                if acknowledged:
+                    self._check_recipients(source, message, False)
+                if sinks or message.retain:
+                    self._check_quotas(source, message, sinks)
+            if message.retain and self._hook_retains:
+                take = partial(self._take, source, message, sinks, changes, dup, acknowledged, append_id)
+                return self._retain_by_hook(source, message, take, is_new=True)
+            return self._take(source, message, sinks, changes, dup, acknowledged, append_id)
         except MqttError:
             self._take_back(source, message)
             raise
 
+    async def _retain_by_hook(
+        self, source: Source, message: Message, take: Callable[[], Receipt], is_new: bool
+    ) -> Receipt:
+        """Wait for `store_retained`, and then call *take*. *is_new* is false for a message that was held."""
+        try:
+            await self._hooks.store_retained(message)
+            if is_new and source.origin in REFUSABLE_ORIGINS:  # the answer may have changed meanwhile
+                self._check_quotas(source, message, self._sinks.find(message.topic_name))
+            return take()
+        except MqttError as error:
+            if source.origin not in REFUSABLE_ORIGINS:
+                reason = "retained_full" if error.reason == ReasonCode.QUOTA_EXCEEDED else "retained_failed"
+                self._context.dropped(source.client_id, message, reason)
+                return take()
+            if is_new:
+                self._take_back(source, message)
+            raise
+
     def _take(
-        self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks, changes: int
+        self,
+        source: Source,
+        message: Message,
+        sinks: Sinks,
+        changes: int,
+        dup: bool,
+        acknowledged: bool,
+        append_id: str,
+        release: Callable[[], None] | None = None,
     ) -> Receipt:
         """Tell the hooks, write to the sinks, distribute the message and build its receipt.
 
-        *changes* is the journal's count from before the message arrived.
+        *changes* is the journal's count from before the message arrived. For a message that was held, and of
+        which the hooks therefore know, *release* is called as soon as nothing can refuse it any more.
         """
+        is_refusable = source.origin in REFUSABLE_ORIGINS
         hold = None
-        if self._has_commit_hooks and self._hooks.on_taken.is_handled:
-            hold = self._hooks.on_taken(source.info, message, dup, source.origin)
+        if self._has_commit_hooks and release is None:
+            hold = self._tell_hooks(source, message, dup)
         routed: Message | None = message
         receipt = UNMATCHED
         if sinks:
-            routed, receipt = write_to_sinks(sinks, source, message)
+            routed, receipt = self._write_to_sinks(source, message, sinks)
+        if release is not None:
+            release()
         if routed is not None:
             retain = routed.retain and not self._hook_retains
-            distributed = self.distributor.distribute(source, routed, retain, may_defer=not sinks)
+            if retain and not is_refusable:
+                retain = self._has_retained_room(source, routed)
+            may_defer = is_refusable and not sinks and release is None
+            distributed = self.distributor.distribute(source, routed, retain, may_defer, append_id)
             receipt = combine_receipts(receipt, distributed) if sinks else distributed
-        batch = 0
-        if acknowledged and (self._has_store or sinks):
+        if not is_refusable:
+            return receipt
+        batch = receipt.batch if release is not None else 0
+        # In a cluster, the batch with a release waits for the sink, so the sink must not wait for it.
+        if acknowledged and (self._has_store or (sinks and release is None)):
             batch = self._journal.require_commit(changes, message.topic_name) or receipt.batch
         if batch or sinks or hold is not None:
-            hold = combine_holds(hold, receipt.hold)
+            hold = receipt.hold if hold is None else combine_holds(hold, receipt.hold)
             receipt = Receipt(receipt.matched, batch, hold, receipt.properties, routed or message)
         if self._overflowed and routed is not None:
             return self._slow_down(source, message, receipt)
         return receipt
 
-    async def _take_after_hook(
-        self, source: Source, message: Message, dup: bool, acknowledged: bool, sinks: Sinks, changes: int
-    ) -> Receipt:
+    def _tell_hooks(self, source: Source, message: Message, dup: bool) -> Hold | None:
+        if not self._hooks.on_taken.is_handled:
+            return None
+        if source.origin in REFUSABLE_ORIGINS:
+            return self._hooks.on_taken(source.info, message, dup, source.origin)
+        self._hooks.notify_taken(source.info, message, source.origin)
+        return None
+
+    def _write_to_sinks(
+        self, source: Source, message: Message, sinks: Sinks
+    ) -> tuple[Message | None, Receipt]:
+        """Pass the message through the sinks until one keeps it."""
+        is_refusable = source.origin in REFUSABLE_ORIGINS
+        combined = UNMATCHED
+        for sink in sinks:
+            try:
+                if not is_refusable:  # `commit` has not checked it
+                    sink.check(source, message)
+                routed, receipt = sink.write(source, message)
+            except MqttError as refusal:
+                if is_refusable:
+                    raise
+                self.report_refusal(source, message, refusal)
+                continue
+            if is_refusable:  # no other sender waits for a sink
+                combined = combine_receipts(combined, receipt)
+            if routed is None:
+                return None, combined if is_refusable else MATCHED
+            message = routed
+        return message, combined
+
+    def _has_retained_room(self, source: Source, message: Message) -> bool:
+        """Return False, and report it, if a message that cannot be refused cannot be retained."""
         try:
-            await self._hooks.store_retained(message)
-            self._check_quotas(source, message, sinks)  # the answer may have changed while the hook waited
-            return self._take(source, message, dup, acknowledged, sinks, changes)
-        except MqttError:
-            self._take_back(source, message)
-            raise
+            self._router.check_retained_quota(message)
+        except QuotaExceeded:
+            self._context.dropped(source.client_id, message, "retained_full")
+            return False
+        return True
 
     def distribute(self, source: Source, message: Message) -> Receipt:
         """Distribute a message that a sink has kept until now."""
@@ -248,12 +319,13 @@ class PublishPipeline:
         """
         journal = self._journal
         # A payload that does not fit would fail the commit for every other message in it too.
-        has_no_room = bool(message.payload) and not journal.has_room(message.size)
+        size = message.size
+        has_no_room = not journal.has_room(size) and bool(message.payload)
         is_short = has_no_room or journal.failure is not None or not journal.disk.free_bytes
         if is_short and self._must_refuse(message, is_stored, has_no_room or journal.failure is not None):
             journal.check_writable()
             raise journal.full_error()
-        if needs_check(self._context, message):
+        if needs_check(self._context, size):
             check_room(self._context, self._router.recipients(message.topic_name), message, source)
 
     def _must_refuse(self, message: Message, is_stored: bool, cannot_store: bool) -> bool:
@@ -276,47 +348,6 @@ class PublishPipeline:
             self._router.check_retained_quota(message)
         for sink in sinks:
             sink.check(source, message)
-
-    # ---- senders that cannot be refused or slowed
-
-    def _commit_regardless(
-        self, source: Source, message: Message, append_id: str = ""
-    ) -> Receipt | Awaitable[Receipt]:
-        """Like `commit`, but a step that fails is only reported."""
-        message = apply_retain_policy(self._sinks.find(message.topic_name), message)
-        if message.retain and self._hook_retains:
-            return self._take_regardless_after_hook(source, message, append_id)
-        return self._take_regardless(source, message, append_id)
-
-    async def _take_regardless_after_hook(self, source: Source, message: Message, append_id: str) -> Receipt:
-        try:
-            await self._hooks.store_retained(message)
-        except MqttError as error:
-            reason = "retained_full" if error.reason == ReasonCode.QUOTA_EXCEEDED else "retained_failed"
-            self._context.dropped(source.client_id, message, reason)
-        return self._take_regardless(source, message, append_id)
-
-    def _take_regardless(self, source: Source, message: Message, append_id: str) -> Receipt:
-        if self._hooks.on_taken.is_handled:
-            self._hooks.notify_taken(source.info, message, source.origin)
-        for sink in self._sinks.find(message.topic_name):
-            try:
-                sink.check(source, message)
-                routed = sink.write(source, message)[0]
-            except MqttError as refusal:
-                self.report_refusal(source, message, refusal)
-                continue
-            if routed is None:
-                return MATCHED
-            message = routed
-        retain = message.retain and not self._hook_retains
-        try:
-            if retain:
-                self._router.check_retained_quota(message)
-        except QuotaExceeded:
-            self._context.dropped(source.client_id, message, "retained_full")
-            retain = False
-        return self.distributor.distribute(source, message, retain, append_id=append_id)
 
     # ---- flow control
 
@@ -353,16 +384,14 @@ class PublishPipeline:
         sinks = self._sinks.find(message.topic_name)
         message = apply_retain_policy(sinks, message)
         self._accept(source, message)
-        hold = None
         try:
             self.distributor.check(source, message)
             self._check_recipients(source, message, is_stored=session.state_recorder is not None)
             self._check_quotas(source, message, sinks)
             _hold_in_session(session, packet_id, message)
-            if self._hooks.on_taken.is_handled:
-                hold = self._hooks.on_taken(source.info, message, dup, source.origin)
+            hold = self._tell_hooks(source, message, dup)
         except MqttError:
-            if session.inflight.get_held(packet_id) is message:
+            if session.inflight.held.get(packet_id) is message:
                 session.release_held(packet_id)
             self._take_back(source, message)
             raise
@@ -394,15 +423,10 @@ class PublishPipeline:
             if not is_placeholder:
                 self._context.dropped(source.client_id, message, "expired")
             return Receipt(False, self._journal.require_commit(changes, message.topic_name))
+        take = partial(self._release, source, message, session, packet_id, append_id)
         if message.retain and self._hook_retains:
-            return self._release_after_hook(source, message, session, packet_id, append_id)
-        return self._release(source, message, session, packet_id, append_id)
-
-    async def _release_after_hook(
-        self, source: Source, message: Message, session: Session, packet_id: int, append_id: str
-    ) -> Receipt:
-        await self._hooks.store_retained(message)
-        return self._release(source, message, session, packet_id, append_id)
+            return self._retain_by_hook(source, message, take, is_new=False)
+        return take()
 
     def _release(
         self, source: Source, message: Message, session: Session, packet_id: int, append_id: str
@@ -410,30 +434,24 @@ class PublishPipeline:
         journal = self._journal
         changes = journal.change_count
         sinks = self._sinks.find(message.topic_name)
-        routed, written = write_to_sinks(sinks, source, message)
-        session.release_held(packet_id)
-        hold = written.hold
-        if routed is not None:
+
+        def release() -> None:
+            session.release_held(packet_id)
             # Subscribers must not see the message before the store knows of the release. Otherwise a crash
             # and the client's repeated PUBREL would route it twice.
             if self._has_store:
                 journal.delivery_gate_batch = journal.require_commit(changes, message.topic_name)
-            try:
-                retain = routed.retain and not self._hook_retains
-                distributed = self.distributor.distribute(source, routed, retain, append_id=append_id)
-            finally:
-                journal.delivery_gate_batch = 0
-            hold = combine_holds(hold, distributed.hold)
-        batch = journal.require_commit(changes, message.topic_name) if self._has_store else 0
-        if sinks:
-            hold = self._hold_until_committed(hold or Hold(), batch or written.batch)
-            if hold.acknowledgement is not None and not all(sink.retries_release for sink in sinks):
-                hold.acknowledgement.add_done_callback(partial(self._hold_again, message, session, packet_id))
-            batch = 0
-        receipt = Receipt(True, batch, hold, written.properties) if batch or hold is not None else MATCHED
-        if self._overflowed and routed is not None:
-            return self._slow_down(source, message, receipt)
-        return receipt
+
+        try:
+            receipt = self._take(source, message, sinks, changes, False, True, append_id, release)
+        finally:
+            journal.delivery_gate_batch = 0
+        if not sinks:
+            return receipt
+        hold = self._hold_until_committed(receipt.hold or Hold(), receipt.batch)
+        if hold.acknowledgement is not None and not all(sink.retries_release for sink in sinks):
+            hold.acknowledgement.add_done_callback(partial(self._hold_again, message, session, packet_id))
+        return Receipt(True, 0, hold, receipt.properties, throttle=receipt.throttle)
 
     def _hold_until_committed(self, hold: Hold, batch: int) -> Hold:
         """Return a hold that also fails with *batch*, because the sink's receipt is then no longer true."""
@@ -450,7 +468,7 @@ class PublishPipeline:
         if future_error(outcome) is None:
             return
         is_live = self._sessions.get(session.client_id) is session
-        is_free = session.inflight.get_held(packet_id) is None
+        is_free = session.inflight.held.get(packet_id) is None
         if not (is_live and is_free and session.hold(packet_id, message.with_())):
             self._context.dropped(session.client_id, message, "store_failed")
 

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
+from broker.bounded import BoundedCache
 from broker.core.access import Access
 from broker.core.grants import Grant
 from broker.diagnostics import LogLimiter, quote
@@ -25,6 +26,8 @@ log = logging.getLogger("broker.dropped")
 MAX_CACHED_ANSWERS: Final = 32_768  # the cache is cleared when full
 MAX_CACHED_KEY_LENGTH: Final = 256  # characters of the User Name, ClientID and topic together
 
+AnswerKey = tuple[str | None, str, str, Grant | None]
+
 
 class ReadPermissions:
     """Decides which clients may receive a topic. It exists only if there are rules or hooks for that."""
@@ -37,7 +40,7 @@ class ReadPermissions:
         self._access = access
         self._tree = tree
         self._log = LogLimiter(log, clock)
-        self._answers: dict[tuple[str | None, str, str, Grant | None], bool] = {}
+        self._answers: BoundedCache[AnswerKey, bool] = BoundedCache(MAX_CACHED_ANSWERS)
         # Services that deliver without the router check their subscribers again in these callbacks.
         self.on_change: list[Callable[[], None]] = []
 
@@ -56,9 +59,7 @@ class ReadPermissions:
         if answer and self._grants is not None:
             answer = self._grants.may_read(grant, user_name, client_id, topic_name)
         if len(user_name or "") + len(client_id) + len(topic_name) <= MAX_CACHED_KEY_LENGTH:
-            if len(self._answers) >= MAX_CACHED_ANSWERS:
-                self._answers.clear()
-            self._answers[key] = answer
+            self._answers.store(key, answer)
         if not answer and log.isEnabledFor(logging.INFO):
             self._log.log(logging.INFO, "read", client_id, "%s", _explain(user_name, client_id, topic_name))
         return answer

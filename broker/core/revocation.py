@@ -12,7 +12,7 @@ from broker.core.state import Core
 from broker.core.will_permissions import save_will_permission
 from broker.hook.base import ClientInfo
 from broker.session.delivery import Delivery
-from broker.session.queue import Recheck
+from broker.session.optional import Recheck
 from broker.session.session import Session
 
 
@@ -27,7 +27,7 @@ def refresh_permissions(core: Core, client_id: str | None = None) -> None:
     if core.router.read_permissions is not None:
         core.router.read_permissions.invalidate()
     checks_reads = core.router.read_permissions is not None or core.hooks.can_read.is_handled
-    stores_wills = core.journal.has_store or core.sessions.directory is not None
+    stores_wills = core.journal.has_store or core.sessions.directory.is_shared
     checks_wills = access.permissions is not None and stores_wills
     if not (checks_reads or checks_wills) or core.hooks.is_rechecking:
         return
@@ -81,9 +81,8 @@ def check_paged_messages(core: Core, session: Session, recheck: int) -> None:
 
 
 def _remove_unreadable(core: Core, session: Session, recheck: Recheck) -> None:
-    disk_queue = session.optional.disk_queue
-    if disk_queue is not None:  # its messages are checked as they are read
-        disk_queue.recheck = max(disk_queue.recheck, recheck)
+    if session.backlog is not None:
+        session.backlog.recheck_later(recheck)
     refused = {
         topic_name
         for topic_name in session.unsent_topics()

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from broker.core.receipt import UNMATCHED, Receipt, combine_receipts
+from broker.bounded import BoundedCache
+from broker.core.receipt import Receipt
 from broker.core.source import Source
 from broker.packet.message import Message
 
@@ -76,7 +77,7 @@ class SinkRegistry:
     def __init__(self, expire_routes: Callable[[], None]) -> None:
         self._expire_routes = expire_routes
         self._sinks: list[TopicSink] = []
-        self._by_topic: dict[str, Sinks] = {}
+        self._by_topic: BoundedCache[str, Sinks] = BoundedCache(MAX_CACHED_TOPICS, MAX_CACHED_TOPIC_LENGTH)
         self.watch_ordinary_topics = False  # otherwise only `$` topics can have a sink
         self.takes_mixed_runs = False  # at least one sink does
 
@@ -103,10 +104,7 @@ class SinkRegistry:
             for sink in self._sinks:
                 if (is_reserved or sink.watches_ordinary_topics) and sink.handles(topic_name):
                     sinks += (sink,)
-            if len(topic_name) <= MAX_CACHED_TOPIC_LENGTH:
-                if len(self._by_topic) >= MAX_CACHED_TOPICS:
-                    self._by_topic.clear()
-                self._by_topic[topic_name] = sinks
+            self._by_topic.store(topic_name, sinks)
         return sinks
 
     def permission_topics(self, topic_name: str) -> Sequence[str]:
@@ -127,15 +125,3 @@ def apply_retain_policy(sinks: Sinks, message: Message) -> Message:
     if message.retain and not all(sink.retains(message.topic_name) for sink in sinks):
         return message.with_(retain=False)
     return message
-
-
-def write_to_sinks(sinks: Sinks, source: Source, message: Message) -> tuple[Message | None, Receipt]:
-    """Pass the message through the sinks until one keeps it."""
-    combined = UNMATCHED
-    for sink in sinks:
-        routed, receipt = sink.write(source, message)
-        combined = combine_receipts(combined, receipt)
-        if routed is None:
-            return None, combined
-        message = routed
-    return message, combined

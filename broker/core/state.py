@@ -67,7 +67,7 @@ class Core:
 
     services: list[Service] = field(default_factory=list)  # in the order in which they start
     background: set[asyncio.Task[None]] = field(default_factory=set)  # tasks from `Service.sweep`
-    # Called after CONNACK. The fast lane skips these for a new, clean session without properties.
+    # Called after CONNACK.
     on_session_attached: list[Callable[[Session, Connect], None]] = field(default_factory=list)
     on_session_detached: list[Callable[[Session], None]] = field(default_factory=list)
 

@@ -232,7 +232,7 @@ class Subscriptions:
         self._unlink(subscriber, topic_filter)
         if topic_filter.startswith("$share/"):
             self._router.redistribute_shared(subscriber, subscriber.pop_queued_shared(topic_filter))
-            subscriber.move_shared_on_disk([topic_filter])
+            subscriber.move_shared_later([topic_filter])
         return True
 
     def remove_session(self, session: Session) -> None:

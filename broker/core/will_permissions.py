@@ -19,7 +19,7 @@ REFUSED = b"0"
 def save_will_permission(core: Core, session: Session) -> None:
     """Store the hooks' current answer about the session's will, or delete it if there is no will."""
     permissions = core.access.permissions
-    if permissions is not None and core.sessions.directory is not None:
+    if permissions is not None and core.sessions.directory.is_shared:
         session.save()  # in a cluster the answer is part of the session's record
     if permissions is None or not core.journal.has_store:
         return

@@ -194,7 +194,7 @@ class HookBase:
 
     Attributes:
         id: The hook's name in logs. Defaults to the class name.
-        holds: Set to False if `on_taken` never returns a Hold, so that QoS 1 and 2 can use the fast lane.
+        holds: Set to False if `on_taken` never returns a Hold, so that QoS 1 can use the fast lane.
         checks_restored_wills: Set to True if `may_publish` needs only the ClientID and User Name. It is then
             also called for wills after a restart.
     """

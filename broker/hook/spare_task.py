@@ -66,7 +66,7 @@ class SpareTask:
         return True
 
     def leave(self, reserve_for: object = None) -> None:
-        """End `enter`. If a hook has suspended, pass its client, which alone can then enter."""
+        """End `enter`. If a hook may have suspended, pass its client, which alone can then enter."""
         idle = self._idle
         assert idle is not None
         idle.reserved_for = reserve_for

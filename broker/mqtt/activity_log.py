@@ -18,8 +18,6 @@ subscription_log = logging.getLogger("broker.subscription")
 class PacketLog(Trace):
     """Logs every MQTT packet, without its payload."""
 
-    follows_connects = True
-
     def follows_client(self, client: Client) -> bool:
         return True
 

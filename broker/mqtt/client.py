@@ -1,8 +1,7 @@
-"""One MQTT connection: its identity, its read loop, and the packets sent to it.
+"""One MQTT connection: its identity, its state, and the packets sent to it.
 
-An idle client has no task and no buffers. When bytes arrive, the transport calls `Client.take`, which offers
-them to the fast lane. The read coroutine, `Client.read_loop`, decodes the remainder and calls the packet
-handlers one at a time. It returns as soon as there is no more input.
+An idle client has no task and no buffers. When bytes arrive, the transport calls `Client.take`, which passes
+them to input.py. That module has the read coroutine.
 
 Sending never waits: packets go to `client.output` (see output.py, which has the write coroutine). While that
 queue is full, QoS 0 messages are dropped and QoS 1 and 2 messages stay in the session.
@@ -26,7 +25,6 @@ from broker.config import Protocol
 from broker.diagnostics import quote
 from broker.errors import (
     DisconnectedByClient,
-    ImplementationSpecificError,
     MqttError,
     PacketTooLarge,
     ProbeEnded,
@@ -40,36 +38,37 @@ from broker.mqtt.client_state import (
     EMPTY_CLIENT_STATE,
     OPTIONS_BEFORE_CONNECT,
     OptionalClientState,
+    Pause,
     ReadState,
 )
 from broker.mqtt.client_state import Phase as Phase
 from broker.mqtt.output import NO_BACKPRESSURE, AckSubject, OutputContext, OutputQueue
-from broker.mqtt.refusal import check_first_bytes, encode_connack_refusal, encode_disconnect, error_properties
+from broker.mqtt.refusal import encode_connack_refusal, encode_disconnect, error_properties
 from broker.packet.codec import fit
 from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish
 from broker.packet.packets import NO_PROPERTIES, Connack, Packet, Properties
 from broker.packet.reader import PacketReader, Readers
 from broker.session.alias import encode_aliased
+from broker.session.backlog import Backlog
 from broker.session.session import Session
-from broker.stats import Stats
 from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES
-from broker.timing import monotonic, sleep
-from broker.transport.base import Connection, FramingError, Peer
+from broker.store.order import Action
+from broker.transport.base import Connection, Peer
 
 log = logging.getLogger("broker.client")
 
 SUCCESS_ACK: Final = Struct(">BBH")  # PUBACK, PUBREC, PUBREL or PUBCOMP, in every protocol version
-EMPTY_DISCONNECT: Final = b"\xe0\0"
 UPLOAD_STEP_BYTES: Final = 1024  # progress on an incomplete packet that restarts the timeouts
 LOW_MEMORY_PARTIAL_BYTES: Final = 64 * 1024  # the largest incomplete packet to keep when memory is short
 HANDLER_RUNNING: Final = inf  # a value of `last_packet_at` that suspends the client's timeouts
 ACTIVITY_TICKS_PER_SECOND: Final = 8
-TIME_SLICE_SECONDS = 0.01  # how long all busy read loops together run before they yield to the event loop
 
 # Looking up an enum member is slow on Python 3.11, and these are needed for every message.
 NEW: Final = Phase.NEW
 CLOSED: Final = Phase.CLOSED
+IDLE: Final = ReadState.IDLE
+READING: Final = ReadState.READING
 
 
 @dataclass(slots=True, kw_only=True, eq=False, repr=False)
@@ -78,20 +77,21 @@ class ClientContext(OutputContext):
 
     protocol: Protocol
     readers: Readers
+    shared_readers: dict[Version, PacketReader]  # for clients that have no reader of their own
     # Reports a dropped message, given the client_id, the message and the reason.
     dropped: Callable[[str, Message | None, str], None]
     # Calls the handler of a packet, and returns an awaitable if the handler has to wait.
     dispatch: Callable[[Client, Packet], Awaitable[None] | None]
-    # Starts `Client.run` with the given bytes, and cleans up if the connection ends.
-    serve: Callable[[Client, bytes], None]
+    # `handle_input`, with whatever the hooks need around it.
+    read: Callable[[Client, bytes], Pause | None]
+    # Starts `read_loop`, and cleans up if the connection ends. With True, it does so only after returning.
+    serve: Callable[[Client, Pause | None, bool], None]
     # Handles leading packets without decoding them, and returns the remaining bytes.
     fast_lane: Callable[[Client, bytes], bytes]
-    # Handles a simple CONNECT or DISCONNECT, and returns whether it did.
-    fast_connect: Callable[[Client, bytes], bool] | None
+    lane_first_bytes: tuple[int, ...] = ()  # of the packets that it is offered even if they arrive alone
     # Revokes a message that could not be stored, and returns the negative acknowledgement.
     reject_unstored: Callable[[Client, bytes, Message | None, Exception], bytes | None]
     on_delivered: Callable[[str, Message, int], None] | None = None
-    retry_fast_lane_in_task: bool = False  # the fast lane can run async hooks only in the client's task
     coarse_time: float = -inf  # see `Client.record_activity`
 
 
@@ -104,16 +104,16 @@ class Client:
     """One MQTT connection. Use it only in the event loop's thread."""
 
     __slots__ = (
-        "_client_id", "_connection", "_context", "_user_name", "cached_info", "close_reason",
-        "last_packet_at", "optional", "options", "output", "parked_in", "phase", "quota_user_name",
-        "read_state", "reader", "session", "task", "version",
+        "_client_id", "_user_name", "cached_info", "close_reason", "connection", "context", "last_packet_at",
+        "optional", "options", "output", "parked_in", "phase", "quota_user_name", "read_state", "reader",
+        "session", "task", "version",
     )  # fmt: skip
 
     origin: Final = "client"  # for the publish pipeline
 
     def __init__(self, connection: Connection, context: ClientContext) -> None:
-        self._connection = connection
-        self._context = context
+        self.connection = connection
+        self.context = context
         self._client_id = ""
         self._user_name: str | None = None
         # Once this exists it holds the client_id and the user_name, because hooks may change them there.
@@ -126,7 +126,7 @@ class Client:
         self.phase = Phase.NEW
         self.close_reason: MqttError | None = None  # the first reason wins
         self.read_state = ReadState.IDLE
-        self.reader: PacketReader | None = None  # borrowed from a pool while there is input to decode
+        self.reader: PacketReader | None = None  # borrowed for CONNECT or for an incomplete packet
         self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
         self.last_packet_at = 0.0  # before CONNECT, the time at which the connection was accepted
         self.parked_in: list[Client] | None = None  # owned by the server's SweepSchedule
@@ -158,7 +158,7 @@ class Client:
     @property
     def peer(self) -> Peer:
         """The remote end of the connection."""
-        return self._connection.peer
+        return self.connection.peer
 
     @property
     def info(self) -> ClientInfo:
@@ -224,12 +224,12 @@ class Client:
     @property
     def idle_memory_bytes(self) -> int:
         """The approximate memory that the connection uses while idle."""
-        return self._connection.cost
+        return self.connection.cost
 
     @property
     def memory_is_low(self) -> bool:
         """True while the broker is short of memory, which shortens this client's timeouts."""
-        return self._context.budget.is_low
+        return not self.context.budget.allows(Action.SLOW_TRANSFER)
 
     def ensure_optional(self) -> OptionalClientState:
         """Return this client's optional state, allocating it on first use."""
@@ -249,7 +249,7 @@ class Client:
         Clients that are active in the same tick share one float object. Rounding up ensures that no
         timeout fires early.
         """
-        context = self._context
+        context = self.context
         now = context.clock()
         if now > context.coarse_time:
             context.coarse_time = ceil(now * ACTIVITY_TICKS_PER_SECOND) / ACTIVITY_TICKS_PER_SECOND
@@ -271,12 +271,6 @@ class Client:
         if self.cached_info is not None:
             self.cached_info.dropped += 1
 
-    def count_bytes_received(self, size: int) -> None:
-        """Add *size* to the counters of the broker and of this client."""
-        self._context.stats.bytes_received += size
-        if self.cached_info is not None:
-            self.cached_info.bytes_received += size
-
     def count_publish_sent(self, count: int) -> None:
         if self.cached_info is not None:
             self.cached_info.publish_sent += count
@@ -287,147 +281,27 @@ class Client:
         """Handle bytes from the transport. Return those that it must buffer for a running read loop."""
         if self.read_state:
             return data
-        if self.phase is NEW or data == EMPTY_DISCONNECT:
-            fast_connect = self._context.fast_connect
-            if fast_connect is not None and fast_connect(self, data):
-                return b""
-        # `_offer_to_fast_lane` and `count_bytes_received` are inlined, because this runs for every read.
-        context = self._context
-        try:
-            remainder = context.fast_lane(self, data)
-        except Exception as error:
-            self.abort_on_internal_error(error, "fast lane")
-            remainder = b""
-        size = len(data) - len(remainder)
-        context.stats.bytes_received += size
-        if self.cached_info is not None:
-            self.cached_info.bytes_received += size
-        if remainder and self._start_reading(remainder):
-            return b""
-        return remainder
+        self.read_state = READING
+        pause = self.context.read(self, data)
+        if pause is None and self.close_reason is None and self.read_state is READING:
+            self.read_state = IDLE
+        else:
+            self.context.serve(self, pause, False)
+        return b""
 
     def on_readable(self) -> None:
         """Start the read loop, because the transport has buffered input or has reached its end."""
-        self._start_reading(b"")
-
-    def _start_reading(self, data: bytes) -> bool:
-        """Start the read loop with *data*. Return False if it is already running or has finished."""
-        if self.read_state:
-            return False
-        self.read_state = ReadState.READING
-        self._context.serve(self, data)
-        return True
-
-    def _offer_to_fast_lane(self, data: bytes) -> bytes:
-        """Return the part of *data* that the fast lane does not handle."""
-        try:
-            return self._context.fast_lane(self, data)
-        except Exception as error:
-            self.abort_on_internal_error(error, "fast lane")
-        return b""
-
-    async def run(self, data: bytes = b"") -> bool:
-        """Run the read loop and handle its errors.
-
-        Return True if the client is idle again, or False if the connection ended for `close_reason`.
-        """
-        self.task = asyncio.current_task()
-        ended = True
-        try:
-            ended = await self.read_loop(data)
-        except MqttError as error:
-            self.fail(error)
-        except FramingError as error:
-            self._set_close_reason(StreamEnded(f"connection lost: {error}"))
-        except ConnectionError as error:
-            self._record_end_of_stream(f"connection lost: {error}")
-        except asyncio.CancelledError:
-            if self.close_reason is None:
-                self.end(MqttError("cancelled"))
-                raise
-            if task := asyncio.current_task():
-                task.uncancel()  # `end` only meant to stop the loop; the task still has to clean up
-        except Exception:
-            log.exception("client %s from %s: unexpected error", quote(self.client_id), self.peer.address)
-            self.fail(ImplementationSpecificError("unexpected error in the read loop"))
-        finally:
-            self.task = None
-            if ended:
-                self.end_reading()
-        self.release_reader()
-        if not ended:
-            self.read_state = ReadState.IDLE
-        return not ended
-
-    async def read_loop(self, data: bytes = b"") -> bool:
-        """Decode and handle *data* and all buffered input. Return True if the connection has ended.
-
-        *data* has already been offered to the fast lane.
-        """
-        context = self._context
-        stats = context.stats
-        reader = self.ensure_reader()
-        fast_lane = None if context.fast_lane is no_fast_lane else self._offer_to_fast_lane
-        while not self.is_closing:
-            should_offer = not data or context.retry_fast_lane_in_task
-            if not data:
-                if not self._connection.has_unread():
-                    return False
-                data = await self._connection.read()
-            if not data:
-                self._record_end_of_stream("closed by the client without DISCONNECT")
-                return True
-            self.count_bytes_received(len(data))
-            if self.phase is NEW and not reader.partial:
-                check_first_bytes(data)
-            deadline = time_slice_deadline(stats)
-            if should_offer and fast_lane is not None:
-                data = fast_lane(data)
-            completed_packet = False
-            for packets in reader.parts(data, fast_lane):
-                completed_packet = True
-                stats.messages_received += len(packets)
-                self.last_packet_at = HANDLER_RUNNING
-                if self.optional.partial_reserved_bytes:
-                    self._reserve_partial(0)  # the session or store that keeps the message reserves it now
-                for packet in packets:
-                    pending = context.dispatch(self, packet)  # a trace can replace it at any time
-                    if pending is not None:
-                        await pending
-                    if self.close_reason is not None:
-                        return True
-                    if monotonic() > deadline:
-                        deadline = await yield_time_slice(stats)
-                del packet, packets  # do not keep payloads alive while waiting
-                if self.output.should_pause_reading:
-                    await self._pause_reading()
-            if completed_packet:
-                self.record_activity()  # time spent in handlers does not count against the Keep Alive
-            if reader.error is not None:
-                raise reader.error
-            data = b""
-            self.track_partial_packet(completed_packet)
-            if self.output.should_pause_reading:
-                await self._pause_reading()
-        return True
-
-    async def _pause_reading(self) -> None:
-        """Wait for the client's replies to drain. The pause does not count against its Keep Alive."""
-        self.last_packet_at = HANDLER_RUNNING
-        await self.output.wait_to_resume_reading()
-        self.record_activity()
+        if self.read_state is IDLE:
+            self.read_state = READING
+            self.context.serve(self, None, True)
+        elif self.read_state is READING:
+            self.read_state = ReadState.NOTIFIED
 
     def ensure_reader(self) -> PacketReader:
         """Return this client's packet reader, borrowing one from the pool if necessary."""
         if self.reader is None:
-            self.reader = self._context.readers.take(None if self.phase is NEW else self.version)
+            self.reader = self.context.readers.take(None if self.phase is NEW else self.version)
         return self.reader
-
-    def release_reader(self) -> None:
-        """Return the packet reader to the pool, unless it holds an incomplete packet."""
-        reader = self.reader
-        if reader is not None and self.phase > Phase.AUTHENTICATING and self._context.readers.give(reader):
-            self.reader = None
 
     # ---- incomplete packets
 
@@ -437,27 +311,32 @@ class Client:
         return 0 if self.reader is None else self.reader.partial
 
     def track_partial_packet(self, completed_packet: bool) -> None:
-        """Update the timeout and the reserved memory of an incomplete packet after a read.
+        """Update the timeout and the reserved memory of an incomplete packet, or give the reader back.
 
         *completed_packet* says whether the read completed an earlier packet. Raise QuotaExceeded if there
         is no memory for the incomplete one.
         """
         size = self.partial_bytes
-        if not size and self.optional is EMPTY_CLIENT_STATE:
+        if not size:
+            if self.optional.partial_since is not None:
+                self.optional.partial_since = None
+            if self.reader is not None and self.phase > Phase.AUTHENTICATING:
+                self.context.readers.give(self.reader)
+                self.reader = None
             return
         optional = self.ensure_optional()
-        if not size:
-            optional.partial_since = None
-        elif completed_packet or optional.partial_since is None:
-            optional.partial_since = self._context.clock()
-            self._context.watch_client(self)
+        if completed_packet or optional.partial_since is None:
+            optional.partial_since = self.context.clock()
+            self.context.watch_client(self)
         elif self._is_steady_upload(size):
-            optional.partial_since = self._context.clock()
+            optional.partial_since = self.context.clock()
             self.record_activity()
-        self._reserve_partial(size)
+        self.reserve_partial(size)
         if size > LOW_MEMORY_PARTIAL_BYTES:
-            budget = self._context.budget
-            if budget.is_exhausted or (budget.is_low and self.phase is not Phase.CONNECTED):
+            budget = self.context.budget
+            if not budget.allows(
+                Action.LARGE_PACKET if self.phase is Phase.CONNECTED else Action.SLOW_TRANSFER
+            ):
                 raise QuotaExceeded("no memory for the rest of a large packet (capacity.maximum_bytes)")
 
     def _is_steady_upload(self, size: int) -> bool:
@@ -466,13 +345,13 @@ class Client:
             return False
         return size // UPLOAD_STEP_BYTES > self.optional.partial_reserved_bytes // UPLOAD_STEP_BYTES
 
-    def _reserve_partial(self, size: int) -> None:
+    def reserve_partial(self, size: int) -> None:
         """Set the incomplete packet's share of the memory budget to *size* bytes."""
         if size and self.output.closed:
             size = 0
         reserved = self.optional.partial_reserved_bytes
         if size != reserved:
-            self._context.budget.reserve(size - reserved)
+            self.context.budget.reserve(size - reserved)
             self.ensure_optional().partial_reserved_bytes = size
 
     # ---- sending
@@ -491,22 +370,21 @@ class Client:
 
         Return False if the message was dropped, and reported as such.
         """
-        context = self._context
+        context = self.context
         output = self.output
         if qos == 0 and output.backpressure is not NO_BACKPRESSURE and self._drop_if_congested(message):
             return False
         if message.expires_at is not None:
-            message.count_down(context.clock())  # updates the Message Expiry Interval in the shared frames
-        if identifiers or dup or self.needs_own_encoding:
+            message.count_down(context.clock())  # updates the Message Expiry Interval
+        if dup or self.needs_own_encoding:
             data = self._encode_publish(message, qos, retain, identifiers, packet_id, dup)
             if data is None:
                 context.dropped(self.client_id, message, "packet_too_large")
                 return False
-        elif qos:
-            head, tail = message.frame(self.version, qos, retain)
-            data = b"".join((head, packet_id.to_bytes(2, "big"), tail))
+        elif qos or identifiers:
+            data = message.encode(self.version, qos, retain, packet_id, identifiers)
         else:
-            data = message.frame(self.version, 0, retain)[0]
+            data = message.frame(self.version, 0, retain)[0]  # all such subscribers share the packet
         context.stats.publish_sent += 1
         if self.cached_info is not None:
             self.cached_info.publish_sent += 1
@@ -515,11 +393,12 @@ class Client:
         if context.on_delivered is not None:
             context.on_delivered(self.client_id, message, qos)
         batch = after or context.journal.delivery_gate_batch
-        state = output.backpressure
-        if batch or (state.gate and (qos or state.gates_qos_0) and context.journal.failure is None):
+        if after and not qos:
+            output.put_qos_0_after_commit(after, data)
+        elif batch or (
+            output.gate and (qos or output.backpressure.gates_qos_0) and context.journal.failure is None
+        ):
             output.put_after_commit(batch, data)
-            if after and not qos and output.gate:
-                output.backpressure.gates_qos_0 = True
         else:
             output.put(data)
             is_uncounted = len(data) > SMALL_MESSAGE_BYTES and not output.blocked
@@ -531,18 +410,19 @@ class Client:
 
     def _drop_if_congested(self, message: Message) -> bool:
         """Drop a QoS 0 message that has no room to wait for the socket. Return True if it was dropped."""
+        must_wait = self.output.blocked or self.output.backpressure.gates_qos_0
         if self.output.full:
             reason = "outbound_full"
-        elif (self.output.blocked or self.output.backpressure.gates_qos_0) and self.memory_is_low:
+        elif must_wait and not self.context.budget.allows(Action.KEEP_QOS_0):
             reason = "memory"
         else:
             return False
-        self._context.dropped(self.client_id, message, reason)
+        self.context.dropped(self.client_id, message, reason)
         return True
 
-    def publish_queued_run(self, session: Session) -> bool:
-        """Send the front of the session's queue as one run. Return False if it must be sent one by one."""
-        context = self._context
+    def publish_queued_run(self, backlog: Backlog) -> bool:
+        """Send the front of the session's backlog as one run. Return False if it must be sent one by one."""
+        context = self.context
         # Only the fast lane can acknowledge a run without expanding it again.
         if (
             self.needs_own_encoding
@@ -550,7 +430,7 @@ class Client:
             or context.journal.delivery_gate_batch
         ):
             return False
-        run, batch = session.start_queued_run(self.version)
+        run, batch = backlog.start_run(self.version)
         if run is None:
             return False
         if batch or (self.output.gate and context.journal.failure is None):
@@ -562,13 +442,13 @@ class Client:
 
     @property
     def takes_encoded(self) -> bool:
-        context = self._context
+        context = self.context
         if self.needs_own_encoding or context.fast_lane is no_fast_lane:
             return False
         return not (context.journal.delivery_gate_batch or self.output.gate)
 
     def publish_encoded(self, packets: bytes, count: int) -> None:
-        self._context.stats.publish_sent += count
+        self.context.stats.publish_sent += count
         if self.cached_info is not None:
             self.cached_info.publish_sent += count
         self.output.put(packets, count)
@@ -583,7 +463,7 @@ class Client:
         dup: bool,
     ) -> bytes | None:
         """Encode a PUBLISH for this client alone. Return None if it is too large [MQTT-3.1.2-24]."""
-        seconds_left = message.count_down(self._context.clock())
+        seconds_left = message.count_down(self.context.clock())
         encode = partial(
             encode_publish, message, self.version, qos, retain, dup=dup, packet_id=packet_id,
             subscription_identifiers=identifiers, message_expiry_interval=seconds_left,
@@ -621,31 +501,20 @@ class Client:
         self, first_byte: int, packet_id: int, after: int = 0, subject: AckSubject = None
     ) -> None:
         """Queue a successful PUBACK, PUBREC, PUBREL or PUBCOMP without creating a packet object."""
-        data = SUCCESS_ACK.pack(first_byte, 2, packet_id)
-        if after or self.output.backpressure.gate or self.phase is CLOSED:
-            self._queue_ack(data, after, subject)
-        else:
-            self.output.put_control(data)
+        if self.phase is not CLOSED:
+            self.output.put_ack(SUCCESS_ACK.pack(first_byte, 2, packet_id), after, subject)
 
     def send_ack(self, packet: Packet, after: int, subject: AckSubject = None) -> None:
         """Queue an acknowledgement with any Reason Code. See `OutputQueue.put_after_commit`."""
         data = fit(packet, self.version, self.options.maximum_packet_size)
-        if data is not None:
-            self._queue_ack(data, after, subject)
-
-    def _queue_ack(self, data: bytes, batch: int, subject: AckSubject) -> None:
-        if self.phase is CLOSED:
-            return
-        if batch or self.output.backpressure.gate:  # acknowledgements must stay in order [MQTT5 4.6]
-            self.output.put_after_commit(batch, data, subject)
-        else:
-            self.output.put_control(data)
+        if data is not None and self.phase is not CLOSED:
+            self.output.put_ack(data, after, subject)
 
     def error_properties(self, error: MqttError) -> Properties:
         """Return the Reason String and User Properties for an acknowledgement, if the client wants them."""
         if self.version is not Version.MQTT_5 or not self.options.request_problem_information:
             return NO_PROPERTIES
-        return error_properties(error, self._context.protocol)
+        return error_properties(error, self.context.protocol)
 
     # ---- callbacks from the output queue; see `OutputOwner`
 
@@ -666,7 +535,7 @@ class Client:
         self.abort_on_internal_error(error, "write loop")
 
     def build_negative_ack(self, ack: bytes, message: Message | None, failure: Exception) -> bytes | None:
-        return self._context.reject_unstored(self, ack, message, failure)
+        return self.context.reject_unstored(self, ack, message, failure)
 
     # ---- closing
 
@@ -686,11 +555,11 @@ class Client:
         if self.phase is CLOSED:
             return
         connack = encode_connack_refusal(
-            error, self._requested_version(), self.options.maximum_packet_size, self._context.protocol
+            error, self._requested_version(), self.options.maximum_packet_size, self.context.protocol
         )
-        self._context.stats.refuse(self._context.clock(), self.peer.address, self.client_id, error)
+        self.context.stats.refuse(self.context.clock(), self.peer.address, self.client_id, error)
         self.phase = CLOSED
-        self._set_close_reason(error)
+        self.set_close_reason(error)
         if connack:
             self.output.write(connack)
         self._close()
@@ -709,7 +578,7 @@ class Client:
         if self.phase is CLOSED:
             return
         was_connected = self.phase is Phase.CONNECTED
-        self._set_close_reason(error)
+        self.set_close_reason(error)
         if flush or not self.output.blocked:
             self.output.release_acknowledgements()
             self.output.flush()
@@ -722,9 +591,9 @@ class Client:
             cancel_task(self.task)
 
     def _send_disconnect(self, error: MqttError) -> None:
-        data = encode_disconnect(error, self.options.maximum_packet_size, self._context.protocol)
+        data = encode_disconnect(error, self.options.maximum_packet_size, self.context.protocol)
         if data and not self.output.corked:  # DISCONNECT must not precede CONNACK [MQTT-3.14.0-1]
-            self._context.stats.messages_sent += 1
+            self.context.stats.messages_sent += 1
             self.output.write(data)
 
     def flush_and_close(self) -> None:
@@ -735,9 +604,9 @@ class Client:
 
     def abort(self, error: MqttError) -> None:
         """Drop the connection without sending anything, as a network failure would."""
-        self._set_close_reason(error)
+        self.set_close_reason(error)
         self.phase = CLOSED
-        self._connection.abort()
+        self.connection.abort()
 
     def abort_on_internal_error(self, error: Exception, where: str) -> None:
         """Log an unexpected exception from outside the read loop, and drop this connection only."""
@@ -760,7 +629,7 @@ class Client:
             self.optional.write_task.cancel()
         if not self.output.closed:
             self._close()
-        self._connection.attach(None)
+        self.connection.attach(None)
 
     def discard_prechecked(self) -> None:
         """Drop the hook results of packets that will never be handled, closing any suspended hooks."""
@@ -772,15 +641,15 @@ class Client:
 
     async def wait_closed(self) -> None:
         """Wait until the transport has sent its remaining bytes and closed."""
-        await self._connection.wait_closed()
+        await self.connection.wait_closed()
 
-    def _set_close_reason(self, error: MqttError) -> None:
+    def set_close_reason(self, error: MqttError) -> None:
         if self.close_reason is None:
             self.close_reason = error
 
-    def _record_end_of_stream(self, text: str) -> None:
+    def record_end_of_stream(self, text: str) -> None:
         is_probe = self.phase is NEW and not self.partial_bytes  # such as a TCP health check
-        self._set_close_reason(ProbeEnded(text) if is_probe else StreamEnded(text))
+        self.set_close_reason(ProbeEnded(text) if is_probe else StreamEnded(text))
 
     def _close(self) -> None:
         """Release the buffers and close the transport."""
@@ -790,22 +659,7 @@ class Client:
         self.output.close()
         if self.reader is not None:
             self.reader.discard()
-        self._reserve_partial(0)
+        self.reserve_partial(0)
         if self.optional.inbound_aliases is not None:
             self.optional.inbound_aliases.clear()
-        self._connection.close()
-
-
-def time_slice_deadline(stats: Stats) -> float:
-    """Return the `time.monotonic` value at which a time slice that starts now ends."""
-    return monotonic() + TIME_SLICE_SECONDS / (1 + stats.busy)
-
-
-async def yield_time_slice(stats: Stats) -> float:
-    """Let other clients run, and return the deadline of the caller's next time slice."""
-    stats.busy += 1
-    try:
-        await sleep(0)
-    finally:
-        stats.busy -= 1
-    return time_slice_deadline(stats)
+        self.connection.close()

@@ -37,9 +37,27 @@ class Phase(IntEnum):
 class ReadState(IntEnum):
     """The state of a client's read loop. Transports rely on IDLE being the only false value."""
 
-    IDLE = 0  # all input has been handled, so new input may use the fast lane
-    READING = 1  # the read loop is running or scheduled, and new input waits for it
-    FINISHED = 2  # the read loop will not run again
+    IDLE = 0  # all input has been handled
+    READING = 1  # input is being handled, and new input waits for that
+    NOTIFIED = 2  # the same, and the transport has reported more input or the end of the stream
+    FINISHED = 3  # the read loop will not run again
+
+
+class Pause:
+    """What a client's input waits for, and the place in *data* at which it then continues.
+
+    Without anything to wait for, *data* is new input that must be handled in a task.
+    """
+
+    __slots__ = ("data", "offset", "step_end", "wait")
+
+    def __init__(
+        self, wait: Awaitable[None] | None, data: bytes = b"", offset: int = 0, step_end: int = 0
+    ) -> None:
+        self.wait = wait
+        self.data = data
+        self.offset = offset
+        self.step_end = step_end
 
 
 class OptionalClientState:

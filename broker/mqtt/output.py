@@ -32,6 +32,7 @@ from broker.session.record import StoredRun
 from broker.stats import Stats
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
+from broker.store.order import Action
 from broker.timing import sleep
 from broker.transport.base import Connection, Octets
 from broker.transport.iteration import LoopIteration
@@ -91,13 +92,12 @@ class GateEntry:
 
 
 class Backpressure:
-    """The state of an output queue in which something is delayed. It is allocated on first use."""
+    """The state of an output queue that waits for more than its gate. It is allocated on first use."""
 
     __slots__ = (
-        "blocked", "blocked_bytes", "blocked_since", "control_bytes", "cork_batch", "full", "gate",
-        "gated_bytes", "gates_qos_0", "hold_future", "joined_count", "last_completed_count",
-        "last_pending_bytes", "pending_reserved_bytes", "read_waker", "retained_feeds", "withheld",
-        "write_loop_running", "write_waker",
+        "blocked", "blocked_bytes", "blocked_since", "control_bytes", "cork_batch", "full", "gates_qos_0",
+        "hold_future", "joined_count", "last_completed_count", "last_pending_bytes", "pending_reserved_bytes",
+        "read_waker", "retained_feeds", "withheld", "write_loop_running", "write_waker",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -106,15 +106,13 @@ class Backpressure:
         self.control_bytes = 0  # control packets queued since the socket blocked
         self.joined_count = 0  # waiting packets that were joined to the one before them
         self.cork_batch = 0
-        self.gate: deque[GateEntry] | None = None
         self.gates_qos_0 = False  # a stored QoS 0 message has entered the gate, so later ones must follow it
         self.hold_future: asyncio.Future[None] | None = None  # the first gate entry waits for it
         self.withheld: bytearray | None = None
         self.retained_feeds: RetainedFeeds | None = None
 
-        # Bytes reserved in the memory budget for the queue, the gate and the transport's buffer.
+        # Bytes reserved in the memory budget for the queue and the transport's buffer.
         self.blocked_bytes = 0
-        self.gated_bytes = 0
         self.pending_reserved_bytes = 0
 
         # The latest sign of progress, for the send timeout.
@@ -131,9 +129,9 @@ class Backpressure:
         """True if nothing is delayed or reserved, so that this object can be released."""
         if self.write_loop_running or self.hold_future or self.retained_feeds or self.withheld is not None:
             return False
-        if self.blocked or self.full or self.cork_batch or self.gate:
+        if self.blocked or self.full or self.cork_batch or self.gates_qos_0:
             return False
-        return not (self.blocked_bytes or self.gated_bytes or self.pending_reserved_bytes)
+        return not (self.blocked_bytes or self.pending_reserved_bytes)
 
 
 NO_BACKPRESSURE: Final = Backpressure()  # shared, so it must never be modified
@@ -142,21 +140,15 @@ NO_BACKPRESSURE: Final = Backpressure()  # shared, so it must never be modified
 class Flusher:
     """Flushes output queues at the end of a loop iteration, which is cheaper than waking a task for each."""
 
-    __slots__ = ("_iteration", "_queues")
+    __slots__ = ("iteration", "queues")
 
     def __init__(self, iteration: LoopIteration) -> None:
-        self._iteration = iteration
-        self._queues: list[OutputQueue] = []
+        self.iteration = iteration
+        self.queues: list[OutputQueue] = []  # whoever adds the first one schedules `flush`
 
-    def add(self, queue: OutputQueue) -> None:
-        """Flush *queue* once all sockets that are ready have been read."""
-        if not self._queues:
-            self._iteration.at_end(self._flush)
-        self._queues.append(queue)
-
-    def _flush(self) -> None:
-        queues = self._queues
-        self._queues = []
+    def flush(self) -> None:
+        queues = self.queues
+        self.queues = []
         for queue in queues:
             try:
                 if not queue.backpressure.blocked:
@@ -201,13 +193,18 @@ class OutputOwner(Protocol):
 class OutputQueue:
     """The packets that wait to be written to one connection."""
 
-    __slots__ = ("_connection", "_context", "_packets", "_queued_bytes", "backpressure", "owner")
+    __slots__ = (
+        "_connection", "_context", "_gated_bytes", "_packets", "_queued_bytes", "backpressure", "gate",
+        "owner",
+    )  # fmt: skip
 
     def __init__(self, connection: Connection, context: OutputContext, owner: OutputOwner) -> None:
         self._connection = connection
         self._context = context
         self._packets = NO_PACKETS
         self._queued_bytes = 0
+        self.gate: deque[GateEntry] | None = None  # the packets that wait for a commit, oldest first
+        self._gated_bytes = 0  # their share of the memory budget
         self.backpressure = NO_BACKPRESSURE
         # `close` clears this reference, so that a closed client is freed without the garbage collector.
         self.owner: OutputOwner | None = owner
@@ -231,11 +228,6 @@ class OutputQueue:
         """True while all output waits for a commit."""
         return self.backpressure.cork_batch > 0
 
-    @property
-    def gate(self) -> deque[GateEntry] | None:
-        """The packets that wait for a commit, oldest first."""
-        return self.backpressure.gate
-
     def _ensure_backpressure(self) -> Backpressure:
         if self.backpressure is NO_BACKPRESSURE:
             self.backpressure = Backpressure()
@@ -257,18 +249,21 @@ class OutputQueue:
         """Queue *data*, and add *count* to the number of packets sent."""
         context = self._context
         context.stats.messages_sent += count
-        is_first = self._packets is NO_PACKETS
-        if is_first:
+        self._queued_bytes += len(data)
+        state = self.backpressure
+        must_wait = state.blocked or state.cork_batch > 0
+        if self._packets is NO_PACKETS:
             self._packets = [data]
-            self._queued_bytes = len(data)
+            if not must_wait:
+                flusher = context.flusher
+                if not flusher.queues:
+                    flusher.iteration.at_end(flusher.flush)
+                flusher.queues.append(self)
+                return
         else:
             self._packets.append(data)
-            self._queued_bytes += len(data)
-        state = self.backpressure
-        if state is not NO_BACKPRESSURE and (state.blocked or state.cork_batch):
+        if must_wait:
             self._reserve_blocked(len(data))
-        elif is_first:
-            context.flusher.add(self)
         elif self._queued_bytes > FLUSH_THRESHOLD_BYTES:
             self.flush()
 
@@ -286,6 +281,18 @@ class OutputQueue:
             if state.blocked:
                 state.control_bytes += len(data)
         self.put(data, count)
+
+    def put_ack(self, data: bytes, batch: int = 0, subject: AckSubject = None, count: int = 0) -> None:
+        """Queue an acknowledgement, or a run of *count*, behind the earlier ones [MQTT5 4.6].
+
+        See `put_after_commit` for *batch* and *subject*.
+        """
+        if batch or self.gate:
+            self.put_after_commit(batch, data, subject, count)
+        elif self.backpressure is NO_BACKPRESSURE:
+            self.put(data, count or 1)
+        else:
+            self.put_control(data, count or 1)
 
     def _reserve_blocked(self, size: int) -> None:
         """Charge the newest packet, which has to wait, to the memory budget, and update `full`."""
@@ -336,19 +343,21 @@ class OutputQueue:
     @property
     def should_pause_reading(self) -> bool:
         """True if so many replies are waiting that the broker must stop reading from the client."""
-        state = self.backpressure
-        if state is NO_BACKPRESSURE:
-            return False
-        limit = LOW_MEMORY_UNREAD_CONTROL_BYTES if self._context.budget.is_low else MAX_UNREAD_CONTROL_BYTES
-        if state.control_bytes > limit:
+        control_bytes = self.backpressure.control_bytes
+        if control_bytes > LOW_MEMORY_UNREAD_CONTROL_BYTES and (
+            control_bytes > MAX_UNREAD_CONTROL_BYTES or not self._context.budget.allows(Action.SLOW_TRANSFER)
+        ):
             return True
-        journal = self._context.journal
-        if journal.disk.unwritten_bytes > MAX_UNWRITTEN_BYTES and state.gate and journal.failure is None:
-            return state.gate[-1].data[0] & TYPE_MASK != PUBLISH
-        if state.gate is None or state.gated_bytes <= MAX_GATED_ACKS:  # too few bytes to be worth counting
+        gate = self.gate
+        if not gate:
             return False
-        acks_in_runs = sum(entry.run_length for entry in state.gate if entry.data[0] in REFUSABLE_ACKS)
-        return len(state.gate) + acks_in_runs > MAX_GATED_ACKS
+        journal = self._context.journal
+        if journal.disk.unwritten_bytes > MAX_UNWRITTEN_BYTES and journal.failure is None:
+            return gate[-1].data[0] & TYPE_MASK != PUBLISH
+        if self._gated_bytes <= MAX_GATED_ACKS:  # too few bytes to be worth counting
+            return False
+        acks_in_runs = sum(entry.run_length for entry in gate if entry.data[0] in REFUSABLE_ACKS)
+        return len(gate) + acks_in_runs > MAX_GATED_ACKS
 
     async def wait_to_resume_reading(self) -> None:
         """Wait until `should_pause_reading` is false or the queue is closed."""
@@ -367,25 +376,30 @@ class OutputQueue:
         A *batch* of 0 or -1 needs no commit. With a *run_length*, *data* holds that many PUBLISH packets,
         or that many PUBACK packets whose *subject* is their `StoredRun` or the list of their messages.
         """
-        if self.closed:
+        if self.owner is None:
             return
-        state = self._ensure_backpressure()
-        if state.gate is None:
-            state.gate = deque()
-        state.gate.append(GateEntry(batch, data, subject, run_length))
+        gate = self.gate
+        if gate is None:
+            gate = self.gate = deque()
+        gate.append(GateEntry(batch, data, subject, run_length))
         self._adjust_gated_bytes(len(data))
         if batch > 0:
-            self._context.journal.add_waiter(self)
-        elif len(state.gate) == 1:
+            self._context.journal.add_waiter(self, batch)
+        elif len(gate) == 1:
             self._watch()
             self._open_gate(self._context.journal.committed_batch)
 
+    def put_qos_0_after_commit(self, batch: int, data: bytes) -> None:
+        """Like `put_after_commit`, for a QoS 0 message that later ones must not overtake."""
+        self.put_after_commit(batch, data)
+        if self.gate:
+            self._ensure_backpressure().gates_qos_0 = True
+
     def join_held_puback(self, data: bytes, future: asyncio.Future[None], message: Message | None) -> bool:
         """Add a plain PUBACK to the last gate entry. Return False unless that is one for the same future."""
-        state = self.backpressure
-        if not state.gate:
+        if not self.gate:
             return False
-        last = state.gate[-1]
+        last = self.gate[-1]
         held = last.subject
         if (
             not isinstance(held, HeldAck)
@@ -402,8 +416,7 @@ class OutputQueue:
         else:
             return False
         last.data += data
-        state.gated_bytes += len(data)
-        self._context.budget.reserve_output(len(data))
+        self._adjust_gated_bytes(len(data))
         return True
 
     def cork(self, batch: int) -> None:
@@ -411,11 +424,13 @@ class OutputQueue:
         if batch > self.backpressure.cork_batch:
             self.flush()
             self._ensure_backpressure().cork_batch = batch
-            self._context.journal.add_waiter(self)
+            self._context.journal.add_waiter(self, batch)
 
     def on_commit(self, number: int) -> bool:
         """Release the output that waited for batches up to *number*. Return True if more is waiting."""
         self._open_gate(number)
+        if self.backpressure is NO_BACKPRESSURE:
+            return self.gate is not None
         if 0 < self.backpressure.cork_batch <= number:
             self._uncork()
         if self._waits_for_commit():
@@ -446,7 +461,7 @@ class OutputQueue:
             else:
                 remaining.append(entry)
         if not self.closed:
-            self._ensure_backpressure().gate = remaining
+            self.gate = remaining
             self._open_gate(self._context.journal.committed_batch)
         return self._waits_for_commit()
 
@@ -479,8 +494,10 @@ class OutputQueue:
         return bool(self.gate or self.corked) and not self.closed
 
     def _adjust_gated_bytes(self, change: int) -> None:
-        self._ensure_backpressure().gated_bytes += change
-        self._context.budget.reserve_output(change)
+        budget = self._context.budget
+        self._gated_bytes += change
+        budget.used += change
+        budget.output_bytes += change
 
     def _open_gate(self, committed_batch: int) -> None:
         """Send gate entries in order, up to the first that still has to wait."""
@@ -503,9 +520,11 @@ class OutputQueue:
             else:
                 gate.extendleft(reversed(self._refuse_entry(self.owner, entry, failure)))
         if gate is not None and not gate and self.gate is gate:
-            self.backpressure.gate = None  # an empty deque is nearly as large as an idle connection
-            self.backpressure.gates_qos_0 = False
-        resolve(self.backpressure.read_waker)
+            self.gate = None  # an empty deque is nearly as large as an idle connection
+        state = self.backpressure
+        if state is not NO_BACKPRESSURE:
+            state.gates_qos_0 = state.gates_qos_0 and self.gate is not None
+            resolve(state.read_waker)
 
     def _watch_hold(self, future: asyncio.Future[None]) -> None:
         state = self._ensure_backpressure()
@@ -520,7 +539,7 @@ class OutputQueue:
 
     def _send_entry(self, entry: GateEntry) -> None:
         self._adjust_gated_bytes(-len(entry.data))
-        if entry.data[0] & TYPE_MASK == PUBLISH:
+        if self.backpressure is NO_BACKPRESSURE or entry.data[0] & TYPE_MASK == PUBLISH:
             self.put(entry.data, entry.run_length or 1)
         else:
             self.put_control(entry.data, entry.run_length or 1)
@@ -558,7 +577,9 @@ class OutputQueue:
             return
         pending_bytes = self._reserve_pending()
         if pending_bytes and not self.blocked:
-            if pending_bytes >= context.limits.maximum_outbound_bytes or context.budget.is_low:
+            if pending_bytes >= context.limits.maximum_outbound_bytes or not context.budget.allows(
+                Action.SLOW_TRANSFER
+            ):
                 self._block(pending_bytes)
             self._wake_write_loop()
 
@@ -669,14 +690,14 @@ class OutputQueue:
             return
         self.owner = None
         self.discard()
+        self.gate = None
+        self._adjust_gated_bytes(-self._gated_bytes)
         state = self.backpressure
         if state is NO_BACKPRESSURE:
             return
         self.release_acknowledgements()
-        state.gate = None
         state.cork_batch = 0
-        self._context.budget.reserve_output(-state.gated_bytes - state.pending_reserved_bytes)
-        state.gated_bytes = 0
+        self._context.budget.reserve_output(-state.pending_reserved_bytes)
         state.pending_reserved_bytes = 0
         if state.retained_feeds is not None:
             state.retained_feeds.clear()  # a suspended write loop may still refer to the dictionary

@@ -8,7 +8,6 @@ from broker.config import Limits
 from broker.core.rate_limits import InputRate
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
-from broker.mqtt.session_lifecycle import maybe_await
 from broker.packet.packets import Packet, Publish, Subscribe, Unsubscribe
 from broker.timing import monotonic, sleep
 
@@ -20,8 +19,9 @@ def paced(dispatch: Dispatch, limits: Limits) -> Dispatch:
 
     async def dispatch_later(delay: float, client: Client, packet: Packet) -> None:
         await sleep(delay)
-        if not client.is_closing:
-            await maybe_await(dispatch(client, packet))
+        pending = None if client.is_closing else dispatch(client, packet)
+        if pending is not None:
+            await pending
 
     def dispatch_paced(client: Client, packet: Packet) -> Awaitable[None] | None:
         total_bytes = client.info.bytes_received  # the first use of `info` starts the count

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+import re
+from collections.abc import Callable, Coroutine, Iterator
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -15,18 +16,19 @@ from broker.errors import MqttError, QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
 from broker.hook.eager import ResumedCoroutine
 from broker.mqtt.client import Client, ClientContext, no_fast_lane
-from broker.mqtt.client_state import ReadState
-from broker.mqtt.fastlane.connect import ConnectPath
+from broker.mqtt.client_state import Pause
 from broker.mqtt.fastlane.lane import FastLane
 from broker.mqtt.handlers.deadlines import check_deadlines, is_at_rest, keep_alive_deadline
-from broker.mqtt.handlers.disconnect import handle_empty_disconnect, serve_client
+from broker.mqtt.handlers.disconnect import serve_client
 from broker.mqtt.handlers.dispatch import make_dispatcher
 from broker.mqtt.handlers.publish import handle_publish, reject_unstored_publish
+from broker.mqtt.input import handle_input
 from broker.mqtt.output import Flusher
 from broker.mqtt.pacing import paced
 from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_tasks, finish_departure
 from broker.mqtt.state import MqttState
 from broker.mqtt.sweep_schedule import SweepSchedule
+from broker.packet.enums import Version
 from broker.packet.reader import Readers, TopicNames
 from broker.session.session import Session
 from broker.session.survey import BacklogSurvey
@@ -37,7 +39,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("broker")
 
-PUBLISH = 3  # the packet type, which the fast lane leaves alone while hooks inspect it
+# Input that consists of PUBACK and PINGREQ packets, for which no coroutine hook runs.
+ACKS_AND_PINGS = re.compile(rb"(?:\x40\x02..|\xc0\0)++", re.DOTALL)
 # This many connections above the maximum are still read, so that a CONNACK can explain the refusal.
 MAX_OVERFLOW_CONNECTIONS = 64
 
@@ -49,7 +52,9 @@ class MqttServer(Service):
         self._core = core
         names = TopicNames(core.config.protocol.disallowed_code_points == "reject")
         lane = FastLane(core, names, handle_publish)
-        self._context = build_client_context(core, names, lane, self._serve, self._handle_disconnect)
+        read = self._read_with_hooks if core.hooks.has_hooks else handle_input
+        self._context = build_client_context(core, names, lane, read, self._serve)
+        self._precheck = lane.precheck
         core.flush_pending.register(lane.precheck.flush_pending)
         self._tasks: dict[Client, asyncio.Task[bool] | None] = {}
         self._schedule = SweepSchedule()
@@ -219,17 +224,37 @@ class MqttServer(Service):
             client.abort(ServerShuttingDown(reason))
             client.cancel()
 
-    def _serve(self, client: Client, data: bytes) -> None:
-        """Run the client's read loop with *data*.
+    def _read_with_hooks(self, client: Client, data: bytes) -> Pause | None:
+        """Call `handle_input`. Coroutine hooks need a current task from the start, so they borrow one."""
+        hooks = self._core.hooks
+        caller = hooks.caller
+        if self._precheck.active_client is not None:  # a hook has caused this read
+            self._precheck.flush_pending()
+        needs_task = hooks.has_async_hooks and not (client.reader is None and ACKS_AND_PINGS.fullmatch(data))
+        if needs_task and not caller.spare_task.enter(client):
+            return Pause(None, data)
+        was_outside_task = caller.outside_task
+        caller.outside_task = not needs_task
+        pause = None
+        try:
+            pause = handle_input(client, data)
+        finally:
+            caller.outside_task = was_outside_task
+            if needs_task:
+                caller.spare_task.leave(None if pause is None else client)
+        return pause
 
-        Creating a task costs more than handling most packets, so the loop starts in this call and moves to
-        a task only if it suspends. Coroutine hooks need a task from the start, so they borrow one.
+    def _serve(self, client: Client, pause: Pause | None, is_deferred: bool) -> None:
+        """Run the client's read loop.
+
+        Creating a task costs more than handling most packets, so unless it *is_deferred*, the loop starts in
+        this call and moves to a task only if it suspends.
         """
-        work = serve_client(self._core, client, data)
+        work = serve_client(self._core, client, pause)
         caller = self._core.hooks.caller
         needs_task = self._core.hooks.has_async_hooks
-        if not data or (needs_task and not caller.spare_task.enter(client)):
-            self._spawn(client, work)
+        if is_deferred or (needs_task and not caller.spare_task.enter(client)):
+            self._track(client, asyncio.create_task(work))
             return
         was_outside_task = caller.outside_task
         caller.outside_task = not needs_task
@@ -249,23 +274,6 @@ class MqttServer(Service):
             task = caller.spare_task.take_over(rest) if needs_task else asyncio.create_task(rest)
             self._track(client, task)
             client.task = None if client.read_finished else task
-
-    def _handle_disconnect(self, client: Client) -> None:
-        """Handle a two-byte DISCONNECT from an idle client."""
-        client.read_state = ReadState.READING
-        try:
-            cleanup = handle_empty_disconnect(self._core, client)
-        except Exception as error:
-            client.abort_on_internal_error(error, "end of a connection")
-            self._forget(client)
-        else:
-            if cleanup is None:
-                self._forget(client)
-            else:
-                self._spawn(client, _finish_cleanup(cleanup))
-
-    def _spawn(self, client: Client, work: Coroutine[Any, Any, bool]) -> None:
-        self._track(client, asyncio.create_task(work))
 
     def _track(self, client: Client, task: asyncio.Task[bool]) -> None:
         self._tasks[client] = task
@@ -308,12 +316,6 @@ async def _wait_until(deadline: float, tasks: set[asyncio.Task[Any]]) -> None:
         await asyncio.wait(tasks, timeout=max(0.0, deadline - asyncio.get_running_loop().time()))
 
 
-async def _finish_cleanup(cleanup: Awaitable[None]) -> bool:
-    """Wait for the cleanup, and report a closed connection as `serve_client` does."""
-    await cleanup
-    return False
-
-
 def _host(peer: Peer) -> str:
     """Return the address without its port, or "" if the transport has no addresses."""
     return "" if peer.transport == "unix" else peer.address.rpartition(":")[0]
@@ -323,16 +325,15 @@ def build_client_context(
     core: MqttState,
     names: TopicNames,
     lane: FastLane,
-    serve: Callable[[Client, bytes], None],
-    handle_disconnect: Callable[[Client], None],
+    read: Callable[[Client, bytes], Pause | None],
+    serve: Callable[[Client, Pause | None, bool], None],
 ) -> ClientContext:
-    connect_path = ConnectPath(core, handle_disconnect)
     use_fast_lane = core.config.capacity.fast_lane and not core.config.cluster.enabled
     dispatch = make_dispatcher(core)
     if limits_input(core.config.limits):
         dispatch = paced(dispatch, core.config.limits)
         use_fast_lane = False
-    lane_skips_publish = core.hooks.inspects_publish and not lane.precheck.enabled
+    readers = Readers(core.config.limits.maximum_packet_size, names)
     return ClientContext(
         limits=core.config.limits,
         protocol=core.config.protocol,
@@ -340,13 +341,14 @@ def build_client_context(
         stats=core.stats,
         budget=core.budget,
         journal=core.journal,
-        readers=Readers(core.config.limits.maximum_packet_size, names, PUBLISH if lane_skips_publish else -1),
+        readers=readers,
+        shared_readers={version: readers.take(version) for version in Version},
         dropped=core.dropped,
         dispatch=dispatch,
+        read=read,
         serve=serve,
         fast_lane=lane.consume if lane.enabled and use_fast_lane else no_fast_lane,
-        retry_fast_lane_in_task=lane.precheck.enabled and core.hooks.has_async_hooks,
-        fast_connect=connect_path.consume if connect_path.enabled and use_fast_lane else None,
+        lane_first_bytes=lane.uniform_first_bytes if lane.enabled and use_fast_lane else (),
         on_delivered=core.hooks.on_delivered if core.hooks.on_delivered.is_handled else None,
         reject_unstored=partial(reject_unstored_publish, core),
     )

@@ -1,14 +1,15 @@
 """Session takeover, detaching a closed connection, wills and session expiry.
 
 A step that may wait runs under the lock of its ClientID (`MqttState.turns`), so that hooks hear of the end of
-one session before the start of the next. Plain functions return an awaitable only if they have to wait.
+one session before the start of the next. These coroutines start in the callback that reads the
+client's input, and need a task only if they do wait.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Coroutine, Iterable
+from collections.abc import Coroutine, Iterable
 from typing import Any
 
 from broker.core.absent_members import has_connected_member
@@ -39,27 +40,15 @@ log = logging.getLogger("broker.client")
 ALL_CHANGES = -1  # makes `Journal.require_commit` cover everything that is pending
 
 
-async def maybe_await(pending: Awaitable[None] | None) -> None:
-    if pending is not None:
-        await pending
-
-
 # ---- the end of a connection
 
 
-def clean_up_connection(core: MqttState, client: Client) -> Awaitable[None] | None:
+async def clean_up_connection(core: MqttState, client: Client) -> None:
     """Detach a closed connection from its session, log its end and call `on_disconnect`."""
     session = client.session
-    if session is not None:
-        may_wait = _detach_may_wait(core, client, session) or core.hooks.on_disconnect.is_handled
-        if may_wait or not core.turns.is_free(session.client_id):
-            return _clean_up_with_lock(core, client, session)
-        _detach(core, client, session)
-    _report_end(core, client)
-    return None
-
-
-async def _clean_up_with_lock(core: MqttState, client: Client, session: Session) -> None:
+    if session is None:
+        _report_end(core, client)
+        return
     if core.clients.get(session.client_id) is client and client.optional.detach_task is None:
         # Go before new connections: they may hold the lock while they wait for this `on_disconnect`.
         async with core.turns.lock(session.client_id, first=True):
@@ -133,21 +122,17 @@ async def detach_session(core: MqttState, client: Client) -> None:
     task = client.optional.detach_task
     if task is None:
         if not _detach_may_wait(core, client, session):
-            _detach(core, client, session)
+            await _detach(core, client, session)
             return
-        task = asyncio.create_task(_detach_and_wait(core, client, session))
+        task = asyncio.create_task(_detach(core, client, session))
         client.ensure_optional().detach_task = task
         core.leaving.add(task)
         task.add_done_callback(core.leaving.discard)
     await asyncio.shield(task)
 
 
-async def _detach_and_wait(core: MqttState, client: Client, session: Session) -> None:
-    await maybe_await(_detach(core, client, session))
-
-
-def _detach(core: MqttState, client: Client, session: Session) -> Awaitable[None] | None:
-    """Detach, unless a newer connection owns the session. The result is None unless `_detach_may_wait`."""
+async def _detach(core: MqttState, client: Client, session: Session) -> None:
+    """Detach, unless a newer connection owns the session. This suspends only if `_detach_may_wait`."""
     if core.clients.get(session.client_id) is client:
         del core.clients[session.client_id]
         if core.hooks.on_disconnect.is_handled:
@@ -157,35 +142,28 @@ def _detach(core: MqttState, client: Client, session: Session) -> Awaitable[None
         core.access.count_user(client, None)
     closed_at = core.clock()
     if not session.detach(client):
-        return None
+        return
     for callback in core.on_session_detached:
         callback(session)
     connect_hooks = client.optional.connect_hooks_task
     if connect_hooks is not None:
-        return _end_or_keep_after(connect_hooks, core, client, session, closed_at)
-    return _end_or_keep(core, client, session, closed_at)
-
-
-async def _end_or_keep_after(
-    connect_hooks: asyncio.Task[None], core: MqttState, client: Client, session: Session, closed_at: float
-) -> None:
-    await asyncio.wait([connect_hooks])
-    await maybe_await(_end_or_keep(core, client, session, closed_at))
-
-
-def _end_or_keep(
-    core: MqttState, client: Client, session: Session, closed_at: float
-) -> Awaitable[None] | None:
+        await asyncio.wait([connect_hooks])
     if client.disconnected_normally:
         session.set_will(None)
     if core.access.permissions is not None and (session.will is None or session.will.delay):
         save_will_permission(core, session)
-    if session.expiry_interval == 0:
-        return end_session(core, session)
-    return _keep_session(core, session, closed_at)
+    await end_or_keep_session(core, session, closed_at)
 
 
-def _keep_session(core: MqttState, session: Session, closed_at: float) -> Awaitable[None] | None:
+async def end_or_keep_session(core: MqttState, session: Session, closed_at: float) -> None:
+    """End a session whose connection closed at that time, unless it has a Session Expiry Interval."""
+    if session.expiry_interval:
+        await _keep_session(core, session, closed_at)
+    else:
+        await end_session(core, session)
+
+
+async def _keep_session(core: MqttState, session: Session, closed_at: float) -> None:
     """Start the deadlines of an offline session, and pass its shared messages to other members."""
     session.release_idle_state()
     session.expires_at = session.expiry_deadline(closed_at)
@@ -196,11 +174,10 @@ def _keep_session(core: MqttState, session: Session, closed_at: float) -> Awaita
     sent = session.pop_unacknowledged_shared() if core.config.protocol.shared_unacknowledged == "move" else []
     if sent or not _is_only_member(core, session):
         core.router.redistribute_shared(session, [*sent, *session.pop_queued_shared()])
-    if session.optional.disk_queue is not None:
-        session.move_shared_on_disk(_groups_with_connected_members(core, session))
+    if session.backlog is not None:
+        session.move_shared_later(_groups_with_connected_members(core, session))
     if session.will is not None and session.will_due <= core.clock():
-        return publish_will(core, session)
-    return None
+        await publish_will(core, session)
 
 
 def _groups_with_connected_members(core: MqttState, session: Session) -> list[str]:
@@ -214,18 +191,19 @@ def _groups_with_connected_members(core: MqttState, session: Session) -> list[st
 
 def _is_only_member(core: MqttState, session: Session) -> bool:
     """Return True if the session is alone in every group for which it has queued messages."""
-    if core.sessions.directory is not None:
+    if core.sessions.directory.is_shared:
         return False  # other nodes may have members
-    return all(len(core.tree.group(shared) or ()) == 1 for shared in session.queued_shared_filters)
+    filters = None if session.backlog is None else session.backlog.shared_filters
+    return all(len(core.tree.group(shared) or ()) == 1 for shared in filters or ())
 
 
 # ---- the end of a session, and wills
 
 
-def end_session(core: MqttState, session: Session, state: SessionState = "ended") -> Awaitable[None] | None:
+async def end_session(core: MqttState, session: Session, state: SessionState = "ended") -> None:
     """Delete a session and publish its pending will [MQTT5 4.1]. Do nothing if it has ended already."""
     if not core.sessions.delete(session):
-        return None
+        return
     if core.hooks.has_hooks:
         core.hooks.on_session(session.client_id, state, session.queued_count)
     if not session.is_empty:
@@ -233,10 +211,12 @@ def end_session(core: MqttState, session: Session, state: SessionState = "ended"
     session.clear()
     session.save()  # only the will stays in the store
     core.journal.require_commit(ALL_CHANGES)  # sets the fsync level now, as a later CONNACK may rely on it
-    if session.will is None and not core.hooks.on_session_ended.is_handled:
-        session.will_due = NEVER
-        return None
-    return _finish_ended_session(core, session)
+    has_will = session.will is not None
+    await publish_will(core, session)
+    if has_will:
+        session.save()  # a crash before this line repeats the will, but cannot lose it
+    if core.hooks.on_session_ended.is_handled:
+        await core.hooks.on_session_ended(session.client_id)
 
 
 def delete_session(core: MqttState, session: Session) -> asyncio.Task[None]:
@@ -254,19 +234,13 @@ def delete_session(core: MqttState, session: Session) -> asyncio.Task[None]:
 async def _end_offline_session(core: MqttState, session: Session) -> None:
     async with core.turns.lock(session.client_id):
         if not session.connected:
-            await maybe_await(end_session(core, session))
-
-
-async def _finish_ended_session(core: MqttState, session: Session) -> None:
-    await publish_will(core, session)
-    session.save()  # a crash before this line repeats the will, but cannot lose it
-    await core.hooks.on_session_ended(session.client_id)
+            await end_session(core, session)
 
 
 async def publish_will(core: MqttState, session: Session) -> None:
     """Publish and remove the session's will, if it has one [MQTT-3.1.2-8]."""
     directory = core.sessions.directory
-    if directory is not None and session.will is not None:
+    if session.will is not None:
         await directory.confirm_owner(session)
     info = session.will_client_info
     will = session.set_will(None)
@@ -274,7 +248,7 @@ async def publish_will(core: MqttState, session: Session) -> None:
     if will is None:
         return
     source = Sender("will", session.client_id, info if isinstance(info, ClientInfo) else None)
-    append_id = "" if directory is None else directory.will_id(session)
+    append_id = directory.will_id(session)
     await core.publishing.publish_will(source, will.message.with_(), append_id)
     save_will_permission(core, session)
     session.save()
@@ -289,17 +263,9 @@ async def detach_restored_sessions(core: MqttState, connected: Iterable[Session]
     for session in connected:
         async with core.turns.lock(session.client_id):
             if session.state_recorder is None:
-                await maybe_await(end_session(core, session))
+                await end_session(core, session)
             else:
-                await maybe_await(_keep_session(core, session, now))
-
-
-async def detach_lost_connection(core: MqttState, session: Session) -> None:
-    """End or keep a session whose connection was lost together with another node."""
-    if session.expiry_interval:
-        await maybe_await(_keep_session(core, session, core.clock()))
-    else:
-        await maybe_await(end_session(core, session))
+                await _keep_session(core, session, now)
 
 
 def due_session_tasks(core: MqttState, now: float) -> list[Coroutine[Any, Any, None]]:
@@ -319,7 +285,7 @@ async def _end_expired_session(core: MqttState, session: Session, now: float) ->
     async with core.turns.lock(session.client_id):
         if session.expires_at <= now:
             core.stats.sessions_expired += 1
-            await maybe_await(end_session(core, session, "expired"))
+            await end_session(core, session, "expired")
 
 
 # ---- takeover

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from broker.core.rate_limits import TakeoverLimiter
 from broker.core.state import Core
+from broker.locks import KeyedLocks
 from broker.mqtt.client import Client
-from broker.session.locks import ClientIdLocks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
@@ -17,7 +17,7 @@ class MqttState(Core):
 
     clients: dict[str, Client]  # connected clients by ClientID
     takeovers: TakeoverLimiter
-    turns: ClientIdLocks = field(default_factory=ClientIdLocks)  # held while a session changes hands or ends
+    turns: KeyedLocks = field(default_factory=KeyedLocks)  # held while a session changes hands or ends
     leaving: set[asyncio.Task[None]] = field(default_factory=set)  # tasks that detach closed connections
     # By ClientID, the connections that have left their session but not finished `on_disconnect`.
     departures: dict[str, dict[Client, asyncio.Future[None]]] = field(default_factory=dict)

@@ -28,7 +28,6 @@ log = logging.getLogger("broker.client")
 class Trace:
     """An observer of packets. The answers of `follows_topic` must not change."""
 
-    follows_connects = False  # True to see every CONNECT, which precedes the ClientID
     has_topics = False  # True if `follows_topic` can return True
 
     def follows_client(self, client: Client) -> bool:
@@ -58,7 +57,6 @@ class Tracer(TopicSink):
         self._sinks = sinks
         self._dispatch = context.dispatch
         self._fast_lane = context.fast_lane
-        self._fast_connect = context.fast_connect
         self._traces: tuple[Trace, ...] = ()
         sinks.add(self, first=True)
 
@@ -79,7 +77,6 @@ class Tracer(TopicSink):
         context.on_write = self._trace_output if traces else None
         if self._fast_lane is not no_fast_lane:
             context.fast_lane = self._fast_lane_for_others if traces else self._fast_lane
-        context.fast_connect = None if any(each.follows_connects for each in traces) else self._fast_connect
         self.watches_ordinary_topics = any(each.has_topics for each in traces)
         self._sinks.invalidate()
 

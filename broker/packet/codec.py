@@ -7,6 +7,7 @@ Filters are checked only as strings; `topic/name.py` checks their syntax.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -80,6 +81,13 @@ _DROPPABLE: Final = ("reason_string", "user_property", "response_information", "
 # ---- PUBLISH ---------------------------------------------------------------------------------
 
 
+# QoS, RETAIN and DUP by the four flag bits. DUP at QoS 0 is as invalid as QoS 3.
+_PUBLISH_FLAGS: Final = tuple(
+    (3 if flags & 0x0E == 0x08 else flags >> 1 & 3, bool(flags & 1), bool(flags & 8)) for flags in range(16)
+)
+_PLAIN_TOPIC_NAME: Final = re.compile(rb'[ -"$-*,-~]+').fullmatch  # printable ASCII without wildcards
+
+
 def read_publish(flags: int, data: bytes, at: int, end: int, dialect: Dialect) -> Publish:
     """Decode the PUBLISH whose body is `data[at:end]`. Only the low four bits of *flags* are used.
 
@@ -89,36 +97,39 @@ def read_publish(flags: int, data: bytes, at: int, end: int, dialect: Dialect) -
     begin = at + 2
     if begin > end:
         raise MalformedPacket("PUBLISH is truncated")
-    topic_end = at = begin + (data[at] << 8 | data[at + 1])
-    qos, packet_id = flags >> 1 & 3, 0
-    if qos:
-        at += 2
-    if at > end or qos == 3 or flags & 0x0E == 0x08:
+    topic_end = begin + (data[at] << 8 | data[at + 1])
+    qos, retain, dup = _PUBLISH_FLAGS[flags & 0x0F]
+    at = topic_end + 2 if qos else topic_end
+    if at > end or qos == 3:
         raise MalformedPacket("PUBLISH is truncated, has QoS 3, or sets DUP at QoS 0")
+    packet_id = 0
     if qos:
         packet_id = data[topic_end] << 8 | data[topic_end + 1]
-        if packet_id == 0:
+        if not packet_id:
             raise ProtocolError("packet identifier must not be 0")
-    topic_name = dialect.names[data[begin:topic_end]]
+    if _PLAIN_TOPIC_NAME(data, begin, topic_end):
+        topic_name = data[begin:topic_end].decode()
+    else:
+        topic_name = dialect.names[data[begin:topic_end]]
     block = None
+    properties = NO_PROPERTIES
     if dialect.five:
         if at >= end:
             raise MalformedPacket("PUBLISH ends before its properties")
         length = data[at]
         at += 1
-        if 0 < length < 0x80 and at + length <= end:
-            block = dialect.blocks[data[at : at + length]]
-            at += length
-        elif length:
-            block, at = _long_block(data, at - 1, end, dialect)
-        if block is not None and not block.is_plain:
-            _check_side(block, dialect)
-    properties = NO_PROPERTIES if block is None else block.properties
+        if length:
+            if length < 0x80 and at + length <= end:
+                block = dialect.blocks[data[at : at + length]]
+                at += length
+            else:
+                block, at = _long_block(data, at - 1, end, dialect)
+            properties = block.properties
+            if "subscription_identifier" in properties and dialect.from_client:
+                raise ProtocolError("a client's PUBLISH must not have a subscription identifier")
     if not topic_name:
         _check_empty_topic(properties, dialect)
-    return Publish(
-        topic_name, data[at:end], qos, flags & 1 == 1, flags & 8 == 8, packet_id, properties, block
-    )  # fmt: skip
+    return Publish(topic_name, data[at:end], qos, retain, dup, packet_id, properties, block)
 
 
 def _long_block(data: bytes, at: int, end: int, dialect: Dialect) -> tuple[PropertyBlock, int]:
@@ -129,11 +140,6 @@ def _long_block(data: bytes, at: int, end: int, dialect: Dialect) -> tuple[Prope
     if stop > end:
         raise MalformedPacket("properties run past the end of the packet")
     return dialect.blocks[data[begin:stop]], stop
-
-
-def _check_side(block: PropertyBlock, dialect: Dialect) -> None:
-    if dialect.from_client and "subscription_identifier" in block.properties:
-        raise ProtocolError("a client's PUBLISH must not have a subscription identifier")
 
 
 def _check_empty_topic(properties: Properties, dialect: Dialect) -> None:

@@ -21,7 +21,7 @@ from broker.packet.properties import (
 from broker.packet.raw import MAX_PACKET_ID as LAST_IDENTIFIER
 from broker.packet.raw import packet_id_bytes as halves
 from broker.packet.raw import topic_size
-from broker.packet.wire import Seen, TopicNames, string_bytes, varint_bytes
+from broker.packet.wire import Seen, TopicNames, read_varint, string_bytes, varint_bytes
 
 # The names from packet.raw and packet.properties are also part of this module's public interface.
 __all__ = [
@@ -113,6 +113,7 @@ class Message:
     mark: Any = field(init=False, repr=False, compare=False)
     _size: int = field(init=False, repr=False, compare=False)
     _frames: Frames | None = field(init=False, repr=False, compare=False)
+    _preset: bytes | None = field(init=False, repr=False, compare=False)  # see `preset`
     _left: int | None = field(init=False, repr=False, compare=False)  # see `count_down`
     _ages_at: float = field(init=False, repr=False, compare=False)
 
@@ -139,18 +140,20 @@ class Message:
         self.mark = None
         self._size = -1
         self._frames = None
+        self._preset = None
         self._left = None
         self._ages_at = 0.0
 
     @property
     def size(self) -> int:
         """The approximate memory used by the topic, payload and properties, in bytes."""
-        if self._size < 0:
-            taken, block = 0, self.block
+        size = self._size
+        if size < 0:
+            size = text_size(self.topic_name) + len(self.payload)
             if self.properties:
-                taken = properties_size(self.properties) if block is None else block_size(block)
-            self._size = text_size(self.topic_name) + len(self.payload) + taken
-        return self._size
+                size += properties_size(self.properties) if self.block is None else block_size(self.block)
+            self._size = size
+        return size
 
     @property
     def wire(self) -> bytes:
@@ -181,19 +184,28 @@ class Message:
 
     def bare(self) -> Message:
         """Return a copy for storing, without the cached frames."""
-        copy = self.with_()
-        copy.original, copy.record, copy.block, copy._size = (
-            self.original, self.record, self.block, self._size
+        copy = Message(
+            self.topic_name, self.payload, self.qos, self.retain, self.properties, self.client_id,
+            self.expires_at,
         )  # fmt: skip
+        copy.mark = self.mark
+        copy.original = self.original
+        copy.record = self.record
+        copy.block = self.block
+        copy._size = self._size
         return copy
 
     def forget_frames(self) -> None:
         """Discard the cached frames after routing, so that the payload is not held twice."""
         self._frames = None
+        self._preset = None
 
     def changed(self) -> None:
         """Reset the caches after fields were set in place."""
-        self._size, self._frames, self._left, self._ages_at = -1, None, None, 0.0
+        self.forget_frames()
+        self._size = -1
+        self._left = None
+        self._ages_at = 0.0
 
     def with_(self, **changes: Any) -> Message:
         """Return a copy with the given fields replaced. Raise AttributeError for an unknown field."""
@@ -228,41 +240,51 @@ class Message:
             frames = self._frames = {}
         found = frames.get(key)
         if found is None:
-            found = frames[key] = self._make_frame(version, qos, retain)
+            packet = self.encode(version, qos, retain)
+            found = frames[key] = _split_at_packet_id(packet) if qos else (packet, b"")
         return found
 
-    def preset(self, wire: bytes, size: int) -> None:
-        """Fill the caches of `size` and of the MQTT 5 `frame`, given the encoded properties as *wire*.
+    def encode(
+        self, version: Version, qos: int, retain: bool, packet_id: int = 0, identifiers: tuple[int, ...] = ()
+    ) -> bytes:
+        """Return the PUBLISH packet with these Subscription Identifiers, and with DUP 0.
 
-        For a message without expiry that is sent once, at its own QoS and without RETAIN.
+        The Message Expiry Interval is the last result of `count_down`. Nothing is validated or cached.
+        """
+        topic = self.topic_name.encode()
+        block = self.block
+        left = self._left
+        if version is not MQTT_5:
+            properties = b""
+        elif identifiers:
+            properties = _properties(self, left, 0, identifiers)
+        elif not self.properties and left is None:
+            properties = b"\0"
+        elif block is not None and (block.expiry is None) == (left is None):
+            properties = block.head if left is None else block.head + left.to_bytes(4, "big")
+        elif self._preset is not None and left is None:
+            properties = self._preset
+        else:
+            properties = _properties(self, left, 0, ())
+        number = packet_id.to_bytes(2, "big") if qos else b""
+        length = 2 + len(topic) + len(number) + len(properties) + len(self.payload)
+        head = _HEADS[length << 4 | qos << 1 | retain]
+        return b"".join((head, len(topic).to_bytes(2, "big"), topic, number, properties, self.payload))
+
+    def preset(self, wire: bytes, size: int) -> None:
+        """Save the work of `size`, `encode` and `frame`, given the encoded properties as *wire*.
+
+        For a message without expiry. It holds until `forget_frames`.
         """
         self._size = size
-        topic = ENCODED_TOPICS[self.topic_name]
-        tail = varint_bytes(len(wire)) + wire + self.payload
-        length = len(topic) + len(tail)
-        flags = self.qos << 1
-        if flags:
-            self._frames = {8 | flags: (_HEADS[length + 2 << 4 | flags] + topic, tail)}
-        else:
-            self._frames = {8: (_HEADS[length << 4] + topic + tail, b"")}
+        self._preset = varint_bytes(len(wire)) + wire
 
-    def _sent_properties(self) -> bytes:
-        """Return the encoded properties, with the remaining Message Expiry Interval."""
-        block, left = self.block, self._left
-        if block is not None and block.expiry is None and left is None:
-            return block.head
-        if block is not None and block.expiry is not None and left is not None:
-            return block.head + left.to_bytes(4, "big")
-        return _properties(self, left, 0, ())
 
-    def _make_frame(self, version: Version, qos: int, retain: bool) -> tuple[bytes, bytes]:
-        topic, payload, block = ENCODED_TOPICS[self.topic_name], self.payload, b""
-        if version is MQTT_5:
-            block = self._sent_properties() if self.properties or self._left is not None else b"\0"
-        length, flags = len(topic) + len(block) + len(payload), qos << 1 | retain
-        if qos == 0:
-            return b"".join((_HEADS[length << 4 | flags], topic, block, payload)), b""
-        return _HEADS[length + 2 << 4 | flags] + topic, block + payload if block else payload
+def _split_at_packet_id(packet: bytes) -> tuple[bytes, bytes]:
+    """Return the parts of a PUBLISH before and after its Packet Identifier."""
+    _, topic_start = read_varint(packet, 1)
+    topic_end = topic_start + 2 + (packet[topic_start] << 8 | packet[topic_start + 1])
+    return packet[:topic_end], packet[topic_end + 2 :]
 
 
 def encode_publish(
@@ -307,19 +329,10 @@ def encode_publish(
 
 
 def numbered_packets(messages: Iterable[Message], version: Version, first: int) -> bytes:
-    """Encode *messages* at QoS 1, with consecutive Packet Identifiers from *first*.
-
-    The packets have one recipient, so this skips the cache of `Message.frame`.
-    """
-    parts: list[bytes] = []
-    five, block = version is MQTT_5, b""
-    for packet_id, message in enumerate(messages, first):
-        topic, payload = ENCODED_TOPICS[message.topic_name], message.payload
-        if five:
-            block = _properties(message, None, 0, ()) if message.properties else b"\0"
-        length = varint_bytes(len(topic) + 2 + len(block) + len(payload))
-        parts += (b"\x32", length, topic, packet_id.to_bytes(2, "big"), block, payload)
-    return b"".join(parts)
+    """Encode *messages* at QoS 1, with consecutive Packet Identifiers from *first*."""
+    return b"".join(
+        [message.encode(version, 1, False, number) for number, message in enumerate(messages, first)]
+    )
 
 
 # The compact form of a retained QoS 0 message with an ASCII topic and no properties: its MQTT 3 PUBLISH
@@ -328,6 +341,7 @@ def numbered_packets(messages: Iterable[Message], version: Version, first: int) 
 # succeeds.
 Plain = tuple[bytes, str, str]
 Retained = Message | Plain
+MAX_PLAIN_BODY_BYTES: Final = 1 << 14
 
 
 def plain_size(packet: bytes) -> int:
@@ -338,6 +352,16 @@ def plain_size(packet: bytes) -> int:
 def retained_size(retained: Retained) -> int:
     """Return the `Message.size` of either form of retained message."""
     return plain_size(retained[0]) if isinstance(retained, tuple) else retained.size
+
+
+def as_plain(message: Message) -> Plain | None:
+    """Return the compact form of a QoS 0 message, or None if that would lose something."""
+    if message.properties or message.expires_at is not None or message.mark is not None:
+        return None
+    topic_name = message.topic_name
+    if not topic_name.isascii() or 2 + len(topic_name) + len(message.payload) >= MAX_PLAIN_BODY_BYTES:
+        return None
+    return message.encode(Version.MQTT_3_1_1, 0, True), topic_name, message.client_id
 
 
 def as_message(retained: Retained) -> Message:

@@ -78,16 +78,20 @@ class PacketReader:
         held, self._held = bytes(self._held), b""
         return held
 
-    def hold(self, beginning: bytes) -> None:
-        """Hold the *beginning* of a packet, as if it had been fed."""
-        self._keep(beginning)
-        self._needed = 0
-
-    def _keep(self, beginning: bytes) -> None:
+    def hold(self, beginning: bytes, needed: int = 0) -> None:
+        """Hold the *beginning* of a packet, as if it had been fed. Decoding resumes at *needed* bytes."""
         if self._held:
             self._held += beginning
         else:
             self._held = bytearray(beginning)
+        self._needed = needed
+
+    def join(self, data: bytes) -> bytes:
+        """Return the held bytes followed by *data*. If those are too few, hold them and return nothing."""
+        if not self._held:
+            return data
+        self._held += data
+        return b"" if len(self._held) < self._needed else self.take_partial()
 
     def discard(self) -> None:
         """Release the buffer when the connection ends."""
@@ -107,11 +111,7 @@ class PacketReader:
             for at in range(0, len(data), PIECE):
                 yield from self.parts(data[at : at + PIECE], take)
             return
-        if self._held:
-            self._held += data
-            if len(self._held) < self._needed:
-                return
-            data, self._held = bytes(self._held), b""
+        data = self.join(data)
         at, size = 0, len(data)
         while at < size and self.error is None:
             packets: list[Packet] = []
@@ -127,48 +127,56 @@ class PacketReader:
                 at, size = 0, len(data)
 
     def _read(self, data: bytes, at: int, packets: list[Packet]) -> int:
-        """Append the next complete packets, buffer an unfinished one, and return the next offset.
-
-        This hot path decodes PUBLISH in place and inlines `_read_length` for up to two bytes.
-        """
-        size, limit = len(data), self.maximum_packet_size
-        stop = min(size - 1, at + PART)
-        self._needed = 0
-        if self._version is None and size and data[0] >> 4 != PacketType.CONNECT:
-            raise ProtocolError("first packet is not CONNECT")
+        """Append the next complete packets, hold an unfinished one, and return the next offset."""
+        stop = min(len(data), at + PART)
         while at < stop:
-            first, length, start = data[at], data[at + 1], at + 2
-            if length > 0x7F:
-                if start < size and 0 < data[start] < 0x80:  # the common two-byte length
-                    length, start = length & 0x7F | data[start] << 7, start + 1
-                else:
-                    length, start = _read_length(data, at + 1)
-                    if length < 0:
-                        break
-            end = start + length
-            if end - at > limit:
-                check_header(first >> 4, first & 0x0F, self._dialect)
-                self._refuse_size(data[start : start + _PROTOCOL_BYTES], length)
-                self._needed = size - at + 1  # check again after the next byte
-                break
-            if end > size:
-                self._needed = end - at
-                break
-            if first & 0xF0 == 0x30:
-                packets.append(read_publish(first, data, start, end, self._dialect))
-            elif length == 2 and first in _SHORT_ACKS:
-                packets.append(_read_short_ack(first, data, start))
-            elif first & 0xF0 == 0x10:
-                packets.append(self._read_connect(first, data[start:end]))
-            else:
-                packets.append(decode_body(first >> 4, first & 0x0F, data[start:end], self._dialect))
+            packet, end = self.decode(data, at)
+            if packet is None:
+                self.hold(data[at:], end - at)
+                return len(data)
+            packets.append(packet)
             at = end
-        else:
-            if at + 1 < size:
-                return at
-        if at < size:
-            self._keep(data[at:])
-        return size
+        return at
+
+    def decode(self, data: bytes, at: int) -> tuple[Packet | None, int]:
+        """Return the packet at offset *at*, and the offset of its end. Raise MqttError.
+
+        If the packet is incomplete, return None and the size that *data* must reach before another try.
+        Only CONNECT changes the reader, so connected clients of one protocol version can share it.
+        """
+        size = len(data)
+        first = data[at]
+        if self._version is None and first >> 4 != PacketType.CONNECT:
+            raise ProtocolError("first packet is not CONNECT")
+        start = at + 2
+        if start > size:
+            return None, start
+        length = data[at + 1]
+        if length > 0x7F:
+            if start < size and 0 < data[start] < 0x80:  # the common two-byte length
+                length = length & 0x7F | data[start] << 7
+                start += 1
+            else:
+                length, start = _read_length(data, at + 1)
+                if length < 0:
+                    return None, size + 1
+        end = start + length
+        if end - at > self.maximum_packet_size:
+            check_header(first >> 4, first & 0x0F, self._dialect)
+            self._refuse_size(data[start : start + _PROTOCOL_BYTES], length)
+            return None, size + 1
+        if end > size:
+            return None, end
+        if first & 0xF0 == 0x30:
+            return read_publish(first, data, start, end, self._dialect), end
+        if length == 2 and first in _SHORT_ACKS:
+            packet_id = data[start] << 8 | data[start + 1]
+            if packet_id == 0:
+                raise ProtocolError("packet identifier must not be 0")
+            return _SHORT_ACKS[first](packet_id), end
+        if first & 0xF0 == 0x10:
+            return self._read_connect(first, data[start:end]), end
+        return decode_body(first >> 4, first & 0x0F, data[start:end], self._dialect), end
 
     def _read_connect(self, first: int, body: bytes) -> Packet:
         if self._dialect.from_client:
@@ -188,7 +196,7 @@ class PacketReader:
 
 
 class Readers:
-    """A pool of PacketReaders. A client needs one only during a read or an unfinished packet."""
+    """A pool of PacketReaders. A client needs its own only for CONNECT and for an unfinished packet."""
 
     def __init__(self, maximum_packet_size: int, names: TopicNames, apart: int = -1) -> None:
         """*apart* sets `PacketReader.apart` on each reader."""
@@ -233,14 +241,3 @@ def _read_length(data: bytes, at: int) -> tuple[int, int]:
     if len(data) >= at + 4:
         raise MalformedPacket("remaining length of more than four bytes")
     return -1, at
-
-
-def _read_short_ack(first: int, data: bytes, at: int) -> Puback | Pubrec | Pubrel | Pubcomp:
-    """Decode a two-byte acknowledgement in place. *first* must be in _SHORT_ACKS.
-
-    tests/packet/test_reader.py compares this hot path with the general decoder.
-    """
-    packet_id = data[at] << 8 | data[at + 1]
-    if packet_id == 0:
-        raise ProtocolError("packet identifier must not be 0")
-    return _SHORT_ACKS[first](packet_id)

@@ -142,7 +142,7 @@ class Seen:
 class TopicNames(dict[bytes, str]):
     """A cache of decoded and validated Topic Names, keyed by their bytes.
 
-    All readers of a broker share it, so a busy topic is one string with a cached hash. A name is cached on
+    All readers of a broker share it, for the names that are not plain ASCII. A name is cached on
     its second use, unless it exceeds `LONGEST` bytes. The cache is cleared at `MAXIMUM` names.
 
     A lookup raises MalformedPacket or TopicNameInvalid. The caller must check for an empty name.

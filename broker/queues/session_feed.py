@@ -27,6 +27,7 @@ from broker.queues.scheduler import Scheduler
 from broker.session.context import SessionClient
 from broker.session.delivery import DONE, WAIT_PUBCOMP, Delivery
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
+from broker.store.order import Action
 from broker.topic.subscription import Subscription
 
 REQUEUE_CODES = (ReasonCode.QUOTA_EXCEEDED, ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR)
@@ -219,13 +220,14 @@ class SessionFeed(Feed):
     def send_one(self) -> int:
         session = self.session
         client = session.client
-        if client is None or not session.can_send or session.has_backlog or client.is_closing:
+        if client is None or not session.can_send or session.has_unsent() or client.is_closing:
             self._is_blocked = True
             return 0
         limits = session.context
         # Leave half of the session's memory to ordinary messages, which cannot wait in a log.
         if self.in_flight and (
-            2 * session.message_bytes > limits.maximum_queued_bytes or limits.budget.is_low
+            2 * session.message_bytes > limits.maximum_queued_bytes
+            or not limits.budget.allows(Action.SEND_AHEAD)
         ):
             self._is_blocked = True
             return 0

@@ -36,8 +36,8 @@ class SessionClient(Protocol):
         Return False if the message was dropped for this client. The drop is already counted.
         """
 
-    def publish_queued_run(self, session: Any) -> bool:
-        """Send the front of the session's queue as a run, or return False. Requires `session.can_send`."""
+    def publish_queued_run(self, backlog: Any) -> bool:
+        """Send the front of the session's backlog as a run, or return False. Requires `session.can_send`."""
 
     @property
     def takes_encoded(self) -> bool:
@@ -110,6 +110,8 @@ class SessionRecorder(Protocol):
 
     def add_delivery(self, delivery: Delivery) -> None: ...
 
+    def add_sent_delivery(self, delivery: Delivery) -> int: ...
+
     def delete_delivery(self, delivery: Delivery) -> int: ...
 
     def add_run(self, run: QueuedRun, stored: Any, packet_id: int = 0) -> RunRecorder: ...
@@ -146,7 +148,7 @@ class SessionContext:
     shortage: Shortage
     flow: FlowControl
     dropped: Callable[[str, Message | None, str], None]  # called with client_id, message and reason
-    # Called with a session whose `queue_expires_at` has changed.
+    # Called with a session whose `Backlog.expires_at` has changed.
     schedule_queue_expiry: Callable[[Any], None] = ignore
     # Called with the client of a session that may no longer be at rest; see `SweepSchedule.watch`.
     watch_client: Callable[[Any], None] = ignore

@@ -58,6 +58,7 @@ class Delivery:
     """A message on its way to one session. QoS 0 messages need a Delivery only while they are queued."""
 
     message: Message
+    size: int  # that of the message
     qos: int
     retain: bool
     subscription_ids: tuple[int, ...]
@@ -87,6 +88,7 @@ class Delivery:
         sequence: int = 0,
     ) -> None:
         self.message = message
+        self.size = message.size
         self.qos = qos
         self.retain = retain
         self.subscription_ids = subscription_ids

@@ -1,44 +1,64 @@
-"""The interface through which sessions move between the nodes of a cluster."""
+"""The directory through which sessions move between the nodes of a cluster."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import Any
 
 from broker.packet.message import Message
+from broker.packet.reader import MAXIMUM_PACKET_SIZE
+from broker.session.record import attach_recorder
 from broker.session.session import Session
+from broker.store.journal import Journal
+
+NO_CLAIM = nullcontext()
 
 
-class SessionDirectory(Protocol):
+async def _do_nothing(*arguments: object) -> None:
+    pass
+
+
+class SessionDirectory:
     """Decides which node owns each ClientID, and stores the sessions of this node.
 
-    It reports its writes as journal batches, so packets wait for them as they would for a local store.
+    This class serves a single broker, which owns every session and has no other node to wait for. A cluster
+    replaces its methods. It reports its writes as journal batches, so packets wait for them as they would
+    for a local store.
     """
 
-    # Rebuilds the DeliverySource of a session that has arrived, from the value given to `save_source`.
-    restore_source: Callable[[Session, bytes], Awaitable[None]]
-    # Prepares the DeliverySource of a session that is about to be attached.
-    resume_source: Callable[[Session], Awaitable[None]]
-    # Stores what the source of this ClientID needs to have stored before the session is.
-    flush_source: Callable[[str], Awaitable[None]]
+    is_shared = False  # other nodes have sessions too, and each change of a session is saved for them
+
+    def __init__(self, journal: Journal | None = None) -> None:
+        self._journal = journal
+        # Rebuilds the DeliverySource of a session that has arrived, from the value given to `save_source`.
+        self.restore_source: Callable[[Session, bytes], Awaitable[None]] = _do_nothing
+        # Prepares the DeliverySource of a session that is about to be attached.
+        self.resume_source: Callable[[Session], Awaitable[None]] = _do_nothing
+        # Stores what the source of this ClientID needs to have stored before the session is.
+        self.flush_source: Callable[[str], Awaitable[None]] = _do_nothing
 
     @property
     def maximum_packet_size(self) -> int:
         """The size of the largest PUBLISH that the cluster can store."""
+        return MAXIMUM_PACKET_SIZE
 
     def check_available(self) -> None:
         """Raise MqttError if the node cannot accept clients at the moment."""
 
     def claim(self, client_id: str, user_name: str | None) -> AbstractAsyncContextManager[None]:
         """Bring the session, if there is one, to this node. Hold the ClientID's lock. Raise MqttError."""
+        return NO_CLAIM
 
     async def has_session(self, client_id: str) -> bool:
-        """Return True if any node has a session with this ClientID that has not expired."""
+        """Return True if the cluster has a session with this ClientID that has not expired."""
+        return False
 
     def attach_recorder(self, session: Session) -> None:
         """Begin storing a session, within `claim`. Call this after setting its expiry interval."""
+        if self._journal is not None:
+            attach_recorder(session, self._journal)
 
     async def route_earlier_messages(self) -> None:
         """Route the messages that this node has received, and those that any node has acknowledged."""
@@ -46,8 +66,9 @@ class SessionDirectory(Protocol):
     async def before_subscribe(self, session: Session, is_shared: bool) -> None:
         """Route the messages that were acknowledged earlier, so that a new filter does not match them."""
 
-    def refresh_retained(self) -> asyncio.Future[None]:
-        """Begin fetching the latest retained messages, as part of the pending journal batch."""
+    def refresh_retained(self) -> asyncio.Future[None] | None:
+        """Begin fetching newer retained messages, if there may be any, in the pending journal batch."""
+        return None
 
     async def sync_groups(self) -> None:
         """Wait until all nodes know of this node's changes to shared subscriptions."""
@@ -57,18 +78,22 @@ class SessionDirectory(Protocol):
 
         If a node is silent, return a future for the rest of the wait.
         """
+        return None
 
     async def confirm_owner(self, session: Session) -> None:
         """Save the session. If another node has claimed it, it is discarded here along with its will."""
 
     def will_id(self, session: Session) -> str:
         """Return the ID that keeps two nodes from both publishing the session's will."""
+        return ""
 
     def held_id(self, session: Session, packet_id: int) -> str:
         """Return the ID that keeps two nodes from both releasing a QoS 2 message, or "" if none can."""
+        return ""
 
     def release_id(self, session: Session, message: Message) -> str:
         """Return the `held_id` of a message that is still held."""
+        return ""
 
     def save_after(self, session: Session, stored: asyncio.Future[None]) -> None:
         """Store the session's latest changes only once *stored* has succeeded."""

@@ -34,6 +34,7 @@ from broker.futures import resolve
 from broker.packet.message import Message
 from broker.session.allowance import Allowance
 from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
+from broker.store.order import Action
 
 log = logging.getLogger("broker.flow")
 
@@ -51,7 +52,7 @@ MAX_SLOWDOWNS: Final = 100
 PROGRAM_NAME: Final = "$program"  # stands for `Broker.publish` and the admin API, which have no client ID
 
 
-class Backlog(Protocol):
+class PacedSubscriber(Protocol):
     """A subscriber that publishers can wait for. It calls `FlowControl.overflow` and `drained`."""
 
     @property
@@ -79,7 +80,7 @@ class Backlog(Protocol):
         """Return the setting that determines `limit_bytes`, for the log."""
 
 
-class Publisher(Protocol):
+class PacedPublisher(Protocol):
     """The sender of a message. Hashed by identity."""
 
     @property
@@ -89,7 +90,7 @@ class Publisher(Protocol):
     def client_id(self) -> str: ...
 
     @property
-    def session(self) -> Backlog | None: ...
+    def session(self) -> PacedSubscriber | None: ...
 
 
 @dataclass(slots=True)
@@ -140,22 +141,22 @@ class FlowControl:
         self._maximum_bytes = maximum_bytes
         self._stall_timeout = stall_timeout
         self._log = LogLimiter(log, clock)
-        self.congested: dict[Backlog, Congestion] = {}
+        self.congested: dict[PacedSubscriber, Congestion] = {}
         # Disconnected subscribers move here, because every entry in `congested` makes publishing slower.
-        self.offline: dict[Backlog, Congestion] = {}
+        self.offline: dict[PacedSubscriber, Congestion] = {}
         # The completed count of each lagging subscriber and the time it last changed, as of the latest
         # sweep. `observe` collects the same for the next one.
-        self._progress: dict[Backlog, tuple[int, float]] = {}
-        self._next_progress: dict[Backlog, tuple[int, float]] = {}
+        self._progress: dict[PacedSubscriber, tuple[int, float]] = {}
+        self._next_progress: dict[PacedSubscriber, tuple[int, float]] = {}
         # By session, the connection whose acknowledgements are withheld and the futures that they wait for.
-        self._withheld: dict[Backlog, tuple[Publisher, list[asyncio.Future[None]]]] = {}
+        self._withheld: dict[PacedSubscriber, tuple[PacedPublisher, list[asyncio.Future[None]]]] = {}
         # The subscribers that the latest routed message left over their limit. The router resets this.
-        self.overflowed: set[Backlog] = set()
+        self.overflowed: set[PacedSubscriber] = set()
         # Subscribers that the program reads. Its own `publish` must not wait for them.
-        self.program_backlogs: set[Backlog] = set()
+        self.program_backlogs: set[PacedSubscriber] = set()
         self._congestion_count = 0
         # The connections opened during a congestion, each with the number of the latest one at that time.
-        self._arrivals: dict[Publisher, int] = {}
+        self._arrivals: dict[PacedPublisher, int] = {}
         self.node_count = 1  # each node of a cluster grants its own allowance
         self.slowdown_count = 0
         # By the client IDs of the publisher and the subscriber, the most recent last.
@@ -163,8 +164,8 @@ class FlowControl:
 
     @property
     def limit_bytes(self) -> int:
-        """The `Backlog.limit_bytes` of a subscriber whose messages wait in memory."""
-        if self._budget.used > self._budget.pressure_from:
+        """The `PacedSubscriber.limit_bytes` of a subscriber whose messages wait in memory."""
+        if not self._budget.allows(Action.OUTRUN_SUBSCRIBERS):
             return min(CLIENT_RESERVE_BYTES, self._maximum_bytes)
         return self._maximum_bytes
 
@@ -176,7 +177,7 @@ class FlowControl:
 
     # ---- called by subscribers
 
-    def is_consuming(self, subscriber: Backlog) -> bool:
+    def is_consuming(self, subscriber: PacedSubscriber) -> bool:
         """Return True if the subscriber is connected and has not stalled."""
         if not subscriber.connected:
             return False
@@ -186,14 +187,14 @@ class FlowControl:
         self._record_progress(subscriber, congestion)
         return self._clock() - congestion.progressed_at < self._stall_timeout
 
-    def _record_progress(self, subscriber: Backlog, congestion: Congestion) -> None:
+    def _record_progress(self, subscriber: PacedSubscriber, congestion: Congestion) -> None:
         if subscriber.completed_count != congestion.completed_count:
             congestion.completed_count = subscriber.completed_count
             congestion.progressed_at = self._clock()
             congestion.has_progressed = True
             congestion.has_reconnected = False
 
-    def reconnected(self, subscriber: Backlog) -> None:
+    def reconnected(self, subscriber: PacedSubscriber) -> None:
         """Restart the stall timeout, but only once: a client in a crash loop must still stall."""
         congestion = self.offline.pop(subscriber, None) or self.congested.get(subscriber)
         if congestion is None:
@@ -206,11 +207,11 @@ class FlowControl:
             congestion.progressed_at = self._clock()
         self.drained(subscriber, 0)
 
-    def forget(self, subscriber: Backlog) -> None:
+    def forget(self, subscriber: PacedSubscriber) -> None:
         """Stop tracking an offline subscriber that is being deleted."""
         self.offline.pop(subscriber, None)
 
-    def observe(self, subscriber: Backlog) -> None:
+    def observe(self, subscriber: PacedSubscriber) -> None:
         """Run the stall timer of a connected subscriber before it is congested. Call this for every sweep.
 
         Otherwise a publisher would wait a whole timeout for each of many stalled subscribers in turn.
@@ -219,13 +220,13 @@ class FlowControl:
         if subscriber.backlog_bytes > CLIENT_RESERVE_BYTES and not is_hindered:
             self._next_progress[subscriber] = self._last_progress(subscriber)
 
-    def _last_progress(self, subscriber: Backlog) -> tuple[int, float]:
+    def _last_progress(self, subscriber: PacedSubscriber) -> tuple[int, float]:
         progress = self._progress.get(subscriber)
         if progress is None or progress[0] != subscriber.completed_count:
             return subscriber.completed_count, self._clock()
         return progress
 
-    def overflow(self, subscriber: Backlog, least_cost: int = 0) -> None:
+    def overflow(self, subscriber: PacedSubscriber, least_cost: int = 0) -> None:
         """Record that the message being routed took a consuming subscriber over `limit_bytes`.
 
         Pass *least_cost* if even the smallest message adds that much to the subscriber's backlog.
@@ -238,7 +239,7 @@ class FlowControl:
                 self._congestion_count, subscriber.backlog_bytes, least_cost, progress, self._clock()
             )
 
-    def drained(self, subscriber: Backlog, size: int) -> None:
+    def drained(self, subscriber: PacedSubscriber, size: int) -> None:
         """Record that the subscriber's backlog shrank by *size* bytes."""
         congestion = self.congested.get(subscriber)
         if congestion is None:
@@ -274,7 +275,7 @@ class FlowControl:
                 self.offline[subscriber] = self.congested.pop(subscriber)
                 self.overflowed.discard(subscriber)
 
-    def _check_for_stall(self, subscriber: Backlog, congestion: Congestion) -> None:
+    def _check_for_stall(self, subscriber: PacedSubscriber, congestion: Congestion) -> None:
         self._record_progress(subscriber, congestion)
         now = self._clock()
         if subscriber.waits_for_broker:
@@ -293,7 +294,7 @@ class FlowControl:
                 "(limits.stall_timeout)", quote(subscriber.client_id), self._stall_timeout,
             )  # fmt: skip
 
-    def ceiling_bytes(self, subscriber: Backlog) -> int:
+    def ceiling_bytes(self, subscriber: PacedSubscriber) -> int:
         """Return the backlog above which the publishers that cannot be made to wait are refused."""
         level = int(RELAY_WITHHOLD_LEVEL * subscriber.limit_bytes)
         congestion = self.congested.get(subscriber)
@@ -303,27 +304,27 @@ class FlowControl:
 
     # ---- called for publishers
 
-    def connection_opened(self, publisher: Publisher) -> None:
+    def connection_opened(self, publisher: PacedPublisher) -> None:
         if self.congested:
             self._arrivals[publisher] = self._congestion_count
 
-    def connection_closed(self, publisher: Publisher) -> None:
+    def connection_closed(self, publisher: PacedPublisher) -> None:
         """Stop waiting on behalf of a connection, which would keep it in memory."""
         self._arrivals.pop(publisher, None)
         session = publisher.session
         if session in self._withheld and self._withheld[session][0] is publisher:
             self._release_acknowledgements(session)
 
-    def _release_acknowledgements(self, session: Backlog) -> None:
+    def _release_acknowledgements(self, session: PacedSubscriber) -> None:
         for future in self._withheld[session][1]:
             resolve(future)
 
-    def _is_relay(self, session: Backlog | None) -> bool:
+    def _is_relay(self, session: PacedSubscriber | None) -> bool:
         if session is None:
             return False
         return session in self.congested or session.backlog_bytes > RELAY_LEVEL * session.limit_bytes
 
-    def check_ceiling(self, publisher: Publisher, subscriber: Backlog, message: Message) -> None:
+    def check_ceiling(self, publisher: PacedPublisher, subscriber: PacedSubscriber, message: Message) -> None:
         """Raise QuotaExceeded if the backlog is at its ceiling and the publisher could evade waiting."""
         congestion = self.congested.get(subscriber)
         if congestion is None or publisher.origin != "client":
@@ -338,7 +339,7 @@ class FlowControl:
         if is_new or self._is_relay(publisher.session):
             raise queue_full_error(subscriber.client_id, subscriber.describe_full_limit())
 
-    def use_allowances(self, publisher: Publisher, message: Message) -> None:
+    def use_allowances(self, publisher: PacedPublisher, message: Message) -> None:
         """Remove from `overflowed` the subscribers whose allowance covers the message just routed."""
         for subscriber in tuple(self.overflowed):
             congestion = self.congested[subscriber]
@@ -346,7 +347,7 @@ class FlowControl:
             if congestion.allowance.try_use(publisher.client_id, message.topic_name, cost):
                 self.overflowed.remove(subscriber)
 
-    def delay_acknowledgement(self, publisher: Publisher) -> asyncio.Future[Any] | None:
+    def delay_acknowledgement(self, publisher: PacedPublisher) -> asyncio.Future[Any] | None:
         """Return the future that the acknowledgement of the message just routed must wait for, if any."""
         session = publisher.session
         if session is None:
@@ -363,12 +364,12 @@ class FlowControl:
         delay.add_done_callback(lambda _: self._end_withholding(session, futures))
         return delay
 
-    def _end_withholding(self, session: Backlog, futures: list[asyncio.Future[None]]) -> None:
+    def _end_withholding(self, session: PacedSubscriber, futures: list[asyncio.Future[None]]) -> None:
         withheld = self._withheld.get(session)
         if withheld is not None and withheld[1] is futures:  # a later connection may have its own
             del self._withheld[session]
 
-    def delay_reading(self, publisher: Publisher) -> asyncio.Future[Any] | None:
+    def delay_reading(self, publisher: PacedPublisher) -> asyncio.Future[Any] | None:
         """Return the future to wait for before reading the publisher's next packet, if any.
 
         Call this before `delay_acknowledgement`.
@@ -379,20 +380,20 @@ class FlowControl:
             return None  # it may leave after one message, and a paused connection would stay open
         return self._wait_for(publisher, self.overflowed, PAUSE_LEVEL)
 
-    def delay_program(self, publisher: Publisher) -> asyncio.Future[Any] | None:
+    def delay_program(self, publisher: PacedPublisher) -> asyncio.Future[Any] | None:
         """Return the future that `Broker.publish` must wait for after routing, if any."""
         # The caller may be a hook that runs in a subscriber's own read loop.
         readable = {each for each in self.overflowed - self.program_backlogs if not each.waits_for_broker}
         return self._wait_for(publisher, readable, WITHHOLD_LEVEL)
 
     def _wait_for(
-        self, publisher: Publisher, subscribers: set[Backlog], level: float
+        self, publisher: PacedPublisher, subscribers: set[PacedSubscriber], level: float
     ) -> asyncio.Future[Any] | None:
         futures = self._add_waiters(publisher, subscribers, level)
         return asyncio.gather(*futures) if futures else None
 
     def _add_waiters(
-        self, publisher: Publisher, subscribers: set[Backlog], level: float
+        self, publisher: PacedPublisher, subscribers: set[PacedSubscriber], level: float
     ) -> list[asyncio.Future[None]]:
         """Wait for the present excess only, so that later publishers cannot starve this one."""
         futures: list[asyncio.Future[None]] = []
@@ -408,7 +409,7 @@ class FlowControl:
                 self._report_slowdown(name, subscriber)
         return futures
 
-    def _report_slowdown(self, publisher_id: str, subscriber: Backlog) -> None:
+    def _report_slowdown(self, publisher_id: str, subscriber: PacedSubscriber) -> None:
         self.slowdown_count += 1
         key = (publisher_id, subscriber.client_id)
         slowdown = self.slowdowns.pop(key, None) or Slowdown()

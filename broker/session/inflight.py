@@ -6,14 +6,14 @@ has been sent on the current connection [MQTT5 4.9].
 
 An incoming QoS 2 message is *held* from PUBLISH to PUBREL.
 
-Both kinds are tracked either individually or in runs (see `runs.py`). This module only keeps the tables.
-`Session` sends the packets and accounts for the memory.
+Outgoing QoS 1 messages are tracked either individually or in runs (see `runs.py`). This module only keeps
+the tables. `Session` sends the packets and accounts for the memory.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, ClassVar, Final
@@ -27,17 +27,15 @@ from broker.session.runs import (
     MAX_RUN_BYTES,
     MAX_RUN_MESSAGES,
     MIN_RUN_MESSAGES,
-    HeldRun,
     QueuedRun,
-    SentQos2Runs,
     SentRun,
 )
 
 # Idle sessions share these empty containers to save memory. Never add to them.
 NO_DELIVERIES: Final[deque[Any]] = deque(maxlen=0)
 NO_HELD: Final[dict[int, Message]] = {}
-NO_ENTRIES: Final[dict[int, Delivery]] = {}
 
+MAX_COUNTED_ENTRIES: Final = 64
 MAX_SHARED_EMPTY_TABLES: Final = 64  # there is one per window size, and clients choose the size
 SHARED_TABLE_ERROR: Final = "cannot modify the shared empty in-flight table; call ensure_inflight() first"
 
@@ -46,8 +44,8 @@ class Inflight:
     """The in-flight and held messages of a session, by packet ID."""
 
     __slots__ = (
-        "_held", "_held_tail", "_qos1_tail", "_sequence", "_unused_to", "ack_count", "entries", "held_run",
-        "last_packet_id", "qos1_runs", "qos2_count", "qos2_runs", "resend", "used_slots", "window",
+        "_qos1_tail", "_sequence", "_unused_to", "ack_count", "entries", "held", "last_packet_id",
+        "qos1_runs", "qos2_count", "resend", "used_slots", "window",
     )  # fmt: skip
 
     is_shared_empty: ClassVar[bool] = False
@@ -55,20 +53,16 @@ class Inflight:
     def __init__(self, window: int = 0, last_packet_id: int = 0) -> None:
         """Packet IDs continue after *last_packet_id*, so that none is reused immediately."""
         # Outgoing messages, oldest first.
-        self.entries = NO_ENTRIES
+        self.entries: dict[int, Delivery] = {}
         self.qos1_runs: SentRun | None = None
         self._qos1_tail: SentRun | None = None
-        self.qos2_runs: SentQos2Runs | None = None
-        self.qos2_count = 0  # unfinished, in entries and runs
+        self.qos2_count = 0  # unfinished entries with QoS 2
         self._sequence = 0  # of the latest message; orders entries and runs relative to each other
-        self.ack_count = 0  # for flow control; `qos2_runs` counts its own PUBRECs while it exists
+        self.ack_count = 0  # for flow control
         self.last_packet_id = last_packet_id
         self._unused_to = 0  # the IDs strictly between `last_packet_id` and this one are known to be free
 
-        # Incoming messages.
-        self._held = NO_HELD
-        self.held_run: HeldRun | None = None
-        self._held_tail: HeldRun | None = None
+        self.held = NO_HELD  # incoming messages
 
         # The current connection.
         self.window = window
@@ -81,8 +75,6 @@ class Inflight:
         """Reset the window for a new connection and mark entries for resending. Return the table to use."""
         self.window = window
         self.used_slots = 0
-        if self.held_run is not None:  # a held run is valid only on the connection that sent it
-            self.expand_held_runs()
         for delivery in self.entries.values():
             delivery.holds_slot = False
         self.resend = deque(self.entries.values()) if self.entries else NO_DELIVERIES
@@ -96,14 +88,7 @@ class Inflight:
 
     def shared_if_empty(self) -> Inflight:
         """Return a shared empty table if one can replace this table, otherwise this table."""
-        if (
-            self.entries
-            or self.qos1_runs
-            or self.qos2_runs
-            or self.has_held
-            or self.resend
-            or self.used_slots
-        ):
+        if self.entries or self.qos1_runs or self.held or self.resend or self.used_slots:
             return self
         empty = empty_inflight(self.window)
         return empty if empty.is_shared_empty else self
@@ -128,10 +113,10 @@ class Inflight:
             self.last_packet_id = 0
             self._unused_to = 0
         if self.last_packet_id + 1 >= self._unused_to:
-            if not self.entries and self.qos1_runs is None and self.qos2_runs is None:
+            if not self.entries and self.qos1_runs is None:
                 self._unused_to = MAX_PACKET_ID + 1
                 return MAX_PACKET_ID - self.last_packet_id
-            run_starts = (run.first_packet_id for run in self.all_runs())
+            run_starts = (run.first_packet_id for run in self.qos1_runs or ())
             ahead = (used for used in chain(self.entries, run_starts) if used > self.last_packet_id)
             self._unused_to = min(ahead, default=MAX_PACKET_ID + 1)
         return self._unused_to - self.last_packet_id - 1
@@ -148,7 +133,7 @@ class Inflight:
     def ids_are_free(self, packet_id: int, count: int = 1) -> bool:
         """Return True if the *count* packet IDs that start at *packet_id* are all free."""
         end = packet_id + count
-        for run in self.all_runs():
+        for run in self.qos1_runs or ():
             if run.first_packet_id < end and packet_id < run.first_packet_id + run.count:
                 return False
         return not any(wanted in self.entries for wanted in range(packet_id, end))
@@ -162,36 +147,33 @@ class Inflight:
 
     def start(self, delivery: Delivery) -> None:
         """Give the delivery a packet ID and a slot. Requires `has_free_slot`."""
-        entries = self.entries
-        has_runs = self.qos1_runs is not None or self.qos2_runs is not None
-        if has_runs and self.count_free_ids():  # avoids searching what may be thousands of runs
-            packet_id = self.next_packet_id()
-        else:
-            packet_id = self.last_packet_id % MAX_PACKET_ID + 1
-            while packet_id in entries or (has_runs and not self.ids_are_free(packet_id)):
-                packet_id = packet_id % MAX_PACKET_ID + 1
-        if packet_id <= self.last_packet_id:  # wrapped around
-            self._unused_to = 0
+        packet_id = self.last_packet_id + 1
+        if packet_id >= self._unused_to:
+            packet_id = self._find_free_id()
         self.last_packet_id = packet_id
+        self.entries[packet_id] = delivery
+        self.used_slots += 1
         self._sequence += 1
-        delivery.packet_id = packet_id
         delivery.sequence = self._sequence
+        delivery.packet_id = packet_id
+        delivery.holds_slot = True
         if delivery.qos == 1:
             delivery.state = WAIT_PUBACK
         else:
             delivery.state = WAIT_PUBREC
             self.qos2_count += 1
-        if entries is NO_ENTRIES:
-            self._add_entry(delivery)
-        else:
-            entries[packet_id] = delivery
-        delivery.holds_slot = True
-        self.used_slots += 1
 
-    def _add_entry(self, delivery: Delivery) -> None:
-        if self.entries is NO_ENTRIES:
-            self.entries = {}
-        self.entries[delivery.packet_id] = delivery
+    def _find_free_id(self) -> int:
+        """Return the first free packet ID after `last_packet_id`."""
+        has_runs = self.qos1_runs is not None
+        # Counting avoids a search through what may be thousands of runs, but it visits every entry.
+        if (has_runs or len(self.entries) <= MAX_COUNTED_ENTRIES) and self.count_free_ids():
+            return self.next_packet_id()
+        packet_id = self.last_packet_id % MAX_PACKET_ID + 1
+        while packet_id in self.entries or (has_runs and not self.ids_are_free(packet_id)):
+            packet_id = packet_id % MAX_PACKET_ID + 1
+        self._unused_to = 0
+        return packet_id
 
     def acknowledge(self, packet_id: int, packet: PacketType, reason_code: int) -> Delivery | None:
         """Apply an acknowledgement and return its delivery, or None if the packet ID is unknown.
@@ -218,8 +200,6 @@ class Inflight:
         """Free the delivery's packet ID and slot."""
         del self.entries[delivery.packet_id]
         self.ack_count += 1
-        if not self.entries:
-            self.entries = NO_ENTRIES
         delivery.state = DONE
         if delivery.qos == 2:
             self.qos2_count -= 1
@@ -228,10 +208,6 @@ class Inflight:
             self.used_slots -= 1
 
     # ---- outgoing runs
-
-    def all_runs(self) -> Iterator[SentRun]:
-        """Iterate over the QoS 1 runs and then the QoS 2 runs."""
-        return chain(self.qos1_runs or (), self.qos2_runs or ())
 
     def start_queued_run(
         self,
@@ -281,17 +257,6 @@ class Inflight:
         else:
             tail.next = run
         self._qos1_tail = run
-        self._take_ids_and_slots(run)
-
-    def add_qos2_run(self, run: SentRun) -> None:
-        """Track a QoS 2 run whose packet IDs start at `next_packet_id`."""
-        if self.qos2_runs is None:
-            self.qos2_runs = SentQos2Runs()
-        self.qos2_runs.add(run)
-        self.qos2_count += run.count
-        self._take_ids_and_slots(run)
-
-    def _take_ids_and_slots(self, run: SentRun) -> None:
         run.sequence = self._sequence + 1
         self._sequence += run.count
         self.last_packet_id = run.first_packet_id + run.count - 1
@@ -312,108 +277,41 @@ class Inflight:
             self._qos1_tail = None
         return run.cost
 
-    def complete_qos2_run(self, count: int) -> int:
-        """Apply PUBCOMP to the first *count* messages of the oldest QoS 2 run. Return their cost."""
-        runs = self.qos2_runs
-        assert runs is not None
-        self.used_slots -= count
-        self.ack_count += count
-        self.qos2_count -= count
-        cost = runs.on_pubcomp(count)
-        if runs.awaiting_pubcomp is None and runs.awaiting_pubrec is None:
-            self.ack_count += runs.pubrec_count
-            self.qos2_runs = None
-        return cost
-
     def expand_runs(self) -> tuple[list[Delivery], int]:
         """Turn all runs into entries, in sending order. Return the new entries and the cost of the runs."""
         expanded: list[Delivery] = []
-        cost = sum(run.cost for run in self.all_runs())
+        cost = sum(run.cost for run in self.qos1_runs or ())
         for run in self.qos1_runs or ():
             deliveries = list(run.deliveries())
             if run.stored_part is not None:
                 run.stored_part.replace_with_deliveries(deliveries)
             expanded += deliveries
-        if self.qos2_runs is not None:
-            self.ack_count += self.qos2_runs.pubrec_count
-            expanded += self.qos2_runs.deliveries()
         ordered = sorted(chain(self.entries.values(), expanded), key=attrgetter("sequence"))
         self.entries = {delivery.packet_id: delivery for delivery in ordered}
         self.qos1_runs = None
         self._qos1_tail = None
-        self.qos2_runs = None
         return expanded, cost
 
     # ---- incoming QoS 2 messages
 
-    @property
-    def held(self) -> dict[int, Message]:
-        """All held messages by packet ID. Reading this expands held runs. Do not modify the result."""
-        if self.held_run is not None:
-            self.expand_held_runs()
-        return self._held
-
-    @property
-    def held_outside_runs(self) -> dict[int, Message]:
-        """The individually held messages by packet ID. Do not modify the result."""
-        return self._held
-
-    @property
-    def has_held(self) -> bool:
-        return self.held_run is not None or len(self._held) > 0
-
-    def expand_held_runs(self) -> None:
-        """Turn all held runs into individual messages."""
-        if self._held is NO_HELD:
-            self._held = {}
-        run = self.held_run
-        while run is not None:
-            self._held.update(run.messages())
-            run = run.next
-        self.held_run = None
-        self._held_tail = None
-
-    def get_held(self, packet_id: int) -> Message | None:
-        """Return the held message with this packet ID, expanding runs only if necessary."""
-        message = self._held.get(packet_id)
-        return self.held.get(packet_id) if message is None else message
-
     def hold(self, packet_id: int, message: Message) -> None:
-        if self._held is NO_HELD:
-            self._held = {}
-        self._held[packet_id] = message
+        if self.held is NO_HELD:
+            self.held = {}
+        self.held[packet_id] = message
 
     def release_held(self, packet_id: int) -> Message | None:
         """Remove and return the held message with this packet ID, if there is one."""
-        held = self._held if packet_id in self._held else self.held
-        message = held.pop(packet_id, None)
-        if not held:
-            self._held = NO_HELD
+        message = self.held.pop(packet_id, None)
+        if not self.held:
+            self.held = NO_HELD
         return message
-
-    def hold_run(self, run: HeldRun) -> None:
-        if self.held_run is None or self._held_tail is None:
-            self.held_run = run
-        else:
-            self._held_tail.next = run
-        self._held_tail = run
-
-    def release_held_run(self, count: int) -> HeldRun:
-        """Remove and return the first *count* messages of the oldest held run."""
-        run = self.held_run
-        assert run is not None
-        if count < run.count:
-            return run.split(count)
-        self.held_run = run.next
-        if run.next is None:
-            self._held_tail = None
-        return run
 
     # ---- restoring after a restart
 
     def restore(self, delivery: Delivery) -> None:
         """Add a stored delivery. Deliveries and runs must be restored in their original sending order."""
-        self._add_entry(delivery)
+        self.entries[delivery.packet_id] = delivery
+        self._unused_to = 0
         if delivery.qos == 2:
             self.qos2_count += 1
         self.last_packet_id = delivery.packet_id
@@ -444,19 +342,16 @@ class SharedEmptyInflight(Inflight):
     def take_slot(self, delivery: Delivery) -> None:
         raise AssertionError(SHARED_TABLE_ERROR)
 
-    def _add_entry(self, delivery: Delivery) -> None:
+    def start(self, delivery: Delivery) -> None:
+        raise AssertionError(SHARED_TABLE_ERROR)
+
+    def restore(self, delivery: Delivery) -> None:
         raise AssertionError(SHARED_TABLE_ERROR)
 
     def hold(self, packet_id: int, message: Message) -> None:
         raise AssertionError(SHARED_TABLE_ERROR)
 
-    def hold_run(self, run: HeldRun) -> None:
-        raise AssertionError(SHARED_TABLE_ERROR)
-
     def add_qos1_run(self, run: SentRun) -> None:
-        raise AssertionError(SHARED_TABLE_ERROR)
-
-    def add_qos2_run(self, run: SentRun) -> None:
         raise AssertionError(SHARED_TABLE_ERROR)
 
 

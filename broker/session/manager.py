@@ -59,13 +59,13 @@ class DeadlineHeap:
 class SessionManager:
     """Creates, finds and deletes sessions. Sessions may be added or deleted during iteration."""
 
-    def __init__(self, context: SessionContext) -> None:
+    def __init__(self, context: SessionContext, directory: SessionDirectory | None = None) -> None:
         self.context = context
-        self.directory: SessionDirectory | None = None  # set only in a cluster
+        self.directory = directory or SessionDirectory()  # a cluster replaces it
         self._sessions: dict[str, Session] = {}
         self._session_deadlines = DeadlineHeap(lambda session: session.expires_at)
         self._will_deadlines = DeadlineHeap(lambda session: session.will_due)
-        self._queue_deadlines = DeadlineHeap(lambda session: session.queue_expires_at)
+        self._queue_deadlines = DeadlineHeap(_backlog_deadline)
         context.schedule_queue_expiry = self._schedule_queue_expiry
 
     def __len__(self) -> int:
@@ -130,7 +130,7 @@ class SessionManager:
         for session in self._queue_deadlines.pop_due(now):
             if scanned < MAX_MESSAGES_PER_SWEEP:
                 scanned += len(session.queue)
-                session.drop_expired()
+                session.ensure_backlog().drop_expired()
             else:
                 self._schedule_queue_expiry(session)
 
@@ -141,3 +141,7 @@ class SessionManager:
         """
         due = self._session_deadlines.pop_due(now)
         return [session for session in due if self._sessions.get(session.client_id) is session]
+
+
+def _backlog_deadline(session: Session) -> float:
+    return NEVER if session.backlog is None else session.backlog.expires_at

@@ -173,7 +173,7 @@ class EntryLoader:
             session.state_recorder.add_delivery(delivery)
             self._journal.remove_reference(delivery.message)
             delivery.batch = 0  # its publisher has been acknowledged
-        session.enqueue(delivery)
+        session.ensure_backlog().enqueue(delivery)
 
     def _enqueue_run(self, session: Session, run: QueuedRun, row_id: int) -> None:
         """*row_id* is that of the stored run, or 0 if the run is new."""
@@ -183,7 +183,7 @@ class EntryLoader:
             if row_id and stored is None:
                 stored = self._journal.referenced[row_id] = StoredRun(self._journal, run, row_id)
             run.stored_part = recorder.add_acknowledged_run(run, stored)
-        session.enqueue_run(run, is_shared=row_id > 0)
+        session.ensure_backlog().enqueue_run(run, is_shared=row_id > 0)
 
 
 class RunMerger:

@@ -21,12 +21,13 @@ from typing import Final, TypeVar
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import StoreUnavailable
 from broker.futures import cancel_and_wait
+from broker.session import queue_limits
 from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery
 from broker.session.disk_queue import NO_LIMIT, DiskQueue, Handover
+from broker.session.optional import Recheck
 from broker.session.paged_entries import INVALID_ROW_ERRORS, EntryLoader
-from broker.session.queue import Recheck
-from broker.session.recent_entries import RecentEntries
+from broker.session.recent_entries import RecentEntries, disk_queue_of
 from broker.session.record import StoredRun
 from broker.session.runs import QueuedRun
 from broker.session.session import Session
@@ -66,7 +67,7 @@ class Pager:
         # The core sets these two. The first drops the queued messages that a session may no longer read.
         self.check_permissions: Callable[[Session, int], None] = lambda session, recheck: None
         self.offer_shared: Callable[[Session, Delivery], Handover] = lambda session, delivery: Handover.GONE
-        journal.on_commit = self._on_commit
+        journal.commit_observers.append(self._on_commit)
 
     # ---- starting and stopping
 
@@ -81,13 +82,13 @@ class Pager:
         self._journal.mark_id_used(total.last_id)
         self._loader.first_own_id = max(self._loader.first_own_id, total.last_id + 1)
         owner = session or Session("", self._context)
-        optional = owner.ensure_optional()
-        optional.disk_queue = disk_queue
-        optional.queued_qos_0 += disk_queue.qos_0_count
+        backlog = owner.ensure_backlog()
+        backlog.disk = disk_queue
+        backlog.qos_0_count += disk_queue.qos_0_count
         if session is None:
             self.discard(owner)
         elif total.expires_at is not None:
-            session.expect_expiry_on_disk(total.expires_at - self._journal.clock_offset)
+            session.ensure_backlog().expect_expiry_on_disk(total.expires_at - self._journal.clock_offset)
 
     async def relieve_memory(self, sessions: Iterable[Session]) -> None:
         """Move restored queues to disk, largest first, while they take the room of live traffic.
@@ -95,18 +96,18 @@ class Pager:
         Stores of formats 1 to 3 have no backlogs, so all their messages are restored into memory.
         """
         shortage = self._context.shortage
-        candidates = [each for each in sessions if each.queue and each.optional.disk_queue is None]
+        candidates = [each for each in sessions if each.queue and disk_queue_of(each) is None]
         for session in sorted(candidates, key=attrgetter("message_bytes"), reverse=True):
             used, ceiling = shortage.usage(on_disk=False)
             row_bytes = len(session.queue) * self._context.overhead
             if used < ceiling // 2 or row_bytes > shortage.live_room(on_disk=True):
                 return
-            for entry in session.pop_pageable():
+            for entry in session.ensure_backlog().pop_pageable():
                 if isinstance(entry, Delivery):
                     self.append_delivery(session, entry)
                 elif entry.stored_part is not None:
                     self.append_run(session, entry.copy(), entry.stored_part.stored_run)
-                session.release_entry(entry)
+                session.ensure_backlog().release_entry(entry)
             try:
                 await self._journal.wait_committed(self._journal.pending_batch)
             except StoreUnavailable:
@@ -152,13 +153,17 @@ class Pager:
 
     def _release_committed(self, session: Session) -> None:
         """Free the recent entries whose rows are committed, unless the session is about to send them."""
-        disk_queue = session.optional.disk_queue
+        disk_queue = disk_queue_of(session)
         if disk_queue is None or not disk_queue.recent:
             return
         has_work = (
             disk_queue.trim_to_bytes != NO_LIMIT or disk_queue.filters_to_move or session in self._ended
         )
-        if session.connected and not has_work and disk_queue.cost <= min(PAGE_BYTES, session.window_bytes):
+        if (
+            session.connected
+            and not has_work
+            and disk_queue.cost <= min(PAGE_BYTES, queue_limits.window_bytes(session))
+        ):
             return
         may_compact = not session.connected and session not in self._tasks
         self._recent.release_committed(session, disk_queue, may_compact)
@@ -188,7 +193,7 @@ class Pager:
 
     async def _work(self, session: Session) -> None:
         try:
-            while (disk_queue := session.optional.disk_queue) is not None:
+            while (disk_queue := disk_queue_of(session)) is not None:
                 if not await self._step(session, disk_queue):
                     break
         except StoreUnavailable as error:
@@ -209,11 +214,11 @@ class Pager:
             return False
         has_ended = session in self._ended
         if self._wants_page(session):
-            free_bytes = session.window_bytes - session.message_bytes
+            free_bytes = queue_limits.window_bytes(session) - session.message_bytes
             await self._page_in(session, disk_queue, min(REFILL_BYTES, free_bytes))
             self._send(session, disk_queue)
             return True
-        if has_ended or not session.exceeds(disk_queue.trim_to_bytes):
+        if has_ended or not queue_limits.exceeds(session, disk_queue.trim_to_bytes):
             disk_queue.trim_to_bytes = NO_LIMIT
         elif disk_queue.trim_to_bytes != NO_LIMIT and not disk_queue.qos_0_count:
             return await self._drop_oldest(session, disk_queue)
@@ -231,8 +236,9 @@ class Pager:
         return self._wants_page(session)
 
     def _close(self, session: Session, disk_queue: DiskQueue) -> None:
-        session.optional.queued_qos_0 -= disk_queue.qos_0_count  # 0 unless the store is damaged
-        session.optional.disk_queue = None
+        backlog = session.ensure_backlog()
+        backlog.qos_0_count -= disk_queue.qos_0_count  # 0 unless the store is damaged
+        backlog.disk = None
         self._ended.discard(session)
         self._recent.compactor.forget(session)
         self._context.flow.drained(session, 0)
@@ -261,11 +267,15 @@ class Pager:
 
     def _wants_page(self, session: Session) -> bool:
         client = session.client
-        if client is None or client.is_closing or session.queued_in_memory >= REFILL_BELOW_MESSAGES:
+        if (
+            client is None
+            or client.is_closing
+            or session.ensure_backlog().count_in_memory >= REFILL_BELOW_MESSAGES
+        ):
             return False
         if not (session.queue or session.inflight.used_slots or session.inflight.resend):
             return True
-        window_bytes = session.window_bytes
+        window_bytes = queue_limits.window_bytes(session)
         return window_bytes - session.message_bytes > min(PAGE_BYTES, window_bytes // 2)
 
     async def _page_in(self, session: Session, disk_queue: DiskQueue, size: int) -> None:
@@ -280,7 +290,7 @@ class Pager:
         if session.client is not client or session in self._ended:
             return
         for row in rows:
-            session.count_on_disk(-(row.run_length or 1), -row.cost, row.qos)
+            session.ensure_backlog().count_on_disk(-(row.run_length or 1), -row.cost, row.qos)
         disk_queue.read_to_id = page.end_id
         self._loader.enqueue_page(session, rows, page)
 
@@ -289,7 +299,7 @@ class Pager:
             if disk_queue.recheck:
                 self.check_permissions(session, disk_queue.recheck)
             if disk_queue.trim_to_bytes != NO_LIMIT:
-                session.trim(disk_queue.trim_to_bytes)
+                session.ensure_backlog().trim(disk_queue.trim_to_bytes)
             session.send_pending()
         elif disk_queue.recheck > session.optional.recheck:
             # Trimming also reads pages for an offline session. What it leaves is checked on resuming.
@@ -313,7 +323,7 @@ class Pager:
         if disk_queue.removed_ids is None:
             disk_queue.removed_ids = set()
         disk_queue.removed_ids.add(row.id)
-        session.count_on_disk(-(row.run_length or 1), -row.cost, row.qos)
+        session.ensure_backlog().count_on_disk(-(row.run_length or 1), -row.cost, row.qos)
         self._loader.delete_row(row)
         self._context.flow.drained(session, row.cost)
 
@@ -338,9 +348,11 @@ class Pager:
             return True
         if not session.queue:
             await self._page_in(
-                session, disk_queue, min(PAGE_BYTES, session.excess_bytes(disk_queue.trim_to_bytes))
+                session,
+                disk_queue,
+                min(PAGE_BYTES, queue_limits.excess_bytes(session, disk_queue.trim_to_bytes)),
             )
-        session.trim(disk_queue.trim_to_bytes)
+        session.ensure_backlog().trim(disk_queue.trim_to_bytes)
         self._send(session, disk_queue)
         return True
 
@@ -350,13 +362,15 @@ class Pager:
                 return False  # their commit wakes the task
             disk_queue.trim_to_bytes = NO_LIMIT
             return True
-        size = min(PAGE_BYTES, session.excess_bytes(disk_queue.trim_to_bytes))
+        size = min(PAGE_BYTES, queue_limits.excess_bytes(session, disk_queue.trim_to_bytes))
         read = partial(backlog_queries.read_matching, matches=lambda row: row.qos == 0)
         page, rows = await self._read(session, disk_queue, read, disk_queue.qos_0_searched_to_id, size)
         for row in rows:
-            if not session.exceeds(disk_queue.trim_to_bytes):
+            if not queue_limits.exceeds(session, disk_queue.trim_to_bytes):
                 return True
-            self._drop(session, disk_queue, row, page, session.drop_reason(disk_queue.trim_to_bytes))
+            self._drop(
+                session, disk_queue, row, page, queue_limits.drop_reason(session, disk_queue.trim_to_bytes)
+            )
         disk_queue.qos_0_searched_to_id = page.end_id
         return True
 
@@ -378,7 +392,7 @@ class Pager:
         if disk_queue.last_id != last_id:  # the queries have missed the newest rows
             expires_at = now
         disk_queue.expires_at = NEVER
-        session.expect_expiry_on_disk(max(expires_at, now + MIN_EXPIRY_INTERVAL_SECONDS))
+        session.ensure_backlog().expect_expiry_on_disk(max(expires_at, now + MIN_EXPIRY_INTERVAL_SECONDS))
         return True
 
     async def _move_shared(self, session: Session, disk_queue: DiskQueue) -> bool:

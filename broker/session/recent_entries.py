@@ -67,7 +67,7 @@ class RecentEntry:
         return content.packets if isinstance(content, StoredRun) else content.payload
 
     def to_row(self) -> Row:
-        disk_queue = self.session.optional.disk_queue
+        disk_queue = disk_queue_of(self.session)
         assert disk_queue is not None
         if isinstance(self.entry, Delivery):
             values = delivery_values(disk_queue.session_row_id, self.entry, self.cost)
@@ -125,15 +125,15 @@ class RecentEntries:
         session = recent.session
         recent.row_id = journal.new_id(2)  # the second is for the compactor
         recent.batch = journal.open_batch
-        disk_queue = session.optional.disk_queue
+        disk_queue = disk_queue_of(session)
         if disk_queue is None:
             assert isinstance(session.state_recorder, SessionRecord)
             disk_queue = DiskQueue(session.state_recorder.id, recent.row_id - 1)
-            session.ensure_optional().disk_queue = disk_queue
+            session.ensure_backlog().disk = disk_queue
         if disk_queue.recent is NO_DELIVERIES:
             disk_queue.recent = deque()
         disk_queue.recent.append(recent)
-        session.count_on_disk(recent.count, recent.cost, recent.qos)
+        session.ensure_backlog().count_on_disk(recent.count, recent.cost, recent.qos)
         data = recent.data
         budget = self._context.budget
         budget.used += self._context.overhead + len(data) - budget.share(data, len(data))
@@ -149,7 +149,7 @@ class RecentEntries:
             assert entry is not None and recent.content is not None
             disk_queue.last_id = recent.row_id
             if recent.message is not None and recent.message.expires_at is not None:
-                session.expect_expiry_on_disk(recent.message.expires_at)
+                session.ensure_backlog().expect_expiry_on_disk(recent.message.expires_at)
             record = _record_of(recent.content)
             self._release(recent, keep_row=True)
             is_only_holder = recent.is_first_holder and not record.references
@@ -166,7 +166,7 @@ class RecentEntries:
         recent: RecentEntry = disk_queue.recent.popleft()
         entry = recent.entry
         recorder = session.state_recorder
-        session.count_on_disk(-recent.count, -recent.cost, recent.qos)
+        session.ensure_backlog().count_on_disk(-recent.count, -recent.cost, recent.qos)
         disk_queue.read_to_id = recent.row_id
         disk_queue.last_id = recent.row_id
         if isinstance(entry, Delivery):
@@ -176,7 +176,7 @@ class RecentEntries:
                 recorder.add_delivery(entry)
                 entry.batch = batch
             recent.successor = entry
-            session.enqueue(entry)
+            session.ensure_backlog().enqueue(entry)
         elif entry is not None:
             if isinstance(recorder, SessionRecord) and isinstance(recent.content, StoredRun):
                 part = recorder.add_acknowledged_run(entry, recent.content)
@@ -184,20 +184,20 @@ class RecentEntries:
                 if recent.batch > self._journal.committed_batch:
                     part.batch = recent.batch
                     recent.successor = part
-            session.enqueue_run(entry, is_shared=True)
+            session.ensure_backlog().enqueue_run(entry, is_shared=True)
         self._release(recent, keep_row=False)
 
     def revoke(self, recent: RecentEntry) -> None:
         """Drop an entry whose content could not be stored."""
         session = recent.session
-        disk_queue = session.optional.disk_queue
+        disk_queue = disk_queue_of(session)
         entry = recent.entry
         assert disk_queue is not None and entry is not None
         for distance, other in enumerate(reversed(disk_queue.recent), 1):  # it is among the newest
             if other is recent:
                 del disk_queue.recent[-distance]
                 break
-        session.count_on_disk(-recent.count, -recent.cost, recent.qos)
+        session.ensure_backlog().count_on_disk(-recent.count, -recent.cost, recent.qos)
         self._release(recent, keep_row=False)
         self._context.flow.drained(session, recent.cost)
         for delivery in [entry] if isinstance(entry, Delivery) else entry.deliveries():
@@ -217,6 +217,10 @@ class RecentEntries:
             self._journal.remove_reference(recent.content, keep_row)
         recent.entry = None
         recent.content = None
+
+
+def disk_queue_of(session: Session) -> DiskQueue | None:
+    return None if session.backlog is None else session.backlog.disk
 
 
 def _record_of(content: Message | StoredRun) -> MessageRecord | StoredRun:

@@ -116,6 +116,11 @@ class SessionRecord:
         delivery.batch = 0 if journal.delivery_gate_batch else journal.open_batch
         journal.put(DELIVERY, delivery.row_id, delivery_row, delivery, new=True)
 
+    def add_sent_delivery(self, delivery: Delivery) -> int:
+        """Store a new delivery that is already in flight. Return what `update_delivery` would."""
+        self.add_delivery(delivery)
+        return 0 if delivery.qos == 1 and delivery.batch else self.update_delivery(delivery)
+
     def update_delivery(self, delivery: Delivery) -> int:
         """Store a new packet ID or state. Return the batch to commit before the packet is sent, or 0.
 
@@ -142,7 +147,8 @@ class SessionRecord:
 
     def revoke_delivery(self, delivery: Delivery) -> None:
         """Tell the session that the delivery's message could not be stored."""
-        self.session.revoke(delivery)
+        if self.session.backlog is not None:
+            self.session.backlog.revoke(delivery)
 
     @property
     def supports_runs(self) -> bool:
@@ -332,7 +338,9 @@ class StoredRunPart:
 
     def revoke(self) -> None:
         """Cancel the unsent messages after a failed write."""
-        self.record.session.revoke_run(self)
+        backlog = self.record.session.backlog
+        if backlog is not None:
+            backlog.revoke_run(self)
         for successor in self._successors:
             successor.revoke()
 

@@ -233,7 +233,7 @@ class Restore:
         if is_in_flight:
             session.ensure_inflight().restore(delivery)
         else:
-            session.enqueue(delivery)
+            session.ensure_backlog().enqueue(delivery)
 
     def _read_part(self, row_id: int, row: Row) -> None:
         session_id, run_id, first_index, count, packet_id = row.values
@@ -252,7 +252,7 @@ class Restore:
             session.reserve_bytes(run.cost)
             session.ensure_inflight().restore_run(run.to_sent_run(run.is_v5, packet_id))
         else:
-            session.enqueue_run(run, is_shared=count == stored_run.count)
+            session.ensure_backlog().enqueue_run(run, is_shared=count == stored_run.count)
 
     def _read_held(self, row_id: int, row: Row) -> None:
         session_id, packet_id, message_id = row.values

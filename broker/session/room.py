@@ -3,34 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any
 
 from broker.packet.message import Message
 from broker.session.context import SessionContext
-from broker.session.flow_control import FlowControl, Publisher, queue_full_error
+from broker.session.flow_control import FlowControl, PacedPublisher, queue_full_error
 from broker.session.session import Session
 from broker.store.budget import MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES
 from broker.topic.subscription import Subscription
 from broker.topic.tree import Route
 
-CHECKED_POLICIES: Final = ("slow_publishers", "refuse")
+
+def needs_check(context: SessionContext, size: int) -> bool:
+    """Return False if `check_room` can be skipped for a message of this size."""
+    if context.queue_full != "slow_publishers":
+        return context.queue_full == "refuse"
+    is_pressed = bool(context.flow.congested) or context.budget.used > context.budget.pressure_from
+    return is_pressed or size > SMALL_MESSAGE_BYTES
 
 
-def is_selective(context: SessionContext) -> bool:
-    """Return True if even a small message may be refused at the moment."""
-    if context.queue_full == "slow_publishers":
-        return bool(context.flow.congested) or context.budget.used > context.budget.pressure_from
-    return context.queue_full == "refuse"
-
-
-def needs_check(context: SessionContext, message: Message) -> bool:
-    """Return False if `check_room` can be skipped."""
-    return is_selective(context) or (
-        message.size > SMALL_MESSAGE_BYTES and context.queue_full in CHECKED_POLICIES
-    )
-
-
-def check_room(context: SessionContext, route: Route[Any], message: Message, publisher: Publisher) -> None:
+def check_room(
+    context: SessionContext, route: Route[Any], message: Message, publisher: PacedPublisher
+) -> None:
     """Raise QuotaExceeded if a recipient that `limits.queue_full` protects has no room for the message.
 
     "refuse" protects every session. "slow_publishers" protects the sessions that are consuming.
@@ -66,7 +60,7 @@ def check_room(context: SessionContext, route: Route[Any], message: Message, pub
 
 
 def _check_program_backlogs(
-    flow: FlowControl, route: Route[Any], message: Message, publisher: Publisher
+    flow: FlowControl, route: Route[Any], message: Message, publisher: PacedPublisher
 ) -> None:
     for subscription in route.direct:
         subscriber = subscription.subscriber

@@ -1,17 +1,16 @@
-"""Runs: consecutive messages from one publisher that a session tracks together, as encoded packets.
+"""Runs: consecutive QoS 1 messages from one publisher that a session tracks together, as packets.
 
 The fast lane forwards PUBLISH packets without creating an object for each. A run lets the session account
 for them in the same way. There is one class for each place where messages wait:
 
-    QueuedRun   outgoing QoS 1, not sent yet
-    SentRun     outgoing QoS 1 or 2, sent and not completely acknowledged
-    HeldRun     incoming QoS 2, waiting for PUBREL
+    QueuedRun   not sent yet
+    SentRun     sent, and not completely acknowledged
 
 A run can only be consumed from the front. For anything else, such as an acknowledgement out of order or a
-resend, the session expands it into ordinary deliveries or messages.
+resend, the session expands it into ordinary deliveries.
 
-The `cost` of a run is its size in the memory budget. Sent and held runs form linked lists through `next`,
-because a session usually has only one and a deque would be much larger.
+The `cost` of a run is its size in the memory budget. Sent runs form a linked list through `next`, because
+a session usually has only one and a deque would be much larger.
 """
 
 from __future__ import annotations
@@ -29,17 +28,15 @@ from broker.packet.raw import (
     packet_bounds,
     renumber,
     renumber_each,
-    topic_size,
 )
 from broker.packet.reader import PacketReader
-from broker.session.delivery import WAIT_PUBACK, WAIT_PUBCOMP, WAIT_PUBREC, Delivery, DeliveryState
+from broker.session.delivery import WAIT_PUBACK, Delivery
 
 # Limits for the runs that a session builds from its queue.
 MIN_RUN_MESSAGES: Final = 8
 MAX_RUN_MESSAGES: Final = 512
 MAX_RUN_BYTES: Final = 128 * 1024  # may be exceeded by one message
 
-PUBREL_BYTES: Final = 4
 # The `client_id` of a run with several publishers names one for each packet. No ClientID contains this.
 PUBLISHER_SEPARATOR: Final = "\0"
 
@@ -116,17 +113,7 @@ class SentRun:
         self.cost -= removed_cost
         return removed_cost
 
-    def split(self, count: int) -> SentRun:
-        """Remove the first *count* messages and return them as a run. At least one must remain."""
-        front = SentRun(
-            self.first_packet_id, count, self.packets, 0, self.client_id, self.is_v5, self.sent_at
-        )
-        front.acked_count = self.acked_count
-        front.sequence = self.sequence
-        front.cost = self.remove_first(count)
-        return front
-
-    def deliveries(self, state: DeliveryState = WAIT_PUBACK) -> Iterator[Delivery]:
+    def deliveries(self) -> Iterator[Delivery]:
         """Yield a Delivery for each unacknowledged message."""
         packets = decode_publishes(self.packets, self.is_v5)
         unacknowledged = islice(packets, self.acked_count, self.acked_count + self.count)
@@ -149,67 +136,10 @@ class SentRun:
                 False,
                 shared_filter=shared_filters.get(self.acked_count + index, ""),
                 packet_id=packet.packet_id,
-                state=state,
+                state=WAIT_PUBACK,
                 holds_slot=True,
                 sequence=self.sequence + index,
             )
-
-
-class SentQos2Runs:
-    """In-flight QoS 2 runs, oldest first. PUBREC moves messages from one linked list to the other."""
-
-    __slots__ = ("_pubcomp_tail", "_pubrec_tail", "awaiting_pubcomp", "awaiting_pubrec", "pubrec_count")
-
-    def __init__(self) -> None:
-        self.awaiting_pubrec: SentRun | None = None
-        self._pubrec_tail: SentRun | None = None
-        self.awaiting_pubcomp: SentRun | None = None
-        self._pubcomp_tail: SentRun | None = None
-        self.pubrec_count = 0
-
-    def __iter__(self) -> Iterator[SentRun]:
-        yield from self.awaiting_pubcomp or ()
-        yield from self.awaiting_pubrec or ()
-
-    def add(self, run: SentRun) -> None:
-        """Append a run that was just sent."""
-        if self.awaiting_pubrec is None or self._pubrec_tail is None:
-            self.awaiting_pubrec = run
-        else:
-            self._pubrec_tail.next = run
-        self._pubrec_tail = run
-
-    def on_pubrec(self, count: int) -> None:
-        """Advance the first *count* messages of the oldest run that awaits PUBREC."""
-        self.pubrec_count += count
-        run = self.awaiting_pubrec
-        assert run is not None
-        if count < run.count:
-            run = run.split(count)
-        else:
-            self.awaiting_pubrec = run.next
-            run.next = None
-        if self.awaiting_pubcomp is None or self._pubcomp_tail is None:
-            self.awaiting_pubcomp = run
-        else:
-            self._pubcomp_tail.next = run
-        self._pubcomp_tail = run
-
-    def on_pubcomp(self, count: int) -> int:
-        """Remove the first *count* messages of the oldest run that awaits PUBCOMP. Return their cost."""
-        run = self.awaiting_pubcomp
-        assert run is not None
-        if count < run.count:
-            return run.remove_first(count)
-        self.awaiting_pubcomp = run.next
-        return run.cost
-
-    def deliveries(self) -> Iterator[Delivery]:
-        """Yield a Delivery for each message, in sending order."""
-        for run in self.awaiting_pubcomp or ():
-            yield from run.deliveries(WAIT_PUBCOMP)
-        for run in self.awaiting_pubrec or ():
-            yield from run.deliveries(WAIT_PUBREC)
 
 
 def publishers_of(client_id: str, first_index: int = 0) -> Iterator[str]:
@@ -358,70 +288,3 @@ class QueuedRun:
         for packet in decode_publishes(self.packets[self._start :], self.is_v5):
             message = Message(packet.topic_name, packet.payload, 1, client_id=next(publishers))
             yield Delivery(message, 1, False)
-
-
-class HeldRun:
-    """Incoming QoS 2 messages without properties that arrived together and wait for their PUBRELs."""
-
-    __slots__ = (
-        "cache_clear_count", "client_id", "cost", "heads", "is_v5", "next", "overhead", "pubrels",
-        "recipient_lists", "tails",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        heads: list[bytes],
-        tails: list[bytes],
-        pubrels: bytes,
-        recipient_lists: list[Any],
-        is_v5: bool,
-        client_id: str,
-        overhead: int,
-        cost: int,
-    ) -> None:
-        self.heads = heads  # each packet before its packet ID
-        self.tails = tails  # each packet after its packet ID
-        self.pubrels = pubrels  # the expected PUBREL packets, concatenated
-        self.recipient_lists = recipient_lists  # one per message; only the fast lane looks inside
-        self.is_v5 = is_v5
-        self.client_id = client_id
-        self.overhead = overhead  # bytes per message, included in `cost`
-        self.cost = cost
-        self.cache_clear_count = 0  # the route cache's `clear_count` for which the recipients are valid
-        self.next: HeldRun | None = None
-
-    @property
-    def count(self) -> int:
-        return len(self.heads)
-
-    def split(self, count: int) -> HeldRun:
-        """Remove the first *count* messages and return them as a run. At least one must remain."""
-        heads = self.heads[:count]
-        tails = self.tails[:count]
-        pubrels = self.pubrels[: PUBREL_BYTES * count]
-        recipient_lists = self.recipient_lists[:count]
-        property_bytes = 1 if self.is_v5 else 0
-        cost = count * (self.overhead - property_bytes) + sum(map(len, tails))
-        cost += sum(topic_size(_topic_name(head)) for head in heads)
-        self.cost -= cost
-        self.pubrels = self.pubrels[PUBREL_BYTES * count :]
-        del self.heads[:count]
-        del self.tails[:count]
-        del self.recipient_lists[:count]
-        return HeldRun(
-            heads, tails, pubrels, recipient_lists, self.is_v5, self.client_id, self.overhead, cost
-        )
-
-    def messages(self) -> Iterator[tuple[int, Message]]:
-        """Yield the packet ID and the Message of each held packet."""
-        property_bytes = 1 if self.is_v5 else 0
-        for index, (head, tail) in enumerate(zip(self.heads, self.tails, strict=True)):
-            offset = PUBREL_BYTES * index
-            packet_id = self.pubrels[offset + 2] << 8 | self.pubrels[offset + 3]
-            topic_name = _topic_name(head).decode()
-            yield packet_id, Message(topic_name, tail[property_bytes:], 2, client_id=self.client_id)
-
-
-def _topic_name(head: bytes) -> bytes:
-    """Return the topic name from the head of a PUBLISH that is shorter than 16 KiB."""
-    return head[5 if head[1] > 0x7F else 4 :]

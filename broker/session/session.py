@@ -1,9 +1,9 @@
 """Session: the subscriptions, messages and will of one client ID, across its connections [MQTT5 4.1].
 
 The router calls `deliver`. A QoS 0 message normally goes straight to the client. A QoS 1 or 2 message
-becomes a `Delivery`, which is sent immediately if the window has room and nothing is ahead of it, and is
-queued otherwise. Each final acknowledgement frees a slot, and `send_pending` fills it. After a reconnect,
-unacknowledged messages are resent before queued ones.
+becomes a `Delivery`, which `accept` puts in the `Inflight` table and sends if the window has room and nothing
+is ahead of it. Otherwise it waits in the `Backlog`. Each final acknowledgement frees a slot, and
+`send_pending` fills it. After a reconnect, unacknowledged messages are resent before queued ones.
 
 No method suspends. With a store, the session reports each change to its recorder. A packet that must not
 be sent until a change is on disk is handed to the client with the number of the journal batch to wait for.
@@ -11,7 +11,7 @@ be sent until a change is on disk is handed to the client with the number of the
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from broker.errors import ReasonCode
@@ -19,35 +19,41 @@ from broker.packet.enums import PacketType, Version
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties, Pubrel
 from broker.packet.raw import MAX_PACKET_ID
+from broker.session import queue_limits
+from broker.session.backlog import Backlog
 from broker.session.context import NEVER, SessionClient, SessionContext, SessionRecorder
 from broker.session.delivery import DONE, WAIT_PUBACK, WAIT_PUBCOMP, Delivery
-from broker.session.inflight import empty_inflight
-from broker.session.queue import EMPTY_SESSION_STATE, SessionQueue
-from broker.session.runs import HeldRun, QueuedRun, SentRun
+from broker.session.inflight import Inflight, empty_inflight
+from broker.session.optional import EMPTY_SESSION_STATE, OptionalSessionState
+from broker.session.runs import QueuedRun, SentRun
 from broker.session.will import PendingWill
-from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES, intern_int
-from broker.topic.shared import MemberReadiness
+from broker.store.budget import CLIENT_RESERVE_BYTES, MIN_SHARED_BYTES, SMALL_MESSAGE_BYTES, intern_int
+from broker.store.order import Action
+from broker.topic.shared import READY, MemberReadiness
 from broker.topic.subscription import Subscription, footprint
 
 MAX_QUEUED_RETAINED: Final = 500  # queue length at which a new subscription stops adding retained messages
 NEVER_EXPIRES_INTERVAL: Final = 0xFFFFFFFF  # as a Session Expiry Interval [MQTT5 3.1.2.11.2]
 
 
-class Session(SessionQueue):
+class Session:
     """The state of one client ID. Implements the router's Subscriber protocol."""
 
     __slots__ = (
-        "_subscriptions",
-        "expires_at",
-        "expiry_interval",
-        "fixed_bytes",
-        "recorder",
-        "user_name",
-        "version",
-    )
+        "_subscriptions", "backlog", "client", "client_id", "context", "expires_at", "expiry_interval",
+        "fixed_bytes", "inflight", "last_packet_id", "message_bytes", "optional", "recorder",
+        "state_recorder", "user_name", "version",
+    )  # fmt: skip
 
     def __init__(self, client_id: str, context: SessionContext) -> None:
-        super().__init__(client_id, context)
+        self.client_id = client_id
+        self.context = context
+        self.client: SessionClient | None = None  # None while the session is offline
+        self.backlog: Backlog | None = None
+        self.inflight = empty_inflight(0)
+        self.last_packet_id = 0  # saved here while `inflight` is a shared empty table
+        self.optional = EMPTY_SESSION_STATE
+        self.message_bytes = 0  # the cost of the messages in memory; see queue_limits.py
         # Most sessions have at most one subscription, and save the memory of a dictionary.
         self._subscriptions: Subscription | dict[str, Subscription] | None = None
         self.fixed_bytes = 0  # budgeted for the session itself, its subscriptions and its will
@@ -55,8 +61,8 @@ class Session(SessionQueue):
         self.expires_at = NEVER  # set only while offline
         self.user_name: str | None = None
         self.version = Version.MQTT_5  # of the latest connection
-        # Stores the will and the deadlines. None if nothing is stored. `state_recorder` is the same or None.
-        self.recorder: SessionRecorder | None = None
+        self.recorder: SessionRecorder | None = None  # stores the will and the deadlines
+        self.state_recorder: SessionRecorder | None = None  # the same, if it also stores everything else
 
     def save(self) -> None:
         """Store the current will, deadlines, user name and expiry interval."""
@@ -67,6 +73,120 @@ class Session(SessionQueue):
         """Add *cost* to `fixed_bytes` and to the budget. A negative cost releases memory."""
         self.fixed_bytes = intern_int(self.fixed_bytes + cost)
         self.context.budget.reserve(cost)
+
+    # ---- state that is allocated on demand
+
+    def ensure_optional(self) -> OptionalSessionState:
+        """Return the optional state for writing, allocating it on first use."""
+        if self.optional is EMPTY_SESSION_STATE:
+            self.optional = OptionalSessionState()
+            self._watch_client()
+        return self.optional
+
+    def ensure_inflight(self) -> Inflight:
+        """Return the in-flight table for writing, allocating it on first use."""
+        if self.inflight.is_shared_empty:
+            self.inflight = Inflight(self.inflight.window, self.last_packet_id)
+            self._watch_client()
+        return self.inflight
+
+    def ensure_backlog(self) -> Backlog:
+        """Return the backlog, allocating it on first use."""
+        if self.backlog is None:
+            self.backlog = Backlog(self)
+            self._watch_client()
+        return self.backlog
+
+    @property
+    def is_at_rest(self) -> bool:
+        """True if the session has no messages and no tables for them, so the sweep can skip its client."""
+        if self.message_bytes or self.optional.disconnect_slow or self.backlog is not None:
+            return False
+        if self.optional is not EMPTY_SESSION_STATE and self.optional.is_empty:
+            return False
+        return self.inflight.is_shared_empty
+
+    def _watch_client(self) -> None:
+        if self.client is not None:
+            self.context.watch_client(self.client)
+
+    def release_empty_inflight(self) -> None:
+        """Free the in-flight table if it is empty."""
+        replacement = self.inflight.shared_if_empty()
+        if replacement is not self.inflight:
+            self.last_packet_id = self.inflight.last_packet_id
+            self.inflight = replacement
+
+    def release_idle_state(self) -> None:
+        """Free whichever of the backlog, the optional state and the in-flight table are empty."""
+        if self.backlog is not None and self.backlog.is_empty:
+            self.backlog = None
+        if self.optional is not EMPTY_SESSION_STATE and self.optional.is_empty:
+            self.optional = EMPTY_SESSION_STATE
+        self.release_empty_inflight()
+
+    # ---- the size of the backlog, also for flow control
+
+    @property
+    def queue(self) -> Sequence[Delivery | QueuedRun]:
+        """The entries of the backlog that are in memory."""
+        return () if self.backlog is None else self.backlog.entries
+
+    @property
+    def queued_count(self) -> int:
+        """The number of queued messages, including those in runs and on disk."""
+        return 0 if self.backlog is None else self.backlog.count
+
+    @property
+    def queued_qos_0(self) -> int:
+        return 0 if self.backlog is None else self.backlog.qos_0_count
+
+    def has_unsent(self) -> bool:
+        """Return True if messages wait to be sent or resent, so that a new one must queue behind them."""
+        return len(self.inflight.resend) > 0 or (self.backlog is not None and not self.backlog.is_empty)
+
+    @property
+    def uses_disk(self) -> bool:
+        """True if messages beyond the window wait on disk."""
+        if self.state_recorder is None:  # the client may have ended the persistence of a long queue
+            return self.backlog is not None and self.backlog.disk is not None
+        return self.context.pager is not None
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The cost of all queued, in-flight and held messages."""
+        disk = None if self.backlog is None else self.backlog.disk
+        return self.message_bytes if disk is None else self.message_bytes + disk.cost
+
+    @property
+    def limit_bytes(self) -> int:
+        return queue_limits.congestion_bytes(self)
+
+    def describe_full_limit(self, cost: int = 0) -> str:
+        return queue_limits.describe_full_limit(self, cost)
+
+    @property
+    def disconnect_slow(self) -> bool:
+        """True if the queue has overflowed and `limits.queue_full` is "disconnect"."""
+        return self.optional.disconnect_slow
+
+    @disconnect_slow.setter
+    def disconnect_slow(self, disconnect_slow: bool) -> None:
+        if disconnect_slow != self.optional.disconnect_slow:
+            self.ensure_optional().disconnect_slow = disconnect_slow
+            self._watch_client()
+
+    @property
+    def connected(self) -> bool:
+        return self.client is not None
+
+    @property
+    def completed_count(self) -> int:
+        return self.inflight.ack_count
+
+    @property
+    def waits_for_broker(self) -> bool:
+        return self.client is not None and self.client.handler_running
 
     # ---- connections
 
@@ -100,8 +220,8 @@ class Session(SessionQueue):
         source = self.optional.source
         if source is not None:
             source.detached()
-        if self.optional.disk_queue is not None and self.context.pager is not None:
-            self.context.pager.wake(self)  # it frees the messages that it had kept ready
+        if self.backlog is not None:
+            self.backlog.wake_pager()  # it frees the messages that it had kept ready
         return True
 
     # ---- accepting messages for the client
@@ -115,7 +235,7 @@ class Session(SessionQueue):
         if qos == 0:
             context = self.context
             must_wait = len(message.payload) > CLIENT_RESERVE_BYTES and context.budget.has_many_copies
-            if client is not None and not (must_wait or self.optional.queued_qos_0):
+            if client is not None and not must_wait and (self.backlog is None or not self.queued_qos_0):
                 client.publish(
                     message, 0, retain and client.supports_retain_as_published, options.identifiers
                 )
@@ -127,87 +247,63 @@ class Session(SessionQueue):
         shared_filter = subscription.topic_filter if options.share_name else ""
         delivery = Delivery(message, qos, retain, options.identifiers, shared_filter)
         if qos == 0 and must_wait:  # it counts once in all queues, but each socket takes a copy
-            self._queue(delivery, message.size + context.overhead)
+            self.ensure_backlog().append(delivery, message.size + context.overhead)
         else:
-            self.send_or_queue(delivery)
+            self.accept(delivery)
 
     def deliver_retained(self, message: Message, qos: int, identifiers: tuple[int, ...]) -> None:
         """Deliver a retained message for a new subscription, with RETAIN set [MQTT5 3.3.1.3]."""
         qos = min(qos, message.qos)
         copy = message.bare()  # keeps cached encodings out of the retained store
         if qos > 0:
-            self.send_or_queue(Delivery(copy, qos, True, identifiers, from_subscribe=True))
+            self.accept(Delivery(copy, qos, True, identifiers, from_subscribe=True))
         elif self.client is not None:
             self.client.publish(copy, 0, True, identifiers)
 
-    def send_or_queue(self, delivery: Delivery) -> None:
+    def accept(self, delivery: Delivery) -> None:
         """Send the delivery now if possible. Otherwise queue it, or drop it if the limits require that."""
         context = self.context
         budget = context.budget
         message = delivery.message
-        cost = message.size + context.overhead
-        if delivery.qos == 0 and budget.is_low:
+        cost = delivery.size + context.overhead
+        if delivery.qos == 0 and not budget.allows(Action.KEEP_QOS_0):
             context.dropped(self.client_id, message, "memory")
-            return
-        total = self.message_bytes + cost
-        is_next = not self.has_unsent() and self.can_send
-        if is_next and (total > CLIENT_RESERVE_BYTES or total > context.maximum_queued_bytes):
-            # A single message may exceed the session's limit.
-            is_next = not self.message_bytes or total <= min(self.window_bytes, self.maximum_bytes)
-        if is_next and cost > SMALL_MESSAGE_BYTES:
-            is_next = budget.has_room_for_copy(message.payload)
-        if not is_next:
-            self._queue(delivery, cost)
-        elif self._accept(delivery, cost, is_next):
-            self._send(delivery)
+        elif not self._is_next(message, cost):
+            if self.ensure_backlog().append(delivery, cost):
+                self._slow_publisher(delivery)
+        elif budget.used + cost > budget.maximum and not self.fits_budget(delivery, cost, is_next=True):
+            self.ensure_backlog().append_without_memory(delivery)
+        else:
+            self.reserve_delivery(delivery)
+            self._send(delivery, self.state_recorder)
             if budget.used > budget.pressure_from or self.message_bytes > context.maximum_queued_bytes:
                 self._slow_publisher(delivery)
 
-    def _queue(self, delivery: Delivery, cost: int) -> None:
-        context = self.context
-        message = delivery.message
-        if message.expires_at is not None and message.expires_at <= context.clock():
-            context.dropped(self.client_id, message, "expired")
-            return
-        if not self._make_room(delivery, cost):
-            return
-        if context.pager is not None and self.must_page(cost):
-            context.pager.append_delivery(self, delivery)
-        elif self._accept(delivery, cost, is_next=False):
-            if not message.qos:
-                # Cached encodings must not stay in the queue. The router clears them only at QoS 1 and 2.
-                delivery.message = message.bare()
-            self.enqueue(delivery)
-        else:
-            return
-        self._slow_publisher(delivery)
-
-    def _accept(self, delivery: Delivery, cost: int, is_next: bool) -> bool:
-        """Reserve and store a delivery that stays in memory. Return False if the budget has no room."""
-        context = self.context
-        budget = context.budget
-        if budget.used + cost > budget.maximum and not self._may_exceed_budget(delivery, cost, is_next):
-            if context.pager is not None and self.uses_disk:
-                context.pager.append_delivery(self, delivery)
-            else:
-                context.dropped(self.client_id, delivery.message, "memory")
+    def _is_next(self, message: Message, cost: int) -> bool:
+        """Return True if a new message can be sent now, without waiting in the backlog."""
+        if not self.can_send or ((self.backlog is not None or self.inflight.resend) and self.has_unsent()):
             return False
-        self.reserve_delivery(delivery)
-        if self.state_recorder is not None:
-            self.state_recorder.add_delivery(delivery)
-        return True
+        total = self.message_bytes + cost
+        may_exceed = total > CLIENT_RESERVE_BYTES or total > self.context.maximum_queued_bytes
+        if may_exceed and self.message_bytes and total > self._inflight_limit():  # one message may exceed it
+            return False
+        return cost <= SMALL_MESSAGE_BYTES or self.context.budget.has_room_for_copy(message.payload)
 
-    def _may_exceed_budget(self, delivery: Delivery, cost: int, is_next: bool) -> bool:
-        """Return True if the delivery fits after dropping QoS 0 messages, or may use the reserve."""
+    def _inflight_limit(self) -> int:
+        return min(queue_limits.window_bytes(self), queue_limits.maximum_bytes(self))
+
+    def fits_budget(self, delivery: Delivery, cost: int, is_next: bool) -> bool:
+        """Return True if the delivery fits in memory, at worst by dropping QoS 0 or using the reserve."""
         budget = self.context.budget
+        if budget.has_room(cost):
+            return True
         if budget.is_shared(delivery.message.payload):
             cost -= len(delivery.message.payload)
-        if self.queued_qos_0:
-            for dropped in self._pop_matching(lambda queued: queued.qos == 0):
-                self.context.dropped(self.client_id, dropped.message, "memory")
+        if self.backlog is not None:
+            self.backlog.drop_qos_0()
         if budget.has_room(cost) or (is_next and budget.may_overdraw(cost, self.message_bytes)):
             return True
-        return budget.has_reserve(cost) and self._may_overflow(delivery.message)
+        return budget.has_reserve(cost) and queue_limits.may_overflow(self, delivery.message)
 
     def _slow_publisher(self, delivery: Delivery) -> None:
         flow = self.context.flow
@@ -217,24 +313,57 @@ class Session(SessionQueue):
             flow.overflow(self)
 
     def has_room(self, message: Message) -> bool:
-        """Return True if *message* can be sent or queued within this session's limits."""
+        """Return True if *message* can be sent or queued within this session's limits.
+
+        A full backlog first loses its expired messages.
+        """
         if self.backlog_bytes == 0 and self.can_send:
             return True
-        return not self.exceeds(self._current_limit(message), 1, message.size + self.context.overhead)
+        cost = message.size + self.context.overhead
+        if not queue_limits.exceeds(self, queue_limits.current_limit(self, message), 1, cost):
+            return True
+        if self.backlog is None or not self.backlog.drop_expired_if_due():
+            return False
+        return not queue_limits.exceeds(self, queue_limits.current_limit(self, message), 1, cost)
+
+    def capacity(self, size: int) -> int:
+        """Return how many QoS 1 messages a run of *size* bytes may have, so that no limit has to act.
+
+        The run must be queued if the session is offline or `has_unsent`, and sent otherwise.
+        """
+        recorder = self.state_recorder
+        if recorder is not None and not recorder.supports_runs:
+            return 0
+        inflight = self.inflight
+        if self.client is None or ((self.backlog is not None or inflight.resend) and self.has_unsent()):
+            return 0 if recorder is None and self.uses_disk else queue_limits.free_queue_slots(self, size)
+        if inflight.is_shared_empty:
+            inflight = self.ensure_inflight()
+        if inflight.qos2_count and self.free_qos2_slots <= 0:
+            return 0
+        context = self.context
+        limit_bytes = context.maximum_queued_bytes
+        if recorder is not None:
+            limit_bytes = min(limit_bytes, queue_limits.window_bytes(self))
+        slots = (limit_bytes - self.message_bytes - size) // (context.overhead or 1)
+        return min(slots, inflight.window - inflight.used_slots, inflight.count_free_ids())
 
     def should_defer(self, message: Message, qos: int) -> bool:
         """Return True if a retained message should wait, to leave half of the queue for live messages."""
         if qos == 0 or (self.can_send and self.backlog_bytes == 0):
             return False
         context = self.context
-        if 2 * self.backlog_bytes + message.size > self.maximum_bytes or not self.has_room(message):
+        if 2 * self.backlog_bytes + message.size > queue_limits.maximum_bytes(self) or not self.has_room(
+            message
+        ):
             return True
         if not context.budget.has_room(message.size + context.overhead):
             return True
         count_limit = min(MAX_QUEUED_RETAINED, max(1, context.maximum_queued_messages // 2))
-        return self.queued_count >= count_limit and (
-            self.optional.disk_queue is not None or not self.can_send
-        )
+        backlog = self.backlog
+        if backlog is None or backlog.count < count_limit:
+            return False
+        return backlog.disk is not None or not self.can_send
 
     # ---- sending
 
@@ -257,47 +386,53 @@ class Session(SessionQueue):
         return self.context.maximum_qos2_3x - self.inflight.qos2_count
 
     def send_pending(self) -> None:
-        """Send as much as the client can take: resends first, then the queue."""
+        """Send as much as the client can take: resends first, then the backlog."""
         if self.inflight.resend:
             self._resend()
-        while self.queue and not self.inflight.resend and self.can_send:
-            if self.client is not None and self.client.publish_queued_run(self):
+        backlog = self.backlog
+        if backlog is not None:
+            self._send_backlog(backlog)
+            backlog.refill()
+        if self.optional.source is not None:
+            self.optional.source.resume()
+
+    def _send_backlog(self, backlog: Backlog) -> None:
+        while backlog.entries and not self.inflight.resend and self.can_send:
+            if self.client is not None and self.client.publish_queued_run(backlog):
                 continue
-            if self._waits_for_memory(self.queue[0]):
+            if self._waits_for_memory(backlog.entries[0]):
                 break
-            delivery = self._pop_next()
+            delivery = backlog.take()
             expires_at = delivery.message.expires_at
             if expires_at is not None and expires_at <= self.context.clock():
-                self._drop(delivery, "expired")
+                self.drop(delivery, "expired")
             else:
-                self._send(delivery)
+                self._send(delivery, None)
                 delivery.message.forget_frames()
-        optional = self.optional
-        if optional.disk_queue is not None and self.context.pager is not None:
-            self.context.pager.refill(self)
-        if optional.source is not None:
-            optional.source.resume()
 
     def _waits_for_memory(self, entry: Delivery | QueuedRun) -> bool:
         """Return True if the socket must not get its copy of a large message yet. The sweep tries again."""
-        if not isinstance(entry, Delivery) or entry.message.size <= SMALL_MESSAGE_BYTES:
+        if not isinstance(entry, Delivery) or entry.size <= SMALL_MESSAGE_BYTES:
             return False
         return not self.context.budget.has_room_for_copy(entry.message.payload)
 
-    def _send(self, delivery: Delivery) -> None:
-        """Send a delivery for the first time. Requires `can_send`."""
+    def _send(self, delivery: Delivery, recorder: SessionRecorder | None) -> None:
+        """Send a delivery for the first time. Requires `can_send`. With *recorder*, also store it."""
         client = self.client
         assert client is not None
         message = delivery.message
         retain = delivery.retain and _keeps_retain_flag(delivery, client)
         if delivery.qos == 0:  # deleted from the store first, so that a crash cannot repeat it
-            batch = self._release(delivery)
+            batch = self.release(delivery)
             client.publish(message, 0, retain, delivery.subscription_ids, after=batch)
             return
         if self.inflight.is_shared_empty:
             self.ensure_inflight()
         self.inflight.start(delivery)
-        batch = 0 if delivery.record is None else delivery.record.update_delivery(delivery)
+        if recorder is not None:
+            batch = recorder.add_sent_delivery(delivery)
+        else:
+            batch = 0 if delivery.record is None else delivery.record.update_delivery(delivery)
         sent = client.publish(
             message, delivery.qos, retain, delivery.subscription_ids, delivery.packet_id, after=batch
         )
@@ -354,19 +489,14 @@ class Session(SessionQueue):
     def abandon(self, delivery: Delivery) -> None:
         """End an in-flight delivery without telling the DeliverySource or refilling the window."""
         self.inflight.finish(delivery)
-        self._release(delivery)
+        self.release(delivery)
 
     # ---- withdrawing messages
 
     def unsent_topics(self) -> set[str]:
         """Return the topics of the messages that wait to be sent or resent."""
         topic_names = {delivery.published_topic for delivery in self._publishes_to_resend()}
-        for entry in self.queue:
-            if isinstance(entry, Delivery):
-                topic_names.add(entry.published_topic)
-            else:
-                topic_names.update(entry.topic_names())
-        return topic_names
+        return topic_names if self.backlog is None else topic_names | self.backlog.topic_names()
 
     def pop_unsent(self, topic_names: set[str]) -> list[Delivery]:
         """Remove and return the messages on these topics that wait to be sent or resent."""
@@ -381,7 +511,7 @@ class Session(SessionQueue):
                     delivery.record.update_delivery(delivery)
             if source is not None:
                 source.acknowledged(delivery, ReasonCode.NOT_AUTHORIZED, NO_PROPERTIES)
-        return withdrawn + self._pop_queued_on(topic_names)
+        return withdrawn if self.backlog is None else withdrawn + self.backlog.pop_topics(topic_names)
 
     def _publishes_to_resend(self) -> list[Delivery]:
         return [delivery for delivery in self.inflight.resend if delivery.state not in (WAIT_PUBCOMP, DONE)]
@@ -392,14 +522,14 @@ class Session(SessionQueue):
         self, packet_id: int, packet: PacketType, reason_code: int, properties: Properties = NO_PROPERTIES
     ) -> Delivery | None:
         """Apply a PUBACK, PUBREC or PUBCOMP and refill the window. See `Inflight.acknowledge`."""
-        if packet_id not in self.inflight.entries:
+        if self.inflight.qos1_runs is not None and packet_id not in self.inflight.entries:
             self.expand_runs()
         delivery = self.inflight.acknowledge(packet_id, packet, reason_code)
         if delivery is None:
             return None
         if delivery.state is DONE:
-            self._release(delivery)
-            if self.has_unsent():
+            self.release(delivery)
+            if self.backlog is not None or self.inflight.resend:
                 self.send_pending()
         elif delivery.record is not None:
             delivery.record.update_delivery(delivery)
@@ -411,8 +541,8 @@ class Session(SessionQueue):
     def complete(self, delivery: Delivery) -> None:
         """Apply a final acknowledgement that the caller has already validated, and refill the window."""
         self.inflight.finish(delivery)
-        self._release(delivery)
-        if self.has_unsent():
+        self.release(delivery)
+        if self.backlog is not None or self.inflight.resend:
             self.send_pending()
         source = self.optional.source
         if source is not None:
@@ -420,17 +550,12 @@ class Session(SessionQueue):
 
     # ---- deliveries that a DeliverySource stores itself
 
-    @property
-    def has_backlog(self) -> bool:
-        """True while messages wait to be sent or resent. They go before those of a DeliverySource."""
-        return self.has_unsent()
-
     def track(self, delivery: Delivery) -> None:
         """Put a delivery in flight without sending or storing it.
 
         A restored delivery keeps its packet ID. A new one is given one, which requires `can_send`.
         """
-        self.reserve_bytes(delivery.message.size + self.context.overhead)
+        self.reserve_bytes(delivery.size + self.context.overhead)
         if delivery.packet_id:
             self.ensure_inflight().restore(delivery)
         else:
@@ -438,33 +563,26 @@ class Session(SessionQueue):
 
     def replace_message(self, delivery: Delivery, message: Message) -> None:
         """Change what a tracked delivery will resend."""
-        self.reserve_bytes(message.size - delivery.message.size)
+        self.reserve_bytes(message.size - delivery.size)
         delivery.message = message
+        delivery.size = message.size
 
     # ---- runs sent by the fast lane
 
-    def track_sent_run(self, run: SentRun, qos: int = 1) -> None:
-        """Put a run in flight. The caller checks the limits and sends the packets."""
+    def track_sent_run(self, run: SentRun) -> None:
+        """Put a run in flight. The caller checks `capacity` and sends the packets."""
         self.reserve_bytes(run.cost)
-        inflight = self.ensure_inflight() if self.inflight.is_shared_empty else self.inflight
-        if qos == 1:
-            inflight.add_qos1_run(run)
-        else:
-            inflight.add_qos2_run(run)
+        self.inflight.add_qos1_run(run)
 
     def complete_qos1_run(self, count: int) -> None:
         """Apply *count* PUBACKs to the oldest QoS 1 run. The caller must then call `send_pending`."""
         self._release_bytes(self.inflight.complete_qos1_run(count))
 
-    def complete_qos2_run(self, count: int) -> None:
-        """Apply *count* PUBCOMPs to the oldest QoS 2 run. The caller must then call `send_pending`."""
-        self._release_bytes(self.inflight.complete_qos2_run(count))
-
     def expand_runs(self) -> None:
         """Expand in-flight runs into one `Delivery` per message."""
-        if self.inflight.qos1_runs or self.inflight.qos2_runs:
+        if self.inflight.qos1_runs:
             deliveries, estimated_cost = self.inflight.expand_runs()
-            exact_cost = sum(delivery.message.size + self.context.overhead for delivery in deliveries)
+            exact_cost = sum(delivery.size + self.context.overhead for delivery in deliveries)
             self._release_bytes(estimated_cost - exact_cost)
 
     # ---- incoming QoS 2 messages
@@ -494,21 +612,60 @@ class Session(SessionQueue):
                 self.state_recorder.delete_held(packet_id, message)
         return message
 
-    def hold_run(self, run: HeldRun) -> bool:
-        """Keep a run until its PUBRELs, or return False if there is no room. Not for stored sessions."""
-        limit_applies = self.message_bytes > 0 or run.count > 1
-        over_limit = limit_applies and self.message_bytes + run.cost > self.context.maximum_queued_bytes
-        if over_limit or not self.context.budget.try_reserve(run.cost):
-            return False
-        self.message_bytes += run.cost
-        self.ensure_inflight().hold_run(run)
-        return True
+    # ---- memory accounting
 
-    def release_held_run(self, count: int) -> HeldRun:
-        """Remove and return the first *count* messages of the oldest held run."""
-        run = self.inflight.release_held_run(count)
+    def reserve_bytes(self, cost: int) -> None:
+        """Add the cost of messages to this session and to the budget, even beyond their limits."""
+        self.message_bytes += cost
+        self.context.budget.used += cost
+
+    def reserve_delivery(self, delivery: Delivery) -> None:
+        """Add the cost of a delivery, even beyond the limits. The budget counts shared content once."""
+        message = delivery.message
+        size = delivery.size
+        budget = self.context.budget
+        cost = size + self.context.overhead
+        self.message_bytes += cost
+        budget.used += cost
+        if size >= MIN_SHARED_BYTES:
+            delivery.is_shared = True
+            budget.used -= budget.share(message.payload, len(message.payload))
+            if message.properties:
+                budget.used -= budget.share(message.properties, size - len(message.payload))
+
+    def unshare(self, delivery: Delivery) -> None:
+        """Count the delivery's content in full again."""
+        budget = self.context.budget
+        message = delivery.message
+        delivery.is_shared = False
+        budget.used += budget.unshare(message.payload)
+        if message.properties:
+            budget.used += budget.unshare(message.properties)
+
+    def _release_bytes(self, cost: int) -> None:
+        self.message_bytes -= cost
+        context = self.context
+        context.budget.used -= cost
+        if context.flow.congested:
+            context.flow.drained(self, cost)
+
+    def release(self, delivery: Delivery) -> int:
+        """Release a delivery's cost and delete its row. Return the journal batch of the deletion, or 0."""
+        if delivery.is_shared:
+            self.unshare(delivery)
+        self._release_bytes(delivery.size + self.context.overhead)
+        return 0 if delivery.record is None else delivery.record.delete_delivery(delivery)
+
+    def release_run(self, run: QueuedRun | SentRun) -> None:
+        """Release a run's cost and delete its row."""
         self._release_bytes(run.cost)
-        return run
+        if run.stored_part is not None:
+            run.stored_part.delete()
+
+    def drop(self, delivery: Delivery, reason: str) -> None:
+        """Release a delivery that has left the backlog unsent, and report it."""
+        self.release(delivery)
+        self.context.dropped(self.client_id, delivery.message, reason)
 
     # ---- subscriptions
 
@@ -577,19 +734,34 @@ class Session(SessionQueue):
 
     def turn(self, message: Message, subscription: Subscription) -> MemberReadiness:
         """Return how ready this member of a shared group is to take the message [MQTT5 4.8.2]."""
-        qos = min(message.qos, subscription.qos)
+        options = subscription.options
+        qos = min(message.qos, options.qos)
         if self.client is not None:
-            if not self.client.fits_packet_size(message, qos, subscription.identifiers):
+            if not self.client.fits_packet_size(message, qos, options.identifiers):
                 return MemberReadiness.REFUSES
             if qos == 0:
-                return MemberReadiness.FULL if self.client.full else MemberReadiness.READY
+                return MemberReadiness.FULL if self.client.full else READY
+            if self._is_next(message, message.size + self.context.overhead):
+                return READY
             if self.can_send and not self.queued_count and self.has_room(message):
-                return MemberReadiness.READY
+                return READY
         if qos == 0:
             return MemberReadiness.REFUSES
         if not self.has_room(message):
-            return MemberReadiness.CONGESTED if self._may_overflow(message) else MemberReadiness.REFUSES
+            return (
+                MemberReadiness.CONGESTED
+                if queue_limits.may_overflow(self, message)
+                else MemberReadiness.REFUSES
+            )
         return MemberReadiness.OFFLINE if self.client is None else MemberReadiness.FULL
+
+    def pop_queued_shared(self, shared_filter: str = "") -> list[Delivery]:
+        """See `Backlog.pop_shared`. Follow it with `move_shared_later` for the messages on disk."""
+        return [] if self.backlog is None else self.backlog.pop_shared(shared_filter)
+
+    def move_shared_later(self, shared_filters: Collection[str]) -> None:
+        if self.backlog is not None:
+            self.backlog.move_shared_later(shared_filters)
 
     def pop_unacknowledged_shared(self) -> list[Delivery]:
         """Remove and return the in-flight QoS 1 deliveries of shared subscriptions."""
@@ -602,20 +774,11 @@ class Session(SessionQueue):
         return removed
 
     def requeue(self, removed: Delivery) -> None:
-        """Take back a shared delivery that no other member could take when this session went offline.
-
-        Limits do not apply, because the session had already accepted the message.
-        """
+        """Take back a shared delivery that no other member could take when this session went offline."""
         delivery = Delivery(
             removed.message, removed.qos, removed.retain, removed.subscription_ids, removed.shared_filter
         )
-        if self.optional.disk_queue is not None and self.context.pager is not None:
-            self.context.pager.append_delivery(self, delivery)
-            return
-        self.reserve_delivery(delivery)
-        if self.state_recorder is not None:
-            self.state_recorder.add_delivery(delivery)
-        self.enqueue(delivery)
+        self.ensure_backlog().append_accepted(delivery)
 
     # ---- the will
 
@@ -673,7 +836,7 @@ class Session(SessionQueue):
     @property
     def is_empty(self) -> bool:
         """True if the session has no state to release, so disconnect can skip cleanup."""
-        if self.queue or self._subscriptions is not None or self.state_recorder is not None:
+        if self.backlog is not None or self._subscriptions is not None or self.state_recorder is not None:
             return False
         return self.inflight.is_shared_empty and self.optional is EMPTY_SESSION_STATE
 
@@ -687,11 +850,14 @@ class Session(SessionQueue):
         source = self.optional.source
         if source is not None:
             source.close()
-        for run in self.inflight.all_runs():
-            self._release_run(run)
-        self._clear_queue()
+        for run in self.inflight.qos1_runs or ():
+            self.release_run(run)
+        if self.backlog is not None:
+            self.backlog.clear()
+            if self.backlog.is_empty:
+                self.backlog = None  # ends a reference cycle
         for delivery in self.inflight.entries.values():
-            self._release(delivery)
+            self.release(delivery)
         for packet_id in tuple(self.inflight.held):
             self.release_held(packet_id)
         self.inflight = empty_inflight(0)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, NamedTuple, Protocol
 
+from broker.bounded import BoundedCache
 from broker.errors import StoreError
 from broker.packet.message import Message, Retained
 from broker.store.budget import DiskSpace
@@ -27,8 +28,8 @@ class RetainedStore(Protocol):
         An *owned* message, whose PUBREC was sent, is stored even above the limits.
         """
 
-    def check_quota(self, message: Message) -> int:
-        """Return the bytes that `put` would add. Raise QuotaExceeded if they do not fit."""
+    def check_quota(self, message: Message) -> None:
+        """Raise QuotaExceeded if `put` would exceed a limit."""
 
     def delete(self, topic_name: str) -> None:
         """Forget the message of *topic_name*, if there is one."""
@@ -188,7 +189,7 @@ class FsyncPolicy:
         self.default = default
         self.varies_by_topic = bool(by_filter)  # not the same for all
         self._by_filter = by_filter
-        self._known: dict[str, Fsync] = {}
+        self._known: BoundedCache[str, Fsync] = BoundedCache(MAX_CACHED_TOPICS)
         asked = {default, *(level for _, level in by_filter)}
         # The level of commits without a waiter. NEVER could corrupt the file, so all topics must allow it.
         self.lowest = Fsync.NEVER if asked == {Fsync.NEVER} else Fsync.NORMAL
@@ -200,9 +201,7 @@ class FsyncPolicy:
         level = self._known.get(topic_name)
         if level is None:
             found = (level for topic_filter, level in self._by_filter if match(topic_filter, topic_name))
-            if len(self._known) >= MAX_CACHED_TOPICS:
-                self._known.clear()
-            level = self._known[topic_name] = next(found, self.default)
+            level = self._known.store(topic_name, next(found, self.default))
         return level
 
 

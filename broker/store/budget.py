@@ -9,7 +9,7 @@ and all of the disk except a reserve. Within that share, `Shortage` applies one 
 4. Small backlogs, then retained messages and connected clients, may use the first part of the reserve too.
 
 The rest is for connections, live traffic and sessions that keep up. If they fill the memory too, the
-thresholds of `ByteBudget` apply. docs/overload.md describes what clients see at each stage.
+levels in order.py apply. docs/overload.md describes what clients see at each stage.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 from broker.errors import QuotaExceeded
+from broker.store.order import ORDER, Action, Level
 
 CLIENT_RESERVE_BYTES: Final = 1 << 16  # a client with at most this backlog may overdraw the budget
 SMALL_MESSAGE_BYTES: Final = 4096  # a client without a backlog always gets a message of up to this size
@@ -42,7 +43,7 @@ class ByteBudget:
     """Counts reserved bytes. When a reservation fails, the caller refuses or drops, and reports it."""
 
     __slots__ = (
-        "_critical_threshold", "_shared", "low_threshold", "maximum", "output_bytes", "pressure_from", "used",
+        "_shared", "_thresholds", "low_threshold", "maximum", "output_bytes", "pressure_from", "used",
     )  # fmt: skip
 
     def __init__(self, maximum: int) -> None:
@@ -50,24 +51,14 @@ class ByteBudget:
         self.used = 0
         self.output_bytes = 0  # the part of `used` that waits for sockets
         self._shared: dict[int, list[int]] = {}  # an object's number of holders and size, by its `id`
-        self.pressure_from = maximum - maximum // 4  # above this, publishers wait for slow subscribers
-        self.low_threshold = maximum - maximum // 8
-        self._critical_threshold = maximum - maximum // 16
+        self.pressure_from = Level.PRESSED.threshold(maximum)  # for sizing, and for the message path
+        self.low_threshold = Level.LOW.threshold(maximum)
+        self._thresholds = [ORDER[action][0].threshold(maximum) for action in Action]
+        self._thresholds[Action.OUTRUN_SUBSCRIBERS] += 1  # it stops above its level
 
-    @property
-    def is_low(self) -> bool:
-        """True if at most an eighth is left. Waiting QoS 0 messages and new persistent sessions give way."""
-        return self.used >= self.low_threshold
-
-    @property
-    def is_critical(self) -> bool:
-        """True if at most a sixteenth is left. New sessions are refused."""
-        return self.used >= self._critical_threshold
-
-    @property
-    def is_exhausted(self) -> bool:
-        """True if nothing is left. Everything that can be refused is refused."""
-        return self.used >= self.maximum
+    def allows(self, action: Action) -> bool:
+        """Return False if so much memory is used that *action* has to give way."""
+        return self.used < self._thresholds[action]
 
     def has_room(self, size: int) -> bool:
         """Return True if *size* more bytes fit into the maximum."""

@@ -103,7 +103,7 @@ class Journal:
         self.commits = self.rows = self.failures = 0
         self.participant: Participant | None = None
         self.disk = DiskSpace() if store is None else store.disk
-        self.on_commit: Callable[[], None] = lambda: None  # unlike a waiter, it does not hasten a commit
+        self.commit_observers: list[Callable[[], None]] = []  # unlike waiters, they do not hasten a commit
         # The messages and runs that both a `backlog` row and something in memory may refer to, by row ID.
         # A row that is read again must share the object, so that it keeps one reference count.
         self.referenced: dict[int, Any] = {}
@@ -117,7 +117,7 @@ class Journal:
         self._fsync = Fsync.NEVER
         self._in_progress: tuple[Changes, Fsync] = ({}, Fsync.NEVER)
         self._failed_holders: dict[MessageRecord, list[Any]] = {}  # used by `revoke`
-        self._waiting: dict[CommitWaiter, None] = {}
+        self._waiting: dict[CommitWaiter, int] = {}  # with the first batch that each waits for
         self._clock_recorded_at = 0.0
         self._clock_record_due = True
         self._wall_offset = 0.0  # wall time minus broker time, as last recorded
@@ -243,7 +243,8 @@ class Journal:
         self._open[table][number] = None
         self.change_count += 1
         self.pending_batch = self.open_batch
-        self._schedule()
+        if not self._busy and (self._is_urgent or not self._close_at):
+            self._schedule()
 
     def trim_log(self, log_id: int, oldest: int) -> None:
         """Delete the chunks that end below offset *oldest*. The caller also puts or deletes the log's row."""
@@ -294,7 +295,8 @@ class Journal:
             return 0
         if self.pending_batch != self.open_batch:
             return self.pending_batch
-        level = self.fsync_policy.default if topic_name is None else self.fsync_policy.level_for(topic_name)
+        policy = self.fsync_policy
+        level = policy.level_for(topic_name) if policy.varies_by_topic and topic_name else policy.default
         if level > self._fsync:
             self._fsync = level
         return self.open_batch
@@ -304,14 +306,16 @@ class Journal:
         if level > self._fsync:
             self._fsync = level
 
-    def add_waiter(self, waiter: CommitWaiter) -> None:
-        """Notify *waiter* of each commit and failure until it returns False."""
-        self._waiting[waiter] = None
+    def add_waiter(self, waiter: CommitWaiter, batch: int = 0) -> None:
+        """Notify *waiter* of each failure, and of each commit from *batch* on, until it returns False."""
+        if self._waiting.setdefault(waiter, batch) > batch:
+            self._waiting[waiter] = batch
         if self._writer is not None:
             key = 0 if type(waiter) is FutureWaiter else id(waiter)  # all futures may have one caller
             waits = self._pacer.waits
             waits[key] = waits.get(key, 0) + 1
-        self._schedule()
+        if not (self._busy or (self._close_at and self._pacer.serves_fleet)):
+            self._schedule()
 
     def record_clock_jump(self) -> None:
         """Record a jump of the wall clock, which the next start would otherwise count as downtime."""
@@ -534,14 +538,19 @@ class Journal:
             self.pending_batch = 0
         if self.participant is not None:
             self.participant.commit(number)
-        self.on_commit()
-        self._notify_waiters(lambda waiter: waiter.on_commit(number))
+        for observer in self.commit_observers:
+            observer()
+        self._notify_waiters(number, None)
 
-    def _notify_waiters(self, notify: Callable[[CommitWaiter], bool]) -> None:
-        """Notify the waiters in order. One that raises is logged and removed."""
-        for waiter in tuple(self._waiting):
+    def _notify_waiters(self, number: int, failure: Exception | None) -> None:
+        """Tell the waiters, in order, how batch *number* has ended. One that raises is logged and removed."""
+        for waiter, batch in tuple(self._waiting.items()):
             try:
-                if notify(waiter):
+                if failure is not None:
+                    keeps_waiting = waiter.on_commit_failed(number, failure)
+                else:
+                    keeps_waiting = batch > number or waiter.on_commit(number)
+                if keeps_waiting:
                     continue
             except Exception:
                 log.exception("unexpected error in a commit callback")
@@ -582,7 +591,7 @@ class Journal:
             for _, source in filter(None, changes[table].values()):
                 if not isinstance(source, int) and source.message is not None:  # see `retained_row`
                     self._failed_holders.setdefault(source.message.record, []).append(source)
-        self._notify_waiters(lambda waiter: waiter.on_commit_failed(number, error))
+        self._notify_waiters(number, error)
         self._failed_holders.clear()
         # Retry immediately the first time. A commit whose sync failed stays in the file until the next
         # one replaces it, and a crash would bring the refused changes back.

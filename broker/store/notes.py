@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from broker.extension import replaceable
 from broker.store.base import Row, Table
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
@@ -98,7 +99,9 @@ class ScopedNotes:
         self._prefix = owner + "/"
 
     @property
+    @replaceable
     def durable(self) -> bool:
+        """True if the notes survive a restart."""
         return self._store.durable
 
     def check(self) -> None:
@@ -107,10 +110,14 @@ class ScopedNotes:
     def get(self, key: str) -> bytes | None:
         return self._store.get(self._prefix + key)
 
+    @replaceable
     def put(self, key: str, value: bytes) -> None:
+        """Add or replace a note."""
         self._store.put(self._prefix + key, value)
 
+    @replaceable
     def delete(self, key: str) -> None:
+        """Delete a note, if it exists."""
         self._store.delete(self._prefix + key)
 
     def items(self) -> list[tuple[str, bytes]]:

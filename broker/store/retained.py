@@ -1,7 +1,7 @@
 """The built-in store for retained messages [MQTT5 3.3.1.3].
 
 All retained messages are in memory, in an index that is searched by topic filter. Each is a `Message`, or a
-`Plain` tuple with the encoded packet if the fast lane stored it. With a durable store, each change also goes
+`Plain` tuple with the encoded packet if that can represent it. With a durable store, each change also goes
 to the journal, and is undone if the write fails.
 
 Every `put` has a sequence number. It lets a search skip messages that are newer than the search, and
@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
-from dataclasses import dataclass
-from weakref import WeakValueDictionary
 
 from broker.errors import QuotaExceeded
-from broker.packet.message import Message, Plain, Retained, as_message, plain_size, retained_size
+from broker.extension import replaceable
+from broker.packet.message import Message, Plain, Retained, as_message, as_plain, plain_size, retained_size
 from broker.store.base import Row, Table
 from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
@@ -27,14 +26,18 @@ MESSAGE = Table.MESSAGE  # avoids a slow enum lookup on the hot path
 RETAINED = Table.RETAINED
 
 
-@dataclass(slots=True, eq=False, weakref_slot=True)
 class RetainedRow:
     """A retained message on its way to the disk."""
 
-    store: MemoryRetainedStore
-    message: Message
-    previous: Message | None
-    batch: int
+    __slots__ = ("batch", "message", "previous", "store")
+
+    def __init__(
+        self, store: MemoryRetainedStore, message: Message, previous: Retained | None, batch: int
+    ) -> None:
+        self.store = store
+        self.message = message
+        self.previous = previous
+        self.batch = batch
 
     def revoke(self) -> None:
         """Bring the previous message back, because the write failed."""
@@ -53,7 +56,9 @@ def _is_live(message: Message, now: float) -> bool:
 class MemoryRetainedStore:
     """The latest retained message of each topic. Implements RetainedStore."""
 
-    _size_of = staticmethod(retained_size)  # a subclass may store messages in a further form
+    # A subclass that keeps messages in a form of its own replaces these.
+    size_of = staticmethod(retained_size)
+    encodes_plain = True
 
     def __init__(
         self,
@@ -67,7 +72,7 @@ class MemoryRetainedStore:
         self._journal = journal if journal is not None and journal.has_store else None
         self._row_ids: dict[str, int] = {}  # by topic name
         self._encoded_row_ids: dict[str, int] = {}  # the message rows of Plain tuples, by topic name
-        self._unstored = WeakValueDictionary[str, RetainedRow]()  # alive until the journal commits them
+        self._unstored: dict[str, RetainedRow] = {}  # the latest uncommitted row of each topic
         self._deleted_row_id = 0  # of the latest deletion
         self._deletion_batch = 0
         self._maximum_messages = maximum_messages
@@ -79,6 +84,8 @@ class MemoryRetainedStore:
         self._deadlines: list[tuple[float, int, str]] = []  # a heap of (expires_at, sequence, topic name)
         self._sequence = 0
         self.size = 0  # total bytes, without overhead
+        if self._journal is not None:
+            self._journal.commit_observers.append(self._forget_committed)
 
     def __len__(self) -> int:
         return len(self._index)
@@ -94,19 +101,23 @@ class MemoryRetainedStore:
 
     def get(self, topic_name: str, now: float) -> Message | None:
         """Return the topic's message, unless it has expired."""
-        retained = self._get(topic_name)
+        retained = self.find_stored(topic_name)
         message = None if retained is None else as_message(retained)
         return message if message is not None and _is_live(message, now) else None
 
-    def _get(self, topic_name: str) -> Retained | None:
+    @replaceable
+    def find_stored(self, topic_name: str) -> Retained | None:
+        """Return the topic's message, even if it has expired."""
         entry = self._index.get(topic_name)
         return None if entry is None else entry[1]
 
     def find_in_chunks(self, topic_filter: str, now: float) -> Iterator[list[Retained]]:
         """Iterate over unexpired matches. Later messages are skipped, since the subscriber gets them live."""
-        return self._find_up_to(topic_filter, now, self._sequence) if self._index else iter(())
+        return self.find_up_to(topic_filter, now, self._sequence) if self._index else iter(())
 
-    def _find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
+    @replaceable
+    def find_up_to(self, topic_filter: str, now: float, last_sequence: int) -> Iterator[list[Retained]]:
+        """Iterate over the unexpired matches that were stored up to *last_sequence*."""
         for chunk in self._index.slices(topic_filter):
             yield [
                 message
@@ -117,36 +128,34 @@ class MemoryRetainedStore:
     def is_current(self, message: Retained) -> bool:
         """Return True if a message found earlier has not been replaced or deleted."""
         if isinstance(message, Message):
-            return self._get(message.topic_name) is message
+            return self.find_stored(message.topic_name) is message
         packet, topic_name, _ = message
-        current = self._get(topic_name)
+        current = self.find_stored(topic_name)
         # Compare the packets, because compiled code does not preserve the identity of tuples.
         return isinstance(current, tuple) and current[0] is packet
 
     # ---- limits
 
-    def check_quota(self, message: Message) -> int:
-        """Return the bytes that `put` would add. Raise QuotaExceeded if they exceed a limit."""
-        growth, is_new = self._measure(message)
-        self._check_limits(growth, is_new)
-        return growth
-
-    def _measure(self, message: Message) -> tuple[int, bool]:
-        """Return the bytes that storing the message would add, and whether its topic is new."""
+    def check_quota(self, message: Message) -> None:
+        """Raise QuotaExceeded if `put` would exceed a limit."""
+        growth = message.size
+        is_within_limits = (
+            len(self._index) < self._maximum_messages and self.size + growth <= self._maximum_bytes
+        )
+        if is_within_limits and self._shortage.is_ample(growth + self._overhead):
+            return
         entry = self._index.get(message.topic_name)
-        if entry is None:
-            return message.size, True
-        return message.size - self._size_of(entry[1]), False
-
-    def _check_limits(self, growth: int, is_new: bool) -> None:
-        if is_new and len(self._index) >= self._maximum_messages:
+        if entry is not None:
+            growth -= self.size_of(entry[1])
+        elif len(self._index) >= self._maximum_messages:
             raise _store_full_error("maximum_retained_messages", self._maximum_messages)
-        if growth > 0 and self.size + growth > self._maximum_bytes:
+        if growth <= 0:
+            return
+        if self.size + growth > self._maximum_bytes:
             raise _store_full_error("maximum_retained_bytes", self._maximum_bytes)
-        if growth > 0:
-            for on_disk in (False, True):
-                if growth + is_new * self._overhead > self._shortage.live_room(on_disk):
-                    raise self._shortage.limit_error(on_disk)
+        for on_disk in (False, True):
+            if growth + (self._overhead if entry is None else 0) > self._shortage.live_room(on_disk):
+                raise self._shortage.limit_error(on_disk)
 
     def free_slots(self, size: int) -> int:
         """Return how many messages that total *size* bytes `put_encoded` may store. If 0, use `put`."""
@@ -162,12 +171,19 @@ class MemoryRetainedStore:
 
     def put(self, message: Message, *, owned: bool = False) -> None:
         """Store a message. Raise QuotaExceeded at a limit, unless it is *owned* (already acknowledged)."""
-        growth, is_new = self._measure(message)
         if not owned:
-            self._check_limits(growth, is_new)
-        if self._journal is not None:
-            self._write_row(self._journal, message)
-        self._add_to_index(message, growth, is_new)
+            self.check_quota(message)
+        plain = as_plain(message) if not message.qos and self.encodes_plain else None
+        if plain is not None:
+            self.put_encoded([plain])
+            return
+        journal = self._journal
+        if journal is not None:
+            journal.add_reference(message)
+        stored = message.bare()
+        replaced = self._add_to_index(stored)
+        if journal is not None:
+            self._write_row(journal, stored, replaced)
 
     def put_encoded(self, messages: list[Plain]) -> None:
         """Store encoded messages. The caller checks `free_slots` first."""
@@ -219,32 +235,39 @@ class MemoryRetainedStore:
     def restore(self, row_id: int, message: Message) -> None:
         """Add a message that was read from the durable store, without checking limits."""
         self._row_ids[message.topic_name] = row_id
-        growth, is_new = self._measure(message)
-        self._add_to_index(message, growth, is_new)
+        self._add_to_index(message.bare())
 
-    def _add_to_index(self, message: Message, growth: int, is_new: bool) -> None:
-        self._budget.reserve(growth + is_new * self._overhead)
+    def _add_to_index(self, message: Message) -> Retained | None:
+        """Make *message* the current one of its topic, and return the one that it replaces."""
         self._sequence += 1
-        self._index.set(message.topic_name, (self._sequence, message.bare()))
+        entry = self._index.set(message.topic_name, (self._sequence, message))
+        growth = message.size
+        if entry is None:
+            self._budget.used += self._overhead
+        else:
+            growth -= self.size_of(entry[1])
+        self._budget.used += growth
         self.size += growth
         if message.expires_at is not None:
             self._schedule_expiry(message.expires_at, message.topic_name)
+        return None if entry is None else entry[1]
 
-    def _write_row(self, journal: Journal, message: Message) -> None:
+    def _write_row(self, journal: Journal, message: Message, replaced: Retained | None) -> None:
         topic_name = message.topic_name
-        journal.add_reference(message)
-        replaced = self._get(topic_name)
-        previous = None if replaced is None else as_message(replaced)
-        pending = self._unstored.get(topic_name)
-        if isinstance(replaced, tuple):
-            pending = None  # an encoded message has replaced that one, and is never refused
+        previous = replaced
+        # An encoded message is never refused, so what it has replaced does not come back.
+        pending = None if isinstance(replaced, tuple) else self._unstored.get(topic_name)
         if pending is not None and pending.batch == journal.open_batch and pending.message.qos == 1:
             previous = pending.previous  # if this batch fails, both messages are refused
-        row = RetainedRow(self, message.bare(), previous, journal.open_batch)
-        self._unstored[topic_name] = row
+        row = self._unstored[topic_name] = RetainedRow(self, message, previous, journal.open_batch)
         self._put_row(journal, topic_name, row)
         if replaced is not None:
             self._release_message_row(journal, replaced)
+
+    def _forget_committed(self) -> None:
+        if self._unstored and self._journal is not None:
+            committed = self._journal.committed_batch
+            self._unstored = {name: row for name, row in self._unstored.items() if row.batch > committed}
 
     # ---- removing
 
@@ -263,22 +286,23 @@ class MemoryRetainedStore:
             journal.delete(RETAINED, self._deleted_row_id)
             self._deletion_batch = journal.pending_batch
             self._release_message_row(journal, message)
-        size = self._size_of(message)
+        size = self.size_of(message)
         self.size -= size
         self._budget.release(size + self._overhead)
 
-    def revoke(self, message: Message, previous: Message | None) -> None:
+    def revoke(self, message: Message, previous: Retained | None) -> None:
         """Undo the `put` that replaced *previous* with *message*."""
-        current = self._get(message.topic_name)
+        current = self.find_stored(message.topic_name)
         if current is not None and as_message(current).record is message.record:
             if previous is None:
                 self.delete(message.topic_name)
             else:
-                self.put(previous, owned=True)
+                self.put(as_message(previous), owned=True)
             return
         # A newer message has replaced it. If that one fails too, it must not bring this one back.
         pending = self._unstored.get(message.topic_name)
-        if pending is not None and pending.previous is not None and pending.previous.record is message.record:
+        replaced = None if pending is None else pending.previous
+        if pending is not None and isinstance(replaced, Message) and replaced.record is message.record:
             pending.previous = previous
 
     def _schedule_expiry(self, expires_at: float, topic_name: str) -> None:

@@ -32,7 +32,14 @@ def encode_changes(changes: dict[int, tuple[RowEncoder, Any] | None]) -> dict[in
 
 def message_row(message: Message, clock_offset: float) -> Row:
     """Return the row of *message*. *clock_offset* is store time minus broker time."""
-    properties = property_block(message.properties, Place.PUBLISH) if message.properties else b""
+    block = message.block
+    if not message.properties:
+        properties = b""
+    elif block is None:
+        properties = property_block(message.properties, Place.PUBLISH)
+    else:
+        interval = message.properties.get("message_expiry_interval")
+        properties = block.wire if interval is None else block.wire + b"\x02" + interval.to_bytes(4, "big")
     expires_at = message.expires_at
     if expires_at is not None:
         expires_at += clock_offset

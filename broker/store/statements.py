@@ -16,6 +16,7 @@ from broker.store.base import Batch, Row, Table
 from broker.store.schema import COLUMNS, column_names
 
 MAX_STATEMENT_ROWS = 512  # a power of two
+MAX_EXACT_ROWS = 32
 MAX_STATEMENT_BYTES = 1024 * 1024  # of BLOBs; the last row may exceed it
 PROBE_BYTES = 16  # must reach the disk before a failed store counts as writable again
 
@@ -80,10 +81,12 @@ def _put_statements(table: Table, changes: dict[int, Row | None], remaining: int
 
 
 def _next_capacity(remaining: int, short_statements: int) -> int:
-    """Return the row count of the next statement: a power of two, so that few need to be prepared.
+    """Return the row count of the next statement. Large ones are powers of two, so that few are prepared.
 
     Padding costs as much as real rows, so only the third short statement is rounded up.
     """
+    if remaining <= MAX_EXACT_ROWS:
+        return remaining
     size = 1 << (remaining - 1).bit_length() if short_statements >= 2 else 1 << remaining.bit_length() >> 1
     return min(MAX_STATEMENT_ROWS, size)
 

@@ -60,7 +60,6 @@ class FaultInjector(HookBase):
             return dispatch(client, packet)
 
         context.dispatch = refuse_or_dispatch
-        context.fast_connect = None
 
     def on_taken(self, client: ClientInfo | None, message: Message, dup: bool, origin: Origin) -> Hold | None:
         if origin != "client" or client is None or not message.qos or not self._withholds(client.client_id):

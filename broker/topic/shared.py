@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from enum import IntEnum
 from itertools import chain
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 from zlib import crc32
 
 from broker.topic.subscription import Subscriber, Subscription
@@ -22,6 +22,11 @@ class MemberReadiness(IntEnum):
     OFFLINE = 2  # not connected, and its session would queue it
     CONGESTED = 3  # its queue is full, but it would keep the message
     REFUSES = 4  # it cannot take the message
+
+
+# Looking up an enum member is slow on Python 3.11.
+READY: Final = MemberReadiness.READY
+REFUSES: Final = MemberReadiness.REFUSES
 
 
 class SharedGroup(Generic[S]):
@@ -83,9 +88,9 @@ class SharedGroup(Generic[S]):
         place derived from *key*. *excluding* skips a member that is handing the message back.
         """
         ring = self._ring
-        start = place = self._start(choice, key)
+        start = place = self.next_place if choice == "round_robin" else self._start(choice, key)
         chosen = None
-        best = int(MemberReadiness.REFUSES)
+        best: int = REFUSES
         for at in chain(range(start, len(ring)), range(min(start, len(ring)))):  # a racing leave shrinks it
             member = ring[at]
             if member is None or member[0] is excluding:
@@ -95,7 +100,7 @@ class SharedGroup(Generic[S]):
                 chosen = member
                 best = readiness
                 place = at
-                if readiness == MemberReadiness.READY:
+                if readiness == READY:
                     break
         if chosen is not None:
             self.next_place = place + 1

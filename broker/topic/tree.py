@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable
 from itertools import chain
 from threading import Lock
@@ -16,18 +17,15 @@ S = TypeVar("S", bound=Subscriber)
 MAX_CACHED_ROUTES: Final = 16_384
 MAX_CACHED_NAME_LENGTH: Final = 1024  # characters; longer names are matched each time
 MAX_CACHED_SUBSCRIPTIONS = 1 << 18  # in all cached Routes together
+MAX_INSERTED_NAMES: Final = 512  # with more new names, sorting all of them is faster
 MAX_COMMON_ROUTES: Final = 1024
 MAX_COMMON_ROUTE_SIZE: Final = 256  # subscriptions; matching is a small part of the cost of a larger Route
-MAX_SCANNED_ROUTES: Final = 512  # a larger cache is cleared, not searched, when a wildcard filter changes
 
 
 class Route(Generic[S]):
-    """A read-only snapshot of the recipients of one Topic Name.
+    """A read-only snapshot of the recipients of one Topic Name. It holds until `generation` changes."""
 
-    `valid` becomes False when a relevant subscription changes. A caller that keeps a Route must check it.
-    """
-
-    __slots__ = ("direct", "groups", "is_common", "permitted", "size", "valid")
+    __slots__ = ("direct", "groups", "is_common", "permitted", "size")
 
     def __init__(
         self, direct: tuple[Subscription, ...], groups: tuple[SharedGroup[S], ...], size: int
@@ -35,7 +33,6 @@ class Route(Generic[S]):
         self.direct = direct
         self.groups = groups  # one member of each receives a copy
         self.size = size  # the number of subscriptions and groups, before merging
-        self.valid = True
         self.is_common = False  # it serves every name that matches the same wildcard filters
         self.permitted: Route[S] | None = None  # cached by `ReadPermissions.restrict`
 
@@ -53,10 +50,12 @@ class SubscriptionTree(Generic[S]):
         overlap: Literal["merge", "per_subscription"] = "merge",
         max_cached_routes: int = MAX_CACHED_ROUTES,
         should_cache: Callable[[str], bool] = lambda topic_name: True,
+        shares_routes: bool = False,
     ) -> None:
         """*overlap* selects one copy per subscriber, or one per matching subscription [MQTT5 3.3.4].
 
-        *should_cache* decides whether to keep a name's Route, which wastes memory if the name is used once.
+        *should_cache* decides whether to keep a Route that serves one name, which wastes memory if the name
+        is used once. With *shares_routes*, `match` may return a Route that `is_common`.
         """
         self.routes: dict[str, Route[S]] = {}
         self.generation = 0
@@ -68,11 +67,16 @@ class SubscriptionTree(Generic[S]):
         self._merges = overlap == "merge"
         self._max_cached_routes = max_cached_routes
         self._should_cache = should_cache
+        self._shares_routes = shares_routes
         self._cached_subscriptions = 0
+        # The keys of `routes`. They are sorted only when those with a prefix have to be found.
+        self._sorted_names: list[str] = []
+        self._new_names: list[str] = []
         # By filter without share prefix. Most filters have one subscription, which is stored directly.
         self._by_filter: dict[str, Subscription | _SubscriptionSet[S]] = {}
         self._wildcards = WildcardFilters()
         self._common_routes: dict[tuple[str, ...], Route[S]] = {}  # by the matching wildcard filters
+        self._common_filters: set[str] = set()  # all filters in those keys
 
     def __len__(self) -> int:
         return self.count
@@ -137,11 +141,25 @@ class SubscriptionTree(Generic[S]):
         wildcard filters that match a prefix of it, and the subscribers found.
         """
         route = self.routes.get(topic_name)
-        if route is None:
-            with self._lock:
-                route = self.routes.get(topic_name)  # another thread may have been faster
-                if route is None:
-                    route = self._cache(topic_name, self._route(topic_name))
+        if route is not None:
+            return route
+        with self._lock:
+            route = self._route(topic_name)
+            if len(topic_name) > MAX_CACHED_NAME_LENGTH or topic_name in self.routes:  # a thread was faster
+                return route
+            if not (route.is_common and self._shares_routes):
+                if not self._should_cache(topic_name):
+                    return route
+                route = Route(route.direct, route.groups, route.size)
+            self._cached_subscriptions += route.size
+            if (
+                len(self.routes) >= self._max_cached_routes
+                or self._cached_subscriptions > MAX_CACHED_SUBSCRIPTIONS
+            ):
+                self._forget_all()
+                self._cached_subscriptions = route.size
+            self.routes[topic_name] = route
+            self._new_names.append(topic_name)
         return route
 
     def match_uncached(self, topic_name: str) -> Route[S]:
@@ -203,42 +221,47 @@ class SubscriptionTree(Generic[S]):
 
     def _forget_matching(self, topic_filter: str) -> None:
         if not has_wildcard(topic_filter):
-            self._forget(topic_filter)
+            self._forget_name(topic_filter)
             return
-        self._common_routes.clear()
-        prefix = topic_filter.partition("#")[0].partition("+")[0].removesuffix("/")  # a/# matches a
-        if len(self.routes) > MAX_SCANNED_ROUTES:
+        if topic_filter in self._common_filters:
+            self._forget_common()
+        prefix = topic_filter.partition("#")[0].partition("+")[0]
+        if not prefix:
             self._forget_all()
             return
-        for topic_name in [name for name in self.routes if name.startswith(prefix)]:
-            self._forget(topic_name)
+        parent = prefix.removesuffix("/")
+        self._forget_name(parent)  # a/# matches a
+        self._forget_range(prefix, parent + "0")  # "0" follows "/"
 
-    def _forget(self, topic_name: str) -> None:
-        route = self.routes.pop(topic_name, None)
-        if route is not None:
-            route.valid = False
-            self._cached_subscriptions -= route.size
+    def _forget_name(self, topic_name: str) -> None:
+        if topic_name in self.routes:
+            self._forget_range(topic_name, topic_name + "\0")
+
+    def _forget_range(self, first: str, stop: str) -> None:
+        """Forget the Routes of the names from *first* up to, but not including, *stop*."""
+        names = self._sorted_names
+        if len(self._new_names) > MAX_INSERTED_NAMES:
+            names += self._new_names
+            names.sort()
+        else:
+            for topic_name in self._new_names:
+                insort(names, topic_name)
+        self._new_names.clear()
+        start = bisect_left(names, first)
+        end = bisect_left(names, stop, start)
+        for topic_name in names[start:end]:
+            self._cached_subscriptions -= self.routes.pop(topic_name).size
+        del names[start:end]
 
     def _forget_all(self) -> None:
-        for route in self.routes.values():
-            route.valid = False
         self.routes.clear()
+        self._sorted_names.clear()
+        self._new_names.clear()
         self._cached_subscriptions = 0
 
-    def _cache(self, topic_name: str, route: Route[S]) -> Route[S]:
-        """Cache *route* if its name qualifies, and return the Route to use."""
-        if len(topic_name) > MAX_CACHED_NAME_LENGTH or not self._should_cache(topic_name):
-            route.valid = False  # an uncached Route would miss later changes
-            return route
-        if route.is_common:
-            route = Route(route.direct, route.groups, route.size)
-        self._cached_subscriptions += route.size
-        is_full = len(self.routes) >= self._max_cached_routes
-        if is_full or self._cached_subscriptions > MAX_CACHED_SUBSCRIPTIONS:
-            self._forget_all()
-            self._cached_subscriptions = route.size
-        self.routes[topic_name] = route
-        return route
+    def _forget_common(self) -> None:
+        self._common_routes.clear()
+        self._common_filters.clear()
 
     def _route(self, topic_name: str) -> Route[S]:
         """Match a name. A fleet has many names but few wildcard filters, so its names share a Route."""
@@ -250,8 +273,9 @@ class SubscriptionTree(Generic[S]):
             route = self._build_route(filters)
             if route.size <= MAX_COMMON_ROUTE_SIZE:
                 if len(self._common_routes) >= MAX_COMMON_ROUTES:
-                    self._common_routes.clear()
+                    self._forget_common()
                 route.is_common = True
+                self._common_filters.update(filters)
                 self._common_routes[filters] = route
         return route
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
+from broker.bounded import BoundedCache
 from broker.transport.iteration import LoopIteration
 
 READ_BYTES: Final = 64 * 1024  # the size of one read, and the limit on a connection's unread input
@@ -75,7 +76,7 @@ class PeerCache:
 
     def __init__(self, make_peer: Callable[[str], Peer]) -> None:
         self._make_peer = make_peer
-        self._recent: dict[int | str, Peer] = {}
+        self._recent: BoundedCache[int | str, Peer] = BoundedCache(MAX_CACHED_PEERS)
         self._packed = array("Q")  # IPv4 address and port by descriptor; much smaller than their text
 
     def add(self, descriptor: int, name: tuple[Any, ...]) -> str | None:
@@ -102,10 +103,7 @@ class PeerCache:
         return peer
 
     def _cache(self, address: int | str, text: str) -> Peer:
-        if len(self._recent) >= MAX_CACHED_PEERS:
-            self._recent.clear()
-        peer = self._recent[address] = self._make_peer(text)
-        return peer
+        return self._recent.store(address, self._make_peer(text))
 
 
 class Reader(Protocol):

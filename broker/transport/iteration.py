@@ -14,20 +14,17 @@ class LoopIteration:
     Each connection then gets one write. `call_soon` would achieve that too, but at the cost of another poll.
     """
 
-    __slots__ = ("_callbacks", "_reading", "busy_poller", "poller")
+    __slots__ = ("_callbacks", "busy_poller", "is_reading", "poller")
 
     def __init__(self, busy_poller: BusyPoller | None = None) -> None:
         self.busy_poller = busy_poller or BusyPoller(0)
         self.poller: object = None  # owned by `poller.acquire_poller`
         self._callbacks: list[Callable[[], None]] = []
-        self._reading = False
-
-    def begin(self) -> None:
-        self._reading = True
+        self.is_reading = False  # the engine sets this before a round of reads, and then calls `end`
 
     def end(self) -> None:
         """Run the deferred callbacks, which must not raise."""
-        self._reading = False
+        self.is_reading = False
         callbacks = self._callbacks
         self._callbacks = []
         for callback in callbacks:
@@ -35,7 +32,7 @@ class LoopIteration:
 
     def at_end(self, callback: Callable[[], None]) -> None:
         """Run *callback* after the current reads, or in the loop's next iteration if there are none."""
-        if self._reading:
+        if self.is_reading:
             self._callbacks.append(callback)
         else:
             asyncio.get_running_loop().call_soon(callback)

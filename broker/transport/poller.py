@@ -151,7 +151,7 @@ class EpollPoller:
         """Read the *ready* connections, look for more until *left* have been read, and then write."""
         connections = self._connections
         room = BATCH_BYTES
-        self._iteration.begin()
+        self._iteration.is_reading = True
         try:
             while ready:
                 left -= len(ready)

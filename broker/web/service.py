@@ -9,6 +9,7 @@ from typing import Any
 from broker.core.service import Service
 from broker.errors import ConfigError, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.cancellation import cancel_task
+from broker.store.order import Action
 from broker.timing import sleep
 from broker.transport.base import Peer, RawConnection
 from broker.transport.http11 import HttpError, Request
@@ -65,7 +66,7 @@ class WebService(SocketGroup, Service):
         maximum = core.config.capacity.maximum_connections_per_address
         if maximum and core.access.addresses[peer_host(peer)] >= maximum:
             setting = "capacity.maximum_connections_per_address"
-        elif core.budget.is_critical:
+        elif not core.budget.allows(Action.NEW_SESSION):
             setting = "capacity.maximum_bytes"
         else:
             return

@@ -19,6 +19,7 @@ from broker.errors import MqttError, ReasonCode
 from broker.hook.login import TopicRules
 from broker.packet.packets import Connect
 from broker.store.budget import SMALL_MESSAGE_BYTES
+from broker.store.order import Action
 from broker.timing import monotonic, sleep
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import Binary, Close, CloseCode, Event, Invalid, Text
@@ -372,7 +373,11 @@ class WebSocket:
             return False
         core = self._group.core
         size = self._unsent_bytes + self._batch_bytes
-        return self._paused or size >= core.config.limits.maximum_outbound_bytes or core.budget.is_low
+        return (
+            self._paused
+            or size >= core.config.limits.maximum_outbound_bytes
+            or not core.budget.allows(Action.SLOW_TRANSFER)
+        )
 
     def send(self, frame: bytes) -> None:
         """Queue a reply. Replies are bounded because a client whose output is full is not read."""

@@ -201,9 +201,7 @@ class Client:
                 self._unacknowledged.append((offset, packet.packet_id))
         elif isinstance(packet, Suback):
             refused = [
-                each
-                for each, code in zip(self._requested, packet.reason_codes, strict=True)
-                if code >= 0x80
+                each for each, code in zip(self._requested, packet.reason_codes, strict=True) if code >= 0x80
             ]
             if refused:
                 raise Refused(f"the broker refused the filter {refused[0]}", 0x87)

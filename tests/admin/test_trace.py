@@ -25,7 +25,7 @@ class Reader:
 
 def callbacks(site):
     context = site.broker._mqtt_server._context
-    return context.dispatch, context.fast_lane, context.fast_connect, context.on_write
+    return context.dispatch, context.fast_lane, context.on_write
 
 
 @pytest.mark.parametrize("version", [Version.MQTT_3_1_1, Version.MQTT_5])

@@ -312,7 +312,7 @@ class Watched(deque[Any]):
 @pytest.mark.parametrize("policy", ["drop_newest", "drop_oldest", "disconnect"])
 def test_a_message_for_a_full_queue_does_not_look_through_it(policy: str) -> None:
     bench = Bench(queue_full=policy, maximum_queued_messages=100, queue_qos_0=True)
-    bench.session.queue = queue = Watched()
+    bench.session.ensure_backlog().entries = queue = Watched()
     for number in range(100):
         bench.deliver(b"%d" % number, expires_at=bench.clock.now + 100)
     for number in range(100, 150):
@@ -358,7 +358,7 @@ async def test_one_read_of_many_small_packets_gives_others_a_turn(raw: bytes, co
         stats = broker.stats
         before = stats.messages_received
         # a fast machine does most of one read in ten
-        with patch("broker.mqtt.client.TIME_SLICE_SECONDS", 0.001):
+        with patch("broker.mqtt.input.TIME_SLICE_SECONDS", 0.001):
             async with Most(lambda: stats.messages_received) as work:
                 peer.send_raw(raw * count)
                 await until(lambda: stats.messages_received - before == count)
@@ -533,7 +533,7 @@ async def test_what_blocked_sockets_hold_is_in_the_budget() -> None:
         publisher.send(*[Publish("", properties={"topic_alias": 1})] * 1000)  # few bytes in, many out
         await until(lambda: broker.stats.publish_received == 1001)
         await turns()
-        held = sum(client._connection.pending() for client in broker._core.clients.values())
+        held = sum(client.connection.pending() for client in broker._core.clients.values())
         assert 0 < held <= broker._core.budget.used
         assert held <= (1 << 20) + 10 * (FLUSH_THRESHOLD_BYTES + 20_000), "one burst each above the maximum"
         assert broker.stats.dropped["memory"] > 0

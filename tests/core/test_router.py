@@ -11,6 +11,7 @@ from broker import HookBase, Message, MqttError, NotAuthorized, QuotaExceeded
 from broker.assembly import build_core
 from broker.config import Capacity, Config, Protocol
 from broker.core.source import PROGRAM, Sender
+from broker.packet.message import as_message
 from broker.session.delivery import Delivery
 from broker.topic.shared import MemberReadiness
 from broker.topic.subscription import Subscription
@@ -74,7 +75,7 @@ class Bench:
 
     def stored(self) -> dict[str, bytes]:
         found = self.kept.find_in_chunks("#", self.clock())
-        return {each.topic_name: each.payload for stretch in found for each in stretch}
+        return {each.topic_name: each.payload for stretch in found for each in map(as_message, stretch)}
 
 
 # ---- routing
@@ -354,7 +355,8 @@ class Elsewhere(HookBase):
 
 
 async def found(bench: Bench, topic_filter: str = "#") -> list[bytes]:
-    return [each.payload for part in await bench.router.find_retained(topic_filter) for each in part]
+    parts = await bench.router.find_retained(topic_filter)
+    return [as_message(each).payload for part in parts for each in part]
 
 
 @run_async

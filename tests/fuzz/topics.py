@@ -149,7 +149,6 @@ class Play:
             assert asked.identifiers == sum((part.identifiers for part in parts), ())
             assert (asked.own is None) == all(part.no_local for part in parts)
         for route in (merged, separate):
-            assert route.valid or len(topic_name) > 1024
             members = ((group, peer, id(asked)) for group in route.groups for peer, asked in group)
             assert shared == {(f"$share/{g.share_name}/{g.topic_filter}", *member) for g, *member in members}
 

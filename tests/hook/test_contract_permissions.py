@@ -364,8 +364,7 @@ async def test_it_leaves_the_fast_lane_open() -> None:
         await reader.subscribe("t", qos=1)
         await peer.connect("p")
         for qos in (0, 1):
-            for number in range(500):
-                await peer.publish("t", b"%d" % number, qos=qos)
+            peer.send(*(Publish("t", b"%d" % n, qos, packet_id=qos * (n + 1)) for n in range(500)))
             for number in range(500):
                 packet = await reader.expect(Publish)
                 assert (packet.payload, packet.qos) == (b"%d" % number, qos)

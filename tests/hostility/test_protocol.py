@@ -193,9 +193,7 @@ def test_qos_2_without_pubrel_from_those_who_are_told_the_limit() -> None:
 def test_qos_2_without_pubrel_from_those_who_cannot_be_told() -> None:
     """3.x knows no Receive Maximum: what a session and what all may hold are the limits."""
     with scene(capacity__maximum_bytes=64 * MIB, limits__maximum_queued_bytes=8 * MIB, newcomers=False) as s:
-        packets = [
-            wire.publish("t", b"x" * 10_000, qos=2, packet_id=n, version=4) for n in range(1, 1001)
-        ]
+        packets = [wire.publish("t", b"x" * 10_000, qos=2, packet_id=n, version=4) for n in range(1, 1001)]
         for number in range(12):
             line = s.line(4)
             line.push(wire.connect(f"hoarder-{number}", version=4))
@@ -263,4 +261,3 @@ def test_packets_with_more_user_properties_than_allowed() -> None:
 
         at_once(attack, 4)
         assert s.peak() < s.at_rest + 100 * MIB
-

@@ -50,4 +50,3 @@ def close_code(raw: bytes) -> int | None:
             code = int.from_bytes(raw[2:4], "big")
         raw = raw[2 + length :]
     return code
-

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import tracemalloc
-from collections import deque
 from itertools import chain
 from typing import Any
 
@@ -13,12 +12,11 @@ import pytest
 
 from broker import Broker, MqttError
 from broker.mqtt.client import Client
-from broker.mqtt.output import NO_BACKPRESSURE, GateEntry
+from broker.mqtt.output import NO_BACKPRESSURE
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet, Puback, Publish, Subscribe, SubscribeRequest, Will
 from broker.session.context import NEVER
-from broker.session.inflight import NO_DELIVERIES
-from broker.session.queue import EMPTY_SESSION_STATE
+from broker.session.optional import EMPTY_SESSION_STATE
 from tests.project.test_build import COMPILED
 from tests.support.client_bench import BY_HAND, ERROR, V3, V5, Bench, joined, running
 from tests.support.peer import Clock, Peer, memory_broker, run_async
@@ -182,12 +180,12 @@ async def test_what_was_needed_for_messages_is_given_back_by_who_is_idle() -> No
             await broker.sweep()
             return (
                 session.inflight.is_shared_empty,
-                session.queue is NO_DELIVERIES,
+                session.backlog is None,
                 client.output.backpressure is NO_BACKPRESSURE,
             )
 
         assert await idle() == (False, True, True), "one is not acknowledged"
-        session.queue = deque()
+        session.ensure_backlog()
         peer.send(Puback(first.packet_id))
         await turns()
         assert await idle() == (True, True, True)
@@ -198,9 +196,8 @@ async def test_what_was_needed_for_messages_is_given_back_by_who_is_idle() -> No
         assert (session.will, session.will_due, session.queued_count) == (None, NEVER, 0)
         await broker.publish("t", b"2", qos=1)
         assert (await peer.expect(Publish)).payload == b"2"
-        client.output._ensure_backpressure().gate = deque([GateEntry(10**9, b"", None, 0)])
+        client.output.put_qos_0_after_commit(10**9, b"\x30")
         assert await idle() == (False, True, False), "something waits for a commit"
-        client.output._ensure_backpressure().gate = None
 
 
 # ---- in the loop
@@ -267,11 +264,11 @@ async def test_nothing_in_the_path_of_a_message_makes_a_task_or_a_future(qos: in
 
 
 def acknowledge_all(broker: Broker, wire: Wire, qos: int) -> bytes:
-    [client] = [client for client in broker.clients.values() if client._connection is wire]
+    [client] = [client for client in broker.clients.values() if client.connection is wire]
     assert client.session is not None
     wire.sent()
     inflight = client.session.inflight
-    runs = (range(run.first_packet_id, run.first_packet_id + run.count) for run in inflight.all_runs())
+    runs = (range(run.first_packet_id, run.first_packet_id + run.count) for run in inflight.qos1_runs or ())
     identifiers = [packet_id.to_bytes(2, "big") for packet_id in chain(inflight.entries, *runs)]
     if qos == 1:
         return b"".join(b"\x40\x02" + packet_id for packet_id in identifiers)

@@ -7,7 +7,7 @@ from tests.support.broker_scenes import config
 from tests.support.peer import Clock, memory_broker, run_async
 
 
-@pytest.mark.parametrize("policy", ["slow_publishers", "drop_newest", "drop_oldest", "disconnect"])
+@pytest.mark.parametrize("policy", ["slow_publishers", "drop_newest", "drop_oldest", "disconnect", "refuse"])
 @pytest.mark.parametrize("oldest_qos", [0, 1])
 @run_async
 async def test_expired_message_makes_room_for_a_new_one(policy, oldest_qos):

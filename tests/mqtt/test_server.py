@@ -17,7 +17,7 @@ from broker.mqtt.handlers import dispatch
 from broker.mqtt.output import NO_PACKETS
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Disconnect, Publish, Subscribe, SubscribeRequest
-from broker.session.inflight import NO_DELIVERIES, NO_ENTRIES, NO_HELD
+from broker.session.inflight import NO_DELIVERIES, NO_HELD
 from broker.transport.base import TransportOptions
 from broker.transport.epoll import EpollConnection
 from broker.transport.listen import SocketListener
@@ -49,7 +49,7 @@ def arrive(broker: Broker, data: bytes) -> tuple[Wire, Client]:
     """A connection on which *data* arrives now."""
     wire = Wire()
     broker._mqtt_server.accept(wire)
-    client = next(client for client in broker._mqtt_server if client._connection is wire)
+    client = next(client for client in broker._mqtt_server if client.connection is wire)
     wire.incoming.put_nowait(data)
     return wire, client
 
@@ -194,7 +194,7 @@ async def test_what_all_share_while_they_have_none_stays_empty() -> None:
         await peer.expect(Publish)
         peer.send(Disconnect())
         await settle(broker, "c")
-        assert NO_PACKETS == [] and NO_ENTRIES == NO_HELD == {} and not NO_DELIVERIES
+        assert NO_PACKETS == [] and NO_HELD == {} and not NO_DELIVERIES
 
 
 def test_what_hooks_keep_with_a_connection() -> None:

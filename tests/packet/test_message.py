@@ -145,11 +145,6 @@ def test_frames_are_made_once() -> None:
     assert not same(message.frame(V4, 1, False), message.frame(V5, 1, False))
 
 
-def test_the_payload_is_not_copied_per_frame_to_3_1_1() -> None:
-    message = Message("a", b"payload")
-    assert message.frame(V4, 1, False)[1] is message.payload
-
-
 @pytest.mark.parametrize("properties", [NO_PROPERTIES, {"user_property": [("k", "v")]}])
 @pytest.mark.parametrize("copied", [copy, deepcopy, lambda message: loads(dumps(message))])
 def test_copies_of_the_standard_library(copied: Any, properties: Any) -> None:

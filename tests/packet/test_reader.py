@@ -286,11 +286,11 @@ def test_readers_share_topic_names() -> None:
     for version in (V4, V5):
         reader = PacketReader(names=names)
         reader.feed(encode(Connect("c", version), version))
-        read += reader.feed(encode(Publish("some/topic"), version) * 2)
+        read += reader.feed(encode(Publish("some/tópic"), version) * 2)
     _, second, *others = read
     assert isinstance(second, Publish)
     assert all(isinstance(other, Publish) and other.topic_name is second.topic_name for other in others)
-    assert names == {b"some/topic": "some/topic"}
+    assert names == {"some/tópic".encode(): "some/tópic"}
 
 
 def test_names_stay_bounded_whatever_clients_send() -> None:

@@ -8,19 +8,10 @@ import broker.cluster
 from broker.core.service import Service
 from broker.core.sink import TopicSink
 from broker.errors import MqttError
+from broker.session.directory import SessionDirectory
 
 # Every public method of these classes exists to be overridden.
-INTERFACES = (Service, TopicSink, MqttError)
-
-# Overrides of the store that are not declared. Do not add to the list.
-UNDECLARED = {
-    "MemoryRetainedStore._find_up_to",
-    "MemoryRetainedStore._get",
-    "MemoryRetainedStore._size_of",
-    "ScopedNotes.delete",
-    "ScopedNotes.durable",
-    "ScopedNotes.put",
-}
+INTERFACES = (Service, SessionDirectory, TopicSink, MqttError)
 
 SET_BY_PYTHON = {"_abc_impl", "_is_protocol"}
 
@@ -65,7 +56,7 @@ def cluster_overrides():
 def test_cluster_overrides_only_declared_methods():
     """Declare a method with `abstractmethod`, or with `replaceable` and a docstring. It must be public."""
     found = cluster_overrides()
-    assert {f"{owner.__name__}.{name}" for owner, name in found if not is_declared(owner, name)} == UNDECLARED
+    assert {f"{owner.__name__}.{name}" for owner, name in found if not is_declared(owner, name)} == set()
 
 
 def test_every_replaceable_method_is_replaced():

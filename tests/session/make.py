@@ -51,7 +51,7 @@ class FakeLink:
         self.sent.append(Sent(message.payload, qos, packet_id, dup, retain, identifiers))
         return True
 
-    def publish_queued_run(self, session: Session) -> bool:
+    def publish_queued_run(self, backlog: Any) -> bool:
         return False
 
     def send(self, packet: Pubrel, after: int = 0) -> None:

@@ -344,7 +344,7 @@ def test_will_removed_within_a_batch_is_not_written(world: World) -> None:
         session = world.session("c")
         session.detach(session.client)
         session.set_will(None)
-        await session_lifecycle.maybe_await(session_lifecycle.end_session(world.core, session))
+        await session_lifecycle.end_session(world.core, session)
 
     world.run(scene())
     world.commit()

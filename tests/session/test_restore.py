@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from broker.packet.enums import PacketType
-from broker.packet.message import Message
+from broker.packet.message import Message, as_message
 from broker.packet.packets import NO_PROPERTIES, Pubrel
 from broker.session.delivery import DeliveryState
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
@@ -204,7 +204,7 @@ class RestartLaw(RuleBasedStateMachine):
     def deliver_retained(self, number: int, qos: int) -> None:
         retained = self.world.core.retained
         for message in chain.from_iterable(retained.find_in_chunks("#", self.world.clock())):
-            self.session(number).deliver_retained(message, qos, (3,))
+            self.session(number).deliver_retained(as_message(message), qos, (3,))
 
     @connected
     @rule(number=CONNECTED, which=st.integers(0, 5), code=st.sampled_from([0, 0, 0x80]))

@@ -12,7 +12,7 @@ from broker.packet.message import Message
 from broker.packet.packets import Pubrel
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
-from broker.session.inflight import NO_ENTRIES, NO_HELD, Inflight
+from broker.session.inflight import NO_HELD, Inflight
 from broker.session.runs import SentRun
 from broker.session.session import NEVER_EXPIRES_INTERVAL
 from broker.topic.subscription import Subscription
@@ -369,10 +369,11 @@ def test_emptied_table_frees_its_containers() -> None:
     bench.session.acknowledge(1, PUBACK, 0)
     bench.session.hold(9, message(b"held", 2))
     bench.session.release_held(9)
+    bench.session.ensure_inflight()
     bench.session.track_sent_run(SentRun(2, 1, b"", 0, "p", False, 0.0))
     bench.session.complete_qos1_run(1)
     inflight = bench.session.inflight
-    assert inflight.entries is NO_ENTRIES and inflight.held is NO_HELD and inflight.qos1_runs is None
+    assert not inflight.entries and inflight.held is NO_HELD and inflight.qos1_runs is None
 
 
 def test_packet_ids_continue_after_the_table_is_released() -> None:
@@ -380,6 +381,7 @@ def test_packet_ids_continue_after_the_table_is_released() -> None:
     bench.attach(window=7)
     other.attach(window=3)
     session = bench.session
+    session.ensure_inflight()
     session.track_sent_run(SentRun(5, 2, b"", 0, "p", False, 0.0))
     mine = session.inflight
     session.release_empty_inflight()

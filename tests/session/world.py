@@ -17,10 +17,9 @@ from broker.mqtt.session_lifecycle import (
     detach_restored_sessions,
     due_session_tasks,
     end_session,
-    maybe_await,
     publish_will,
 )
-from broker.packet.message import Message
+from broker.packet.message import Message, as_message
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
 from broker.session.record import attach_recorder
@@ -140,9 +139,9 @@ class World:
         if normal:
             session.set_will(None)
         if session.expiry_interval == 0:
-            self.run(maybe_await(end_session(self.core, session)))
+            self.run(end_session(self.core, session))
         else:
-            self.run(maybe_await(_keep_session(self.core, session, left_at)))
+            self.run(_keep_session(self.core, session, left_at))
 
     def cut_all(self) -> None:
         """What a restart is to look like: the network goes away, for all at once."""
@@ -157,7 +156,7 @@ class World:
         self.links.pop(client_id, None)
         session = self.session(client_id)
         session.detach(session.client)
-        self.run(maybe_await(end_session(self.core, session)))
+        self.run(end_session(self.core, session))
 
     def publish_will(self, client_id: str) -> None:
         self.run(publish_will(self.core, self.session(client_id)))
@@ -243,7 +242,8 @@ class World:
         found: dict[str, Any] = {session.client_id: self.of_session(session) for session in core.sessions}
         now = self.clock()
         retained = [
-            self.of_message(one) for one in chain.from_iterable(core.retained.find_in_chunks("#", now))
+            self.of_message(as_message(one))
+            for one in chain.from_iterable(core.retained.find_in_chunks("#", now))
         ]
         found["retained"] = sorted(retained, key=str), core.retained.size
         found["budget"] = core.budget.used
@@ -286,7 +286,10 @@ class World:
                 holds(will.message)
         for message in chain.from_iterable(self.core.retained.find_in_chunks("#", -1e9)):
             wanted[Table.RETAINED] += 1
-            holds(message)
+            if isinstance(message, tuple):
+                holders[self.core.retained._encoded_row_ids[message[1]]] = 1
+            else:
+                holds(message)
         wanted[Table.MESSAGE] = len(holders)
         assert {table: len(rows) for table, rows in self.store.rows.items()} == wanted
         assert self.store.rows[Table.MESSAGE].keys() == holders.keys()

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES, ByteBudget
+from broker.store.order import Action
 
 
 @pytest.mark.parametrize(
@@ -25,15 +26,16 @@ def test_take_and_has_agree_and_a_refusal_reserves_nothing(used: int, size: int,
 def test_what_must_not_be_lost_goes_above_the_maximum() -> None:
     budget = ByteBudget(10)
     budget.reserve(25)
-    assert (budget.used, budget.is_exhausted, budget.has_room(0), budget.try_reserve(0)) == (
+    is_full = not budget.allows(Action.LARGE_PACKET)
+    assert (budget.used, is_full, budget.has_room(0), budget.try_reserve(0)) == (
         25,
         True,
         False,
         False,
     )
     budget.release(16)
-    assert (budget.used, budget.is_exhausted, budget.try_reserve(1)) == (9, False, True)
-    assert budget.is_exhausted
+    assert (budget.used, not budget.allows(Action.LARGE_PACKET), budget.try_reserve(1)) == (9, False, True)
+    assert not budget.allows(Action.LARGE_PACKET)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +46,8 @@ def test_what_must_not_be_lost_goes_above_the_maximum() -> None:
 def test_what_can_be_done_without_goes_first(used: int, low: bool, scarce: bool, spent: bool) -> None:
     budget = ByteBudget(800)
     budget.reserve(used)
-    assert (budget.is_low, budget.is_critical, budget.is_exhausted) == (low, scarce, spent)
+    actions = (Action.KEEP_QOS_0, Action.NEW_SESSION, Action.LARGE_PACKET)
+    assert [not budget.allows(action) for action in actions] == [low, scarce, spent]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +72,7 @@ def test_who_keeps_up_has_a_reserve(used: int, size: int, held: int, taken: bool
 @pytest.mark.parametrize("maximum", [1, 7, 15, 17])
 def test_the_smallest_budgets_are_not_short_of_anything_while_empty(maximum: int) -> None:
     budget = ByteBudget(maximum)
-    assert not (budget.is_low or budget.is_critical or budget.is_exhausted)
+    assert all(map(budget.allows, Action))
 
 
 @given(st.lists(st.tuples(st.sampled_from(["try_reserve", "reserve"]), st.integers(0, 40)), max_size=30))
@@ -79,7 +82,7 @@ def test_what_was_taken_can_be_given_back(steps: list[tuple[str, int]]) -> None:
         if getattr(budget, method)(size) is not False:
             taken.append(size)
         assert budget.used == sum(taken)
-        assert budget.is_exhausted is (sum(taken) >= 100)
+        assert budget.allows(Action.LARGE_PACKET) is (sum(taken) < 100)
     for size in taken:
         budget.release(size)
     assert budget.used == 0

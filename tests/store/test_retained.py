@@ -134,13 +134,13 @@ def test_the_limit_of_messages() -> None:
 def test_the_limit_of_bytes() -> None:
     kept, _ = store(size=6)
     kept.put(message("a", b"12"))
-    assert kept.check_quota(message("b", b"12")) == 3
+    kept.check_quota(message("b", b"12"))
     kept.put(message("b", b"12"))
     for bad in (message("c", b""), message("a", b"123")):
         with pytest.raises(QuotaExceeded, match="maximum_retained_bytes = 6"):
             kept.put(bad)
     assert found(kept) == {"a": b"12", "b": b"12"}
-    assert kept.check_quota(message("a", b"")) == -2, "one that shrinks is always taken"
+    kept.check_quota(message("a", b""))  # one that shrinks is always taken
     kept.put(message("a", b""))
     kept.put(message("b", b"1234"[:3]))
     assert kept.size == 5

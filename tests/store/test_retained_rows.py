@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker.packet.message import Message
+from broker.packet.message import Message, as_message
 from broker.store.base import Table
 from broker.store.budget import ByteBudget
 from broker.store.retained import MemoryRetainedStore
@@ -50,7 +50,8 @@ class Kept:
 
     @property
     def payload(self) -> bytes | None:
-        found = [message.payload for message in chain.from_iterable(self.store.find_in_chunks("#", 0.0))]
+        stored = chain.from_iterable(self.store.find_in_chunks("#", 0.0))
+        found = [as_message(each).payload for each in stored]
         return found[0] if found else None
 
     def stored(self) -> dict[int, bytes]:

@@ -12,6 +12,7 @@ from broker import Broker, Capacity, Config, HookBase, Limits, Message, MqttErro
 from broker.config import Protocol
 from broker.mqtt.client import Client, ClientContext, Phase, no_fast_lane
 from broker.mqtt.client_state import intern_connect_options
+from broker.mqtt.input import handle_input, read_loop
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Packet
 from broker.packet.reader import Readers, TopicNames
@@ -51,14 +52,15 @@ class Bench:
             reject_unstored=lambda *_: None,
             serve=lambda *_: None,
             fast_lane=no_fast_lane,
-            fast_connect=None,
+            read=handle_input,
+            shared_readers={each: readers.take(each) for each in Version},
         )
         self.version = version
         self.client = Client(self.wire, context)
 
     async def live(self) -> None:
         """As `serve_client` does, but one task for the whole life."""
-        while await self.client.run():
+        while await read_loop(self.client):
             while not self.wire.has_unread():
                 await self.wire.incoming.arrived()
 

@@ -45,7 +45,8 @@ class Sending:
             ClientContext(
                 limits=of_client, protocol=Protocol(), clock=clock, stats=self.stats, budget=self.budget,
                 readers=readers, dropped=lambda *_: None, dispatch=lambda *_: None, journal=journal,
-                reject_unstored=refused, serve=lambda *_: None, fast_lane=no_fast_lane, fast_connect=None,
+                reject_unstored=refused, serve=lambda *_: None, fast_lane=no_fast_lane,
+                shared_readers={}, read=lambda *_: None,
             ),
         )  # fmt: skip
         self.client.phase, self.client.options = Phase.CONNECTED, intern_connect_options()
@@ -57,14 +58,14 @@ class Sending:
         )
         session = self.client.session = Session("c", context)
         session.attach(self.client, 10)
-        session.enqueue(Delivery(EXPIRED, 1, False))
+        session.ensure_backlog().enqueue(Delivery(EXPIRED, 1, False))
 
     def _resumed(self, client_id: str, message: Message | None, reason: str) -> None:
         """A client that goes on looks at what its session has: that has expired, and there is more."""
         self.times_resumed += 1
         session = self.client.session
         assert session is not None
-        asyncio.get_running_loop().call_soon(session.enqueue, Delivery(EXPIRED, 1, False))
+        asyncio.get_running_loop().call_soon(session.ensure_backlog().enqueue, Delivery(EXPIRED, 1, False))
 
     @property
     def loops(self) -> list[asyncio.Task[Any]]:

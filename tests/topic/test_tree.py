@@ -18,7 +18,7 @@ from broker.topic import tree as module
 from broker.topic.match import match
 from broker.topic.name import split_share
 from broker.topic.subscription import Subscription
-from broker.topic.tree import Route, SubscriptionTree
+from broker.topic.tree import SubscriptionTree
 from tests.topic.make import Peer, topic_filters, topic_names
 
 any_filters = st.one_of(
@@ -75,7 +75,6 @@ class Subscribing(RuleBasedStateMachine):
         self.merging: SubscriptionTree[Peer] = SubscriptionTree(max_cached_routes=4)
         self.separate: SubscriptionTree[Peer] = SubscriptionTree("per_subscription")
         self.model: dict[tuple[Peer, str], Subscription] = {}
-        self.matched: dict[str, Route[Peer]] = {}
 
     @rule(number=st.integers(0, 2), topic_filter=any_filters, asked=options)
     def subscribe(self, number: int, topic_filter: str, asked: Options) -> None:
@@ -120,7 +119,6 @@ class Subscribing(RuleBasedStateMachine):
         found = self.separate.match(topic_name).direct
         assert len(found) == sum(map(len, expected.values()))
         assert all(any(asked is part for part in expected[asked.subscriber]) for asked in found)
-        self.matched[topic_name] = route
 
     @rule(topic_name=topic_names)
     def shared(self, topic_name: str) -> None:
@@ -138,12 +136,13 @@ class Subscribing(RuleBasedStateMachine):
                 assert tree.group(f"$share/{group.share_name}/{group.topic_filter}") is group
 
     @invariant()
-    def a_kept_route_knows_when_it_is_old(self) -> None:
-        """One that says it is valid is the one that the tree gives now."""
-        for topic_name, route in self.matched.items():
-            if route.valid:
-                assert self.merging.match(topic_name) is route
-        self.matched = {topic_name: route for topic_name, route in self.matched.items() if route.valid}
+    def cached_routes_are_current(self) -> None:
+        for topic_name, route in self.merging.routes.items():
+            current = self.merging.match_uncached(topic_name)
+            assert (route.size, route.groups) == (current.size, current.groups)
+            assert [(each.subscriber, each.options) for each in route.direct] == [
+                (each.subscriber, each.options) for each in current.direct
+            ]
 
     @invariant()
     def counts(self) -> None:
@@ -240,25 +239,26 @@ def test_what_a_change_forgets(topic_filter: str, forgotten: set[str]) -> None:
     routes = {topic_name: tree.match(topic_name) for topic_name in ("a", "a/b", "a/b/c", "b", "$s")}
     tree.subscribe(Peer("a"), subscription(topic_filter))
     assert routes.keys() - tree.routes.keys() == forgotten
-    assert {topic_name for topic_name, route in routes.items() if not route.valid} == forgotten
 
 
-def test_with_many_names_remembered_a_wildcard_change_forgets_all() -> None:
+@pytest.mark.parametrize("count", [3, 5000])
+def test_wildcard_change_keeps_the_routes_of_other_names(count: int) -> None:
     tree = tree_of()
-    for number in range(module.MAX_SCANNED_ROUTES + 1):
-        tree.match(f"a/{number}")
-    tree.subscribe(Peer("a"), Subscription("b/+"))
-    assert tree.routes == {}
+    names = {f"a/{number}/x" for number in range(count)} | {"a/1", "a/1.", "a/10"}
+    for topic_name in names:
+        tree.match(topic_name)
+    tree.subscribe(Peer("a"), Subscription("a/1/#"))
+    assert names - tree.routes.keys() == {"a/1", "a/1/x"}
 
 
 def test_the_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_CACHED_SUBSCRIPTIONS", 25)
     tree = tree_of(*((Peer(str(number)), Subscription("#")) for number in range(10)))
-    routes = [tree.match(topic_name) for topic_name in ("a", "b", "c")]
-    assert [route.valid for route in routes] == [False, False, True]
+    for topic_name in ("a", "b", "c"):
+        tree.match(topic_name)
     assert list(tree.routes) == ["c"]
     long = tree.match("x" * (module.MAX_CACHED_NAME_LENGTH + 1))
-    assert (len(long.direct), long.valid, len(tree.routes)) == (10, False, 1)
+    assert (len(long.direct), len(tree.routes)) == (10, 1)
 
 
 BOMBS = {
@@ -335,12 +335,12 @@ def test_a_route_is_remembered_once_its_name_came_before() -> None:
     tree: SubscriptionTree[Peer] = SubscriptionTree(should_cache=should_cache)
     tree.subscribe(Peer("a"), subscription("t"))
     first = tree.match("t")
-    assert not first.valid and not tree.routes, "whoever keeps it asks anew"
+    assert not tree.routes
     second = tree.match("t")
-    assert second.valid and tree.routes == {"t": second} and second.direct == first.direct
+    assert tree.routes == {"t": second} and second.direct == first.direct
     assert tree.match("t") is second and came == ["t", "t"]
     tree.subscribe(Peer("b"), subscription("t"))
-    assert not second.valid and len(tree.match("t").direct) == 2
+    assert len(tree.match("t").direct) == 2
 
 
 @pytest.mark.usefixtures("many_switches")

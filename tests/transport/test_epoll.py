@@ -262,7 +262,7 @@ async def test_outside_of_a_turn_its_end_is_that_of_the_loop_s() -> None:
     assert happened == []
     await asyncio.sleep(0)
     assert happened == ["later"]
-    turn.begin()
+    turn.is_reading = True
     turn.at_end(lambda: happened.append("at its end"))
     turn.at_end(lambda: turn.at_end(lambda: happened.append("later still")))
     await asyncio.sleep(0)
@@ -287,7 +287,7 @@ async def test_a_turn_ends_though_a_poll_fails(monkeypatch: pytest.MonkeyPatch) 
         connection.attach(Eager(connection, fail))
         sock.send(b"x")
         await turns(5)
-        assert not turn._reading
+        assert not turn.is_reading
         sock.close()
 
 

@@ -101,7 +101,6 @@ class SharedMembership(Membership):
                 record.defined_at = None
 
         directory = core.sessions.directory
-        assert directory is not None
         with suppress(MqttError), store_errors():
             for count, name in enumerate(self._clients.names(), 1):
                 if has_expired(name, self._clients.record(name)) and not await directory.has_session(name):

@@ -62,7 +62,7 @@ class SharedQueueService(QueueService):
 
     async def load(self) -> None:
         directory = self.core.sessions.directory
-        if directory is not None:
+        if directory.is_shared:
             self.logs.session_states = SharedSessionStates(directory)
             directory.restore_source = self._restore_session
             directory.resume_source = self._resume_session

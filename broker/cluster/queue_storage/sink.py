@@ -39,7 +39,6 @@ class SharedSink(LogSink):
     def inherit(self, session: Session) -> None:
         """Note the QoS 2 messages that the session's former node may have appended before it failed."""
         directory = self._core.sessions.directory
-        assert directory is not None
         for packet_id, message in session.inflight.held.items():
             if self.handles(message.topic_name):
                 self._inherited[directory.held_id(session, packet_id)] = True
@@ -54,7 +53,7 @@ class SharedSink(LogSink):
         stored = append.done
         directory = self._core.sessions.directory
         if append.owned and source.origin == "client" and source.session is not None:  # at PUBREL
-            if directory is not None and (release_id := directory.release_id(source.session, message)):
+            if release_id := directory.release_id(source.session, message):
                 append.release_key = bytes.fromhex(name_hash(release_id))
                 append.may_be_stored = self._inherited.pop(release_id, False)
             stored = asyncio.get_running_loop().create_future()

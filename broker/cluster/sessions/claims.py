@@ -26,9 +26,10 @@ from broker.cluster.sessions.writer import RecordWriter
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
 from broker.futures import resolve
-from broker.mqtt.session_lifecycle import check_session_owner, detach_lost_connection, detach_session
+from broker.mqtt.session_lifecycle import check_session_owner, detach_session, end_or_keep_session
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.slots import Slots, mostly_newest
+from broker.store.order import Action
 from broker.timing import sleep
 
 log = logging.getLogger("broker.cluster")
@@ -159,7 +160,7 @@ class Claims:
         maximum = core.config.capacity.maximum_sessions
         if len(core.sessions) >= maximum:
             raise QuotaExceeded(f"too many sessions (capacity.maximum_sessions = {maximum})")
-        if core.budget.is_critical:
+        if not core.budget.allows(Action.NEW_SESSION):
             raise QuotaExceeded("not enough memory for the session (capacity.maximum_bytes)")
 
     async def _adopt(self, client_id: str, slots: asyncio.Semaphore, offered_by: str = "") -> None:
@@ -239,7 +240,7 @@ class Claims:
         lacks_expiry = head.expires_at is None and head.expiry_interval != NEVER_EXPIRES_INTERVAL
         lacks_will_deadline = session.will is not None and head.will_due is None
         if head.connected or lacks_expiry or lacks_will_deadline or not head.expiry_interval:
-            await detach_lost_connection(self._core, session)
+            await end_or_keep_session(self._core, session, self._core.clock())
         elif head.client_id not in self._writer.connecting:
             self._core.router.redistribute_shared(session, session.pop_queued_shared())
 

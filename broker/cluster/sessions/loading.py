@@ -186,7 +186,7 @@ class Loader:
             if delivery.packet_id:
                 session.ensure_inflight().restore(delivery)
             else:
-                session.enqueue(delivery)
+                session.ensure_backlog().enqueue(delivery)
         for key, value in items[Kind.HELD].items():
             packet_id, unique_id = key.split()
             message = decode_message(value, clock_offset)

@@ -210,6 +210,10 @@ class Recorder:
             if delivery.from_subscribe:  # a replay would not find it
                 self._saver.save_now(self)
 
+    def add_sent_delivery(self, delivery: Delivery) -> int:
+        self.add_delivery(delivery)
+        return 0 if delivery.record is None else self.update_delivery(delivery)
+
     def update_delivery(self, delivery: Delivery) -> int:
         self._deliveries[delivery.row_id] = delivery
         self._saver.dirty.add(self)

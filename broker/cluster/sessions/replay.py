@@ -9,7 +9,9 @@ from broker.cluster.node import Node
 from broker.cluster.sessions.recorder import Recorder
 from broker.cluster.sieve import Sieve
 from broker.packet.message import Message
+from broker.session import queue_limits
 from broker.session.delivery import Delivery
+from broker.store.order import Action
 from broker.topic.subscription import Subscription
 from broker.topic.tree import SubscriptionTree
 
@@ -74,7 +76,8 @@ class Replay:
         cost = message.size + session.context.overhead
         budget = self._core.budget
         is_over_limit = not recorder.head.connected and (
-            session.exceeds(session.maximum_bytes, 1, cost) or budget.used > budget.pressure_from
+            queue_limits.exceeds(session, queue_limits.maximum_bytes(session), 1, cost)
+            or not budget.allows(Action.OUTRUN_SUBSCRIBERS)
         )
         is_over_limit |= session.backlog_bytes > recorder.backlog_limit(recorder.head.connected, message)
         if not qos or is_over_limit or not budget.has_reserve(cost):
@@ -90,4 +93,4 @@ class Replay:
             delivery = Delivery(allowed, min(qos, allowed.qos), retain, options.identifiers, shared_filter)
             session.reserve_delivery(delivery)
             recorder.add_delivery(delivery)
-            session.enqueue(delivery)
+            session.ensure_backlog().enqueue(delivery)

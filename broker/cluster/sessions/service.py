@@ -20,6 +20,7 @@ from broker.errors import MqttError, ReasonCode, ServerShuttingDown
 from broker.hook.validation import future_error
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
+from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.timing import sleep
@@ -31,10 +32,13 @@ EMPTY_RECORD_BYTES = 512
 ANNOUNCEMENT_SECONDS = 0.5  # for which a SUBSCRIBE may hold up its client's later packets
 
 
-class ClusterSessions(Service):
-    """Implements SessionDirectory, which documents the methods. It stops after the MQTT server."""
+class ClusterSessions(Service, SessionDirectory):
+    """`SessionDirectory` documents the methods. This service stops after the MQTT server."""
+
+    is_shared = True
 
     def __init__(self, core: MqttState, node: Node) -> None:
+        SessionDirectory.__init__(self)
         self._node = node
         self.restore_source: Callable[[Session, bytes], Awaitable[None]] = _do_nothing
         self.resume_source: Callable[[Session], Awaitable[None]] = _do_nothing

@@ -11,20 +11,18 @@ and the approved packets are then forwarded together as bytes. Two rules hide th
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Final
 
 from broker.errors import MqttError
 from broker.hook.context import ConnectionContext
-from broker.hook.eager import PendingResult
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import HookResult
 from broker.mqtt.fastlane.current_read import CurrentRead
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import MQTT_5, PUBLISH_0, PUBLISH_1, TYPE_MASK
-from broker.mqtt.fastlane.uniform import NOT_AUTHORIZED, UniformPath
+from broker.mqtt.fastlane.uniform import NEEDS_HANDLERS, UniformPath
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Publish
@@ -124,34 +122,21 @@ class HookPrecheck:
 
     def _consume_publishes(self, client: Client, data: bytes, offset: int) -> int:
         """Run the hooks and forward the approved packets. Return the offset after those forwarded."""
-        hooks = self._hooks
         if client.optional.prechecked:
             return offset  # the hooks have already seen the next packet
-        caller = hooks.caller
-        was_outside_task = caller.outside_task
-        outside_task = was_outside_task or client.task is None or client.task is not asyncio.current_task()
-        borrows_task = outside_task and hooks.has_async_hooks
-        if borrows_task and (client.task is not None or not caller.spare_task.enter(client)):
-            return offset  # the read loop offers the packets again, in its task
-        caller.outside_task = outside_task and not borrows_task
-        has_suspended = False
         self.active_client = client
         self._data = data
         self._approved_start = offset
         self._approved_end = offset
         self._read.load_permissions(client)
         try:
-            context = caller.contexts.for_connection(client.info)
+            context = self._hooks.caller.contexts.for_connection(client.info)
             unapproved = context.run(self._run_hooks, context, client, data, offset)
             self._forward_approved(client)
             if unapproved is not None:
                 message, result = unapproved
-                has_suspended = isinstance(result, PendingResult)
                 _leave_to_handler(client, message, result)
         finally:
-            if borrows_task:
-                caller.spare_task.leave(client if has_suspended else None)
-            caller.outside_task = was_outside_task
             self.active_client = None
             self._data = b""
             self._approved.clear()
@@ -238,7 +223,7 @@ class HookPrecheck:
         packets = self._data[self._approved_start : self._approved_end]
         self._route_cache.clear_if_stale()
         end = self._uniform.consume(client, packets)
-        if end == NOT_AUTHORIZED:
+        if end == NEEDS_HANDLERS:
             end = 0
         elif end < len(packets):
             end = self._consume_packets(client, packets, end, False, False)

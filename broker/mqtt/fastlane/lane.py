@@ -7,13 +7,12 @@ packets take the same route. tests/mqtt/fastlane checks that clients see the sam
 `FastLane` passes consecutive packets of one kind to the matching *path*:
 
     qos0.py, qos1.py    PUBLISH without RETAIN or DUP
-    uniform.py          the same, when a read has one packet or many with identical headers
+    uniform.py          the same, when a read has one plain packet, or many with identical headers
     appends.py          QoS 1 PUBLISH to a queue
     retained.py         QoS 0 PUBLISH with RETAIN
-    qos2.py             QoS 2 PUBLISH and PUBREL, if there is no durable store
-    acks.py             PUBACK, PUBREC and PUBCOMP from subscribers
+    acks.py             PUBACK from subscribers
 
-The lane answers PINGREQ itself, because the read loop would also decode the packets that follow it.
+The lane answers PINGREQ itself, because the handlers would also decode the packets that follow it.
 
 A path's `consume` method returns the offset of the first packet that it did not handle. Recipients come from
 route_cache.py, and hook_precheck.py runs the publish hooks beforehand. The loops parse packet headers inline,
@@ -34,30 +33,25 @@ from broker.mqtt.fastlane.hook_precheck import HookPrecheck, PublishHandler, Run
 from broker.mqtt.fastlane.properties import PropertyBlockCache, expand_topic_aliases
 from broker.mqtt.fastlane.qos0 import Qos0Path
 from broker.mqtt.fastlane.qos1 import Qos1Path
-from broker.mqtt.fastlane.qos2 import Qos2Path
 from broker.mqtt.fastlane.retained import RetainedPath
 from broker.mqtt.fastlane.route_cache import RouteCache
 from broker.mqtt.fastlane.runs import (
     MAX_LANE_PACKET_BYTES,
+    PINGREQ,
     PUBACK,
-    PUBCOMP,
     PUBLISH_0,
     PUBLISH_1,
-    PUBLISH_2,
     PUBLISH_RETAINED,
-    PUBREC,
-    PUBREL,
     TYPE_MASK,
-    is_partial_packet,
 )
-from broker.mqtt.fastlane.uniform import NOT_AUTHORIZED, UniformPath
+from broker.mqtt.fastlane.uniform import NEEDS_HANDLERS, UniformPath
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.mqtt.state import MqttState
 from broker.packet.wire import TopicNames
+from broker.store.order import Action
 
 CONNECTED: Final = Phase.CONNECTED
 SUBSCRIBE: Final = 0x82
-PINGREQ: Final = 0xC0
 PINGREQS: Final = re.compile(rb"(?:\xc0\0)++")  # possessive, so that it keeps no state for backtracking
 PINGRESP: Final = b"\xd0\0"
 
@@ -81,9 +75,8 @@ class FastLane:
         self._blocks = PropertyBlockCache(core.config, names)
         self._qos0 = Qos0Path(core, self.route_cache, self._read, self._blocks)
         self._qos1 = Qos1Path(core, self.route_cache, self._read, self._blocks)
-        self._qos2 = Qos2Path(core, self.route_cache, self._read)
         self._retained = RetainedPath(core, self.route_cache, self._read, self._qos0)
-        self._uniform = UniformPath(core, self.route_cache, self._read, self._qos1, self._blocks)
+        self._uniform = UniformPath(core, self.route_cache, self._read, self._qos1)
         self._appends = AppendPath(core, self.route_cache)
         self._acks = AckPath(core, self._read)
         self._run_notifier = RunNotifier(core)
@@ -95,9 +88,9 @@ class FastLane:
         self._has_publish_hooks = hooks.inspects_publish
         # Only the handlers can make an acknowledgement wait for a hook.
         self._maximum_qos = 0 if hooks.may_hold_acks else limits.maximum_qos
-        self._uniform_first_bytes: tuple[int, ...] = ()
+        self.uniform_first_bytes: tuple[int, ...] = ()
         if not hooks.inspects_publish:
-            self._uniform_first_bytes = (PUBLISH_0, PUBLISH_1) if self._maximum_qos else (PUBLISH_0,)
+            self.uniform_first_bytes = (PUBLISH_0, PUBLISH_1) if self._maximum_qos else (PUBLISH_0,)
         # Each of these requires looking at every message.
         self.enabled = not (
             hooks.inspects_delivery
@@ -107,28 +100,24 @@ class FastLane:
         )
 
     def consume(self, client: Client, data: bytes) -> bytes:
-        """Handle the leading packets of *data*, and return the bytes that the read loop must decode.
-
-        An incomplete last packet is kept in the client's packet reader until the next call.
-        """
+        """Handle the leading packets of *data*, and return the bytes that are left for the handlers."""
         if client.session is None or client.phase is not CONNECTED or client.close_reason is not None:
             return data
         if self.precheck.active_client is not None:  # a hook caused this read, and the lane is not reentrant
-            self.precheck.flush_pending()
             return data
 
         # Under pressure only PUBACK is handled here, because it frees memory and needs no reply.
+        output = client.output
         pubacks_only = False
-        budget = self._budget
-        if client.output.backpressure is not NO_BACKPRESSURE or budget.used >= budget.low_threshold:
-            pubacks_only = client.output.blocked or budget.is_low or client.output.should_pause_reading
-
-        carried_bytes = 0 if client.reader is None else client.reader.partial
-        if carried_bytes:
-            if carried_bytes > MAX_LANE_PACKET_BYTES:
-                return data
-            data = client.ensure_reader().take_partial() + data
-        elif pubacks_only and data[0] != PUBACK:
+        if (
+            output.gate
+            or output.backpressure is not NO_BACKPRESSURE
+            or self._budget.used >= self._budget.low_threshold
+        ):
+            pubacks_only = (
+                output.blocked or not self._budget.allows(Action.KEEP_QOS_0) or output.should_pause_reading
+            )
+        if pubacks_only and data[0] != PUBACK:
             return data
         aliases = client.optional.inbound_aliases
         if aliases is not None:
@@ -138,9 +127,9 @@ class FastLane:
         if notifier.enabled:
             notifier.start_at(0)
         offset = 0
-        if not pubacks_only and data[0] in self._uniform_first_bytes:
+        if not pubacks_only and data[0] in self.uniform_first_bytes:
             offset = self._uniform.consume(client, data)
-            if offset == NOT_AUTHORIZED:
+            if offset == NEEDS_HANDLERS:
                 return data
         elif data[0] == PUBACK:
             offset = self._acks.consume_run_pubacks(client, client.session, data, 0)
@@ -148,11 +137,7 @@ class FastLane:
             offset = self._consume_mixed(client, data, offset, pubacks_only)
         if notifier.enabled:
             notifier.notify(client, data, offset)
-        if offset:
-            client.record_activity()
-        if offset == len(data) and not carried_bytes:
-            return b""
-        return self._split_remainder(client, data, offset, carried_bytes > 0)
+        return data[offset:]
 
     def _expand_aliases(self, topic_names: dict[int, str], data: bytes) -> bytes:
         """Replace the Topic Aliases in the leading packets of *data* with their Topic Names."""
@@ -160,16 +145,6 @@ class FastLane:
             return data
         packets, end = expand_topic_aliases(data, topic_names, self._blocks.split_alias)
         return packets + data[end:] if end else data
-
-    def _split_remainder(self, client: Client, data: bytes, offset: int, had_partial: bool) -> bytes:
-        """Return the bytes from *offset* on, or keep them if they are only the start of a packet."""
-        if offset < len(data) and is_partial_packet(data, offset):
-            client.ensure_reader().hold(data[offset:])
-            client.track_partial_packet(offset > 0)
-            return b""
-        if had_partial and offset:
-            client.track_partial_packet(True)
-        return data[offset:]
 
     def _consume_mixed(self, client: Client, data: bytes, offset: int, pubacks_only: bool) -> int:
         """Handle packets of any kind, running the publish hooks if there are any."""
@@ -205,10 +180,6 @@ class FastLane:
                     offset = self._appends.consume(client, data, offset)
             elif first_byte == PUBLISH_RETAINED and self._retained.enabled:
                 offset = self._retained.consume(client, data, offset)
-            elif first_byte in (PUBLISH_2, PUBREL) and self._qos2.enabled and self._maximum_qos == 2:
-                offset = self._qos2.consume(client, data, offset)
-            elif first_byte in (PUBREC, PUBCOMP) and self._qos2.enabled:
-                offset = self._acks.consume_qos2_acks(client, data, offset)
             elif first_byte == PINGREQ:
                 offset = self._answer_pings(client, data, offset)
             else:

@@ -43,7 +43,7 @@ class Qos1Path:
         session = client.session
         if session is None or self._journal.failure is not None:
             return False
-        return session.inflight.is_shared_empty or not session.inflight.has_held
+        return not session.inflight.held
 
     def consume(self, client: Client, data: bytes, offset: int) -> int:
         """Forward and acknowledge the QoS 1 packets from *offset* on, and return the offset after them."""
@@ -90,7 +90,7 @@ class Qos1Path:
                 if allowed_topics is not None and topic not in allowed_topics:
                     read.unchecked_topic = topic
                     break
-                found = routes.get(topic) or self._route_cache.find_acked(topic, is_v5, 1)
+                found = routes.get(topic) or self._route_cache.find_acked(topic, is_v5)
                 if isinstance(found, AckedRecipients):
                     if found is not recipients:
                         # A list with a durable member collects alone, so returning to a list needs no flush.
@@ -192,14 +192,8 @@ class Qos1Path:
 
     def send_pubacks(self, client: Client, pubacks: bytes, stored_run: StoredRun | None) -> None:
         """Queue *pubacks* behind earlier acknowledgements, to leave once *stored_run* is committed."""
-        count = len(pubacks) // ACK_BYTES
-        output = client.output
-        if stored_run is not None:
-            output.put_after_commit(self._journal.require_commit(-1), pubacks, stored_run, count)
-        elif output.backpressure.gate:
-            output.put_after_commit(0, pubacks, None, count)
-        else:
-            output.put_control(pubacks, count)
+        batch = 0 if stored_run is None else self._journal.require_commit(-1)
+        client.output.put_ack(pubacks, batch, stored_run, len(pubacks) // ACK_BYTES)
 
     def forward(self, recipients: AckedRecipients, run: MixedRun | UniformRun) -> StoredRun | None:
         """Send or queue *run* for recipients that have room. Return the copy that durable sessions share."""
@@ -218,14 +212,8 @@ class Qos1Path:
             recorder = session.state_recorder
             if member.must_queue:
                 queued_run = run.to_queued_run(overhead) if queued_run is None else queued_run.copy()
-                pager = self._session_context.pager
-                if pager is not None and session.must_page(queued_run.cost):
-                    stored_run = pager.append_run(session, queued_run, stored_run)
-                    continue
-                if recorder is not None:
-                    queued_run.stored_part = recorder.add_run(queued_run, stored_run)
-                    stored_run = queued_run.stored_part.stored_run
-                session.enqueue_run(queued_run, is_shared=recipients.queuing_count > 1)
+                is_shared = recipients.queuing_count > 1
+                stored_run = session.ensure_backlog().append_run(queued_run, stored_run, is_shared)
                 continue
 
             # The session keeps the publisher's format, properties included: an MQTT 3 subscriber may

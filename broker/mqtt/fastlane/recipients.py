@@ -1,6 +1,6 @@
 """The subscribers of a topic, their free capacity, and the packets collected for them during a read.
 
-The capacity checks are how the fast lane obeys flow control. It forwards a QoS 1 or 2 message only if every
+The capacity checks are how the fast lane obeys flow control. It forwards a QoS 1 message only if every
 recipient stays within its queue limits and the broker stays below its memory pressure threshold. A message
 that could be refused, or could slow its publisher down, therefore always reaches the handlers.
 """
@@ -46,7 +46,7 @@ class Recipient:
     @property
     def ready(self) -> bool:
         """True if a packet can be sent now without waiting or overtaking a queued QoS 0 message."""
-        if self.session.client is not self.client or self.session.optional.queued_qos_0:
+        if self.session.client is not self.client or self.session.queued_qos_0:
             return False
         backpressure = self.output.backpressure
         return not (backpressure.blocked or backpressure.cork_batch or backpressure.gates_qos_0)
@@ -61,35 +61,16 @@ class Recipient:
             self.output.put(packets, 0)
 
     def free_slots(self, total_bytes: int) -> int:
-        """Return how many QoS 1 or 2 messages of *total_bytes* together fit, and update `must_queue`."""
+        """Return how many QoS 1 messages of *total_bytes* together fit, and update `must_queue`."""
         session = self.session
-        recorder = session.state_recorder
-        if session.client is not self.client or (recorder is not None and not recorder.supports_runs):
-            return 0
-        if recorder is None and session.optional.disk_queue is not None:
+        if session.client is not self.client:
             return 0
         self.must_queue = self.client is None or session.has_unsent()
-        if self.must_queue:
-            return session.free_queue_slots(total_bytes)
-        if self.output.backpressure is not NO_BACKPRESSURE and (not self.ready or self.output.gate):
+        if not self.must_queue and (
+            self.output.gate or (self.output.backpressure is not NO_BACKPRESSURE and not self.ready)
+        ):
             return 0
-        inflight = session.inflight
-        if inflight.is_shared_empty:
-            inflight = session.ensure_inflight()
-        context = session.context
-        if inflight.qos2_count and session.free_qos2_slots <= 0:
-            return 0
-        limit_bytes = context.maximum_queued_bytes
-        if recorder is not None:
-            limit_bytes = min(limit_bytes, session.window_bytes)
-        free_bytes = limit_bytes - session.message_bytes - total_bytes
-        slots = free_bytes // (context.overhead or 1)
-        # Comparisons are cheaper than min(), and this runs for every recipient of every read.
-        free_window = inflight.window - inflight.used_slots
-        if free_window < slots:
-            slots = free_window
-        free_ids = inflight.count_free_ids()
-        return slots if slots < free_ids else free_ids
+        return session.capacity(total_bytes)
 
 
 class Qos0Recipients:
@@ -110,19 +91,18 @@ class Qos0Recipients:
 
 
 class AckedRecipients:
-    """The recipients of QoS 1 or QoS 2 messages, and the packets collected for them."""
+    """The recipients of QoS 1 messages, and the packets collected for them."""
 
     __slots__ = (
         "acked_members", "free_slots", "has_durable_member", "heads", "is_collecting", "is_disjoint",
-        "members", "qos0_members", "qos2_members", "queuing_count", "shared_filters", "tails",
+        "members", "qos0_members", "queuing_count", "shared_filters", "tails",
     )  # fmt: skip
 
-    def __init__(self, grants: list[tuple[Recipient, int]], qos: int, is_disjoint: bool) -> None:
-        """*grants* pairs each recipient with its subscription's QoS, and *qos* is that of the messages."""
+    def __init__(self, grants: list[tuple[Recipient, int]], is_disjoint: bool) -> None:
+        """*grants* pairs each recipient with its subscription's QoS."""
         self.members = tuple(member for member, _ in grants)
         self.qos0_members = tuple(member for member, granted in grants if not granted)
         self.acked_members = tuple(member for member, granted in grants if granted)
-        self.qos2_members = frozenset(member for member, granted in grants if granted == qos == 2)
         # No member is in another list, so this list can collect alongside others without reordering.
         self.is_disjoint = is_disjoint
 

@@ -55,17 +55,16 @@ class RouteCache:
 
         self.tree_generation = -1
         self.connection_generation = -1
-        self.clear_count = 0  # lets a held QoS 2 run detect that its recipients are out of date
+        self.clear_count = 0  # lets other caches follow this one
 
         # Each pair of tables is indexed by whether the publisher uses MQTT 5.
         self.qos_0: tuple[dict[bytes, Qos0Entry], ...] = ({}, {})
         self.qos_1: tuple[dict[bytes, AckedEntry], ...] = ({}, {})
-        self.qos_2: tuple[dict[bytes, AckedEntry], ...] = ({}, {})
         self.retained: tuple[dict[bytes, Qos0Entry], ...] = ({}, {})
 
         # For common Routes. The keys are the arguments of `_build_qos0` and `_build_acked`.
         self._qos0_by_route: dict[tuple[Route[Any], bool, bool], Qos0Entry] = {}
-        self._acked_by_route: dict[tuple[Route[Any], bool, int], AckedEntry] = {}
+        self._acked_by_route: dict[tuple[Route[Any], bool], AckedEntry] = {}
 
         # By the id of a permission set. The value holds the set, so that its id cannot be reused.
         self._permitted: dict[int, tuple[set[bytes], dict[bytes, Qos0Entry]]] = {}
@@ -73,9 +72,8 @@ class RouteCache:
 
         self._recipients: dict[Session, Recipient] = {}
         self._no_recipients = Qos0Recipients((), False)
-        # The keys of these two start with the QoS of the messages.
-        self._recipient_lists: dict[tuple[int, tuple[Grant, ...]], AckedRecipients] = {}
-        self._first_list_of: dict[tuple[int, Recipient], AckedRecipients] = {}
+        self._recipient_lists: dict[tuple[Grant, ...], AckedRecipients] = {}
+        self._first_list_of: dict[Recipient, AckedRecipients] = {}
         self._seen_topics = Seen()
 
     def begin_read(self) -> None:
@@ -98,7 +96,6 @@ class RouteCache:
         self.clear_count += 1
         self.qos_0 = ({}, {})
         self.qos_1 = ({}, {})
-        self.qos_2 = ({}, {})
         self.retained = ({}, {})
         self._qos0_by_route.clear()
         self._acked_by_route.clear()
@@ -171,33 +168,33 @@ class RouteCache:
             self._store(self.retained[is_v5], topic, entry)
         return entry
 
-    def find_acked(self, topic: bytes, is_v5: bool, qos: int) -> AckedEntry:
-        """Return the recipients of a QoS 1 or 2 message, or None if it needs the handlers."""
-        table = (self.qos_1 if qos == 1 else self.qos_2)[is_v5]
+    def find_acked(self, topic: bytes, is_v5: bool) -> AckedEntry:
+        """Return the recipients of a QoS 1 message, or None if it needs the handlers."""
+        table = self.qos_1[is_v5]
         if topic in table:
             return table[topic]
-        return self.load_acked(topic, is_v5, qos) if self._has_time_to_match() else None
+        return self.load_acked(topic, is_v5) if self._has_time_to_match() else None
 
-    def load_acked(self, topic: bytes, is_v5: bool, qos: int) -> AckedEntry:
+    def load_acked(self, topic: bytes, is_v5: bool) -> AckedEntry:
         """Like `find_acked`, for a topic that is not cached, and without a time limit.
 
         Recipients that serve only this topic take much memory, so they are cached on its second use.
         """
         route = self._bypass.route(self.decode_topic(topic))
         if route is not None and route.is_common:
-            key = (route, is_v5, qos)
+            key = (route, is_v5)
             try:
                 entry = self._acked_by_route[key]
             except KeyError:
-                entry = self._build_acked(route, is_v5, qos, True)
+                entry = self._build_acked(route, is_v5, True)
                 self._acked_by_route[key] = entry
                 self._limit_size(len(self._acked_by_route))
         else:
             seen_before = self._seen_topics.add(topic)
-            entry = None if route is None else self._build_acked(route, is_v5, qos, seen_before)
+            entry = None if route is None else self._build_acked(route, is_v5, seen_before)
             if not seen_before:
                 return entry
-        self._store((self.qos_1 if qos == 1 else self.qos_2)[is_v5], topic, entry)
+        self._store(self.qos_1[is_v5], topic, entry)
         return entry
 
     def _match_qos0(self, topic_name: str, is_v5: bool, retain: bool) -> Qos0Entry:
@@ -224,17 +221,15 @@ class RouteCache:
         grants = self._find_grants(route.direct, 0)
         return None if grants is None else Qos0Recipients([member for member, _ in grants], is_v5)
 
-    def _build_acked(self, route: Route[Any], is_v5: bool, qos: int, is_cached: bool) -> AckedEntry:
+    def _build_acked(self, route: Route[Any], is_v5: bool, is_cached: bool) -> AckedEntry:
         if route.groups:
-            if qos == 2 or not is_cached:
+            if not is_cached:
                 return None
-            return self._build_rotation(route, 1, lambda grant: self._intern_list([grant], 1))
-        grants = self._find_grants(route.direct, qos, is_cached)
+            return self._build_rotation(route, 1, lambda grant: self._intern_list([grant]))
+        grants = self._find_grants(route.direct, 1, is_cached)
         if grants is None or (is_v5 and not grants):  # the handler must reply "No matching subscribers"
             return None
-        return (
-            self._intern_list(grants, qos) if is_cached else AckedRecipients(grants, qos, is_disjoint=False)
-        )
+        return self._intern_list(grants) if is_cached else AckedRecipients(grants, is_disjoint=False)
 
     def _build_rotation(self, route: Route[Any], qos: int, build: Callable[[Grant], T]) -> Rotation[T] | None:
         """Return None unless *route* is a single group and the lane can serve each of its members."""
@@ -254,15 +249,15 @@ class RouteCache:
             turns.append((build(grants[0]), next_place))
         return Rotation(group, order[0][0].topic_filter, turns) if order else None
 
-    def _intern_list(self, grants: list[Grant], qos: int) -> AckedRecipients:
+    def _intern_list(self, grants: list[Grant]) -> AckedRecipients:
         """Return the list that all topics with these recipients share, so their packets form one run."""
-        key = (qos, tuple(grants))
+        key = tuple(grants)
         recipients = self._recipient_lists.get(key)
         if recipients is None:
-            recipients = AckedRecipients(grants, qos, is_disjoint=True)
+            recipients = AckedRecipients(grants, is_disjoint=True)
             self._recipient_lists[key] = recipients
             for member, _ in grants:
-                first_list = self._first_list_of.setdefault((qos, member), recipients)
+                first_list = self._first_list_of.setdefault(member, recipients)
                 if first_list is not recipients:
                     first_list.is_disjoint = False
                     recipients.is_disjoint = False

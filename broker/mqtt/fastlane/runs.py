@@ -4,7 +4,7 @@ A *run* is a sequence of PUBLISH packets from one publisher that is handled as a
 these names for the parts of a PUBLISH:
 
     | first byte | Remaining Length | length, Topic Name | Packet Identifier | length, properties | payload |
-                                    |--- encoded topic --|  QoS 1 and 2 only |-- property block --|
+                                    |--- encoded topic --|     QoS 1 only    |-- property block --|
     |----------------------- head -----------------------|                   |------------ tail ------------|
 
 Only MQTT 5 has a property block. An empty one is a single zero byte, so adding `is_v5` to an offset skips it.
@@ -22,7 +22,6 @@ from broker.packet.enums import Version
 from broker.packet.raw import (
     MAX_PACKET_ID,
     convert_publishes,
-    packet_bounds,
     packet_id_bytes,
     renumber,
     topic_size,
@@ -35,12 +34,9 @@ MQTT_5: Final = Version.MQTT_5  # looking up an enum member is slow on Python 3.
 PUBLISH_0: Final = 0x30
 PUBLISH_RETAINED: Final = 0x31
 PUBLISH_1: Final = 0x32
-PUBLISH_2: Final = 0x34
 PUBACK: Final = 0x40
-PUBREC: Final = 0x50
-PUBREL: Final = 0x62
-PUBCOMP: Final = 0x70
-FIRST_BYTES: Final = (PUBLISH_0, PUBLISH_RETAINED, PUBLISH_1, PUBLISH_2, PUBACK, PUBREC, PUBREL, PUBCOMP)
+PINGREQ: Final = 0xC0
+FIRST_BYTES: Final = (PUBLISH_0, PUBLISH_RETAINED, PUBLISH_1, PUBACK, PINGREQ)
 TYPE_MASK: Final = 0xF0
 
 ACK_BYTES: Final = 4  # an acknowledgement without a Reason Code
@@ -58,19 +54,6 @@ def slice_or_view(data: bytes, start: int, end: int) -> bytes | memoryview:
     if 2 * (end - start) > len(data) and end - start > MIN_VIEW_BYTES:
         return memoryview(data)[start:end]
     return data[start:end]
-
-
-def is_partial_packet(data: bytes, offset: int) -> bool:
-    """Return True if the packet at *offset* is incomplete and the fast lane may be able to handle it."""
-    available = len(data) - offset
-    if available < 2:
-        return True
-    if data[offset] not in FIRST_BYTES:
-        return False
-    if available == 2 and data[offset + 1] > 0x7F:
-        return True
-    _, end = packet_bounds(data, offset)
-    return end > len(data)
 
 
 @lru_cache(2048)
@@ -108,16 +91,13 @@ def _encoded_packet_ids() -> list[bytes]:
 
 
 class MixedRun:
-    """QoS 1 or QoS 2 packets with any topics and sizes, split around their Packet Identifiers."""
+    """QoS 1 packets with any topics and sizes, split around their Packet Identifiers."""
 
-    __slots__ = ("_heads", "_qos", "_tails", "client_id", "count", "is_v5")
+    __slots__ = ("_heads", "_tails", "client_id", "count", "is_v5")
 
-    def __init__(
-        self, heads: list[bytes], tails: list[bytes], is_v5: bool, client_id: str, qos: int = 1
-    ) -> None:
+    def __init__(self, heads: list[bytes], tails: list[bytes], is_v5: bool, client_id: str) -> None:
         self._heads = heads
         self._tails = tails
-        self._qos = qos
         self.count = len(heads)
         self.is_v5 = is_v5
         self.client_id = client_id
@@ -132,9 +112,9 @@ class MixedRun:
             parts[1::3] = _encoded_packet_ids()[first_id : first_id + self.count]
             parts[2::3] = self._tails
             packets = b"".join(parts)
-        if is_v5 == self.is_v5 and qos == self._qos:
+        if is_v5 == self.is_v5 and qos == 1:
             return packets
-        return convert_publishes(packets, self.is_v5, self._qos, is_v5, qos)
+        return convert_publishes(packets, self.is_v5, 1, is_v5, qos)
 
     def as_qos0(self, is_v5: bool) -> bytes:
         """Return the packets in the given format, downgraded to QoS 0."""
@@ -193,34 +173,27 @@ class UniformRun:
             self._id_offset,
         )
 
-    def encode_acks(self, first_byte: int) -> bytes:
-        """Return an acknowledgement for each packet, or b"" if one has the invalid Packet Identifier 0."""
+    def encode_pubacks(self) -> bytes:
+        """Return a PUBACK for each packet, or b"" if one has the invalid Packet Identifier 0."""
         high_bytes = self._packets[self._id_offset :: self._packet_size]
         low_bytes = self._packets[self._id_offset + 1 :: self._packet_size]
         if 0 in low_bytes and (0, 0) in zip(high_bytes, low_bytes, strict=True):
             return b""
-        return _encode_acks(first_byte, high_bytes, low_bytes)
+        return _encode_pubacks(high_bytes, low_bytes)
 
 
-def _encode_acks(first_byte: int, high_bytes: bytes, low_bytes: bytes) -> bytes:
-    acks = bytearray(bytes((first_byte, 2, 0, 0)) * len(high_bytes))
+def _encode_pubacks(high_bytes: bytes, low_bytes: bytes) -> bytes:
+    acks = bytearray(bytes((PUBACK, 2, 0, 0)) * len(high_bytes))
     acks[2::ACK_BYTES] = high_bytes
     acks[3::ACK_BYTES] = low_bytes
     return bytes(acks)
 
 
 @cache
-def ack_table(first_byte: int) -> bytes:
-    """Return the acknowledgements of one type for all Packet Identifiers, starting with 0."""
+def puback_table() -> bytes:
+    """Return the PUBACK packets for all Packet Identifiers, starting with 0."""
     high_bytes, low_bytes = packet_id_bytes()
-    return _encode_acks(first_byte, high_bytes, low_bytes)
-
-
-def change_ack_type(first_byte: int, acks: bytes) -> bytes:
-    """Return acknowledgements of type *first_byte* with the same Packet Identifiers as *acks*."""
-    changed = bytearray(acks)
-    changed[::ACK_BYTES] = bytes((first_byte,)) * (len(acks) // ACK_BYTES)
-    return bytes(changed)
+    return _encode_pubacks(high_bytes, low_bytes)
 
 
 def count_matching_acks(data: bytes, offset: int, expected: bytes) -> int:
@@ -234,16 +207,16 @@ def count_matching_acks(data: bytes, offset: int, expected: bytes) -> int:
     return position // ACK_BYTES
 
 
-def count_acknowledged(data: bytes, offset: int, first_byte: int, run: SentRun) -> int:
+def count_acknowledged(data: bytes, offset: int, run: SentRun) -> int:
     """Return how many leading messages of *run* the packets at *offset* acknowledge, in order."""
     limit = (len(data) - offset) // ACK_BYTES
     if run.count < limit:
         limit = run.count
-    if not limit or data[offset] != first_byte:
+    if not limit or data[offset] != PUBACK:
         return 0
     first_id = run.first_packet_id
     if limit == 1:  # the usual case, which does not need the table to be built
         packet_id = data[offset + 2] << 8 | data[offset + 3]
         return 1 if packet_id == first_id and data[offset + 1] == 2 else 0
-    expected = ack_table(first_byte)[ACK_BYTES * first_id : ACK_BYTES * (first_id + limit)]
+    expected = puback_table()[ACK_BYTES * first_id : ACK_BYTES * (first_id + limit)]
     return count_matching_acks(data, offset, expected)

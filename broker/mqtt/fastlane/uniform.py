@@ -1,8 +1,7 @@
-"""A shortcut for a read that has one PUBLISH, or starts with many of the same topic and size.
+"""A shortcut for a read that has one plain PUBLISH, or starts with many of the same topic and size.
 
-Most reads have a single packet. The general paths could handle these too, but with only one topic there is
-nothing to collect, and one parsed header describes every packet. A packet with properties, or with QoS 1
-for a shared group, must be alone in its read.
+With only one topic there is nothing to collect, and one parsed header describes every packet. A packet that
+is alone in its read is either forwarded here or left to the handlers, which are nearly as fast for it.
 """
 
 from __future__ import annotations
@@ -12,15 +11,14 @@ from typing import Final
 from broker.core.state import Core
 from broker.mqtt.client import Client
 from broker.mqtt.fastlane.current_read import CurrentRead
-from broker.mqtt.fastlane.properties import PropertyBlockCache
 from broker.mqtt.fastlane.qos1 import PUBACK_HEADER, Qos1Path
 from broker.mqtt.fastlane.recipients import AckedRecipients, Qos0Recipients
 from broker.mqtt.fastlane.route_cache import RouteCache
-from broker.mqtt.fastlane.runs import MQTT_5, PUBACK, PUBLISH_0, UniformRun, count_uniform, slice_or_view
+from broker.mqtt.fastlane.runs import MQTT_5, PUBLISH_0, UniformRun, count_uniform, slice_or_view
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.packet.raw import convert_publishes
 
-NOT_AUTHORIZED: Final = -1  # the first packet needs the handlers, so no other path may ask the hooks again
+NEEDS_HANDLERS: Final = -1  # the first packet needs the handlers, so no other path may try it
 
 
 class UniformPath:
@@ -32,25 +30,18 @@ class UniformPath:
         route_cache: RouteCache,
         read: CurrentRead,
         qos1: Qos1Path,
-        blocks: PropertyBlockCache,
     ) -> None:
-        self._tree = core.tree
         self._session_context = core.sessions.context
         self._stats = core.stats
         self._permissions = core.access.permissions
         self._route_cache = route_cache
         self._read = read
-        self._blocks = blocks
         self.qos1 = qos1
 
     def consume(self, client: Client, data: bytes) -> int:
-        """Return the number of bytes handled, or NOT_AUTHORIZED. *data* starts with a QoS 0 or 1 PUBLISH."""
+        """Return the number of bytes handled, or NEEDS_HANDLERS. *data* starts with a QoS 0 or 1 PUBLISH."""
         size = len(data)
-        if (
-            size < 6
-            or self._tree.generation != self._route_cache.tree_generation
-            or self._session_context.connection_generation != self._route_cache.connection_generation
-        ):
+        if size < 6:
             return 0
         length = data[1]
         topic_start = 2
@@ -70,20 +61,20 @@ class UniformPath:
         if packet_size > size or tail_start + is_v5 > packet_size:
             return 0
         if is_v5 and data[tail_start]:
-            payload_start = tail_start + 1 + data[tail_start]
-            block = data[tail_start:payload_start]
-            if packet_size < size or payload_start > size or self._blocks[block] != block:
-                return 0
+            return 0 if packet_size < size else NEEDS_HANDLERS  # it has properties
+        self._route_cache.clear_if_stale()
         topic = data[topic_start:topic_end]
         if (
             self._permissions is not None
             and topic not in self._permissions.allowed_topics(client.info)
             and not self._read.authorize(client, topic)
         ):
-            return NOT_AUTHORIZED
+            return NEEDS_HANDLERS
         if is_qos0:
-            return self._forward_qos0(data, topic, topic_end, packet_size, is_v5)
-        return self._forward_qos1(client, data, topic, topic_end, packet_size, is_v5)
+            handled = self._forward_qos0(data, topic, topic_end, packet_size, is_v5)
+        else:
+            handled = self._forward_qos1(client, data, topic, topic_end, packet_size, is_v5)
+        return handled if handled or packet_size < size else NEEDS_HANDLERS
 
     def _forward_qos0(self, data: bytes, topic: bytes, topic_end: int, packet_size: int, is_v5: bool) -> int:
         table = self._route_cache.qos_0[is_v5]
@@ -93,7 +84,7 @@ class UniformPath:
         if not isinstance(recipients, Qos0Recipients):
             return 0
         for member in recipients.members:
-            if member.session.optional.queued_qos_0:
+            if member.session.backlog is not None and member.session.queued_qos_0:
                 return 0
             if member.output.backpressure is not NO_BACKPRESSURE and not member.ready:
                 return 0
@@ -124,24 +115,15 @@ class UniformPath:
                 return 0
             return self._forward_qos1_run(client, data, recipients, topic_end, packet_size, is_v5)
         if recipients is None and topic not in table:
-            recipients = self._route_cache.load_acked(topic, is_v5, 1)
+            recipients = self._route_cache.load_acked(topic, is_v5)
         packet_id = data[topic_end : topic_end + 2]
-        if recipients is None or packet_id == b"\0\0" or not self.qos1.accepts_from(client):
+        if not isinstance(recipients, AckedRecipients) or packet_id == b"\0\0":
             return 0
-        if isinstance(recipients, AckedRecipients):
-            if not recipients.update_free_slots(packet_size, self._session_context):
-                return 0
-            if (recipients.queuing_count or recipients.has_durable_member) and is_v5 and data[topic_end + 2]:
-                return 0  # queued and stored runs cannot have properties
-        else:
-            rotation = recipients
-            recipients, next_place = rotation.turns[rotation.group.next_place]
-            if not recipients.update_free_slots(packet_size, self._session_context):
-                return 0
-            if recipients.queuing_count or recipients.has_durable_member:
-                return 0
-            rotation.group.next_place = next_place
-            recipients.shared_filters = {0: rotation.topic_filter}
+        if not (
+            self.qos1.accepts_from(client)
+            and recipients.update_free_slots(packet_size, self._session_context)
+        ):
+            return 0
         run = UniformRun(data, packet_size, topic_end, is_v5, client.client_id)
         self.qos1.send_pubacks(client, PUBACK_HEADER + packet_id, self.qos1.forward(recipients, run))
         return packet_size
@@ -164,7 +146,7 @@ class UniformPath:
         if is_v5 and data[topic_end + 2 :: packet_size].count(0) != count:
             return 0  # a later packet has properties
         run = UniformRun(data, packet_size, topic_end, is_v5, client.client_id)
-        pubacks = run.encode_acks(PUBACK)
+        pubacks = run.encode_pubacks()
         if not pubacks:
             return 0
         stored_run = self.qos1.forward(recipients, run)

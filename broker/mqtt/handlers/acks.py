@@ -17,23 +17,29 @@ from broker.session.delivery import DeliveryState
 from broker.session.directory import SessionDirectory
 
 PUBREL: Final = 0x62  # the packet's first byte
+PUBACK_TYPE: Final = PacketType.PUBACK  # looking up an enum member is slow on Python 3.11
+# A client that has had only this many messages frees its in-flight table at once. Others wait for the sweep.
+IDLE_CLIENT_MESSAGES: Final = 8
 
 
 def handle_puback(core: MqttState, client: Client, packet: Puback) -> None:
     """Complete a QoS 1 delivery, whatever the Reason Code [MQTT-4.4.0-2]. Ignore an unknown identifier."""
-    assert client.session is not None
-    run = client.session.inflight.qos1_runs
+    session = client.session
+    assert session is not None
+    run = session.inflight.qos1_runs
     if run is not None and run.first_packet_id == packet.packet_id:  # in order, so no run has to be expanded
-        client.session.complete_qos1_run(1)
-        client.session.send_pending()
+        session.complete_qos1_run(1)
+        session.send_pending()
     else:
-        delivery = client.session.acknowledge(
-            packet.packet_id, PacketType.PUBACK, packet.reason_code, packet.properties
-        )
+        delivery = session.acknowledge(packet.packet_id, PUBACK_TYPE, packet.reason_code, packet.properties)
         if delivery is not None and core.hooks.on_acknowledged.is_handled:
             core.hooks.on_acknowledged(client.client_id, delivery.message, 1, packet.reason_code)
-    client.output.resume_retained_feeds()
-    core.journal.close_if_delivered()
+    if session.inflight.last_packet_id <= IDLE_CLIENT_MESSAGES:
+        session.release_empty_inflight()
+    if client.output.backpressure.retained_feeds:
+        client.output.resume_retained_feeds()
+    if session.state_recorder is not None:
+        core.journal.close_if_delivered()
 
 
 def handle_pubrec(core: MqttState, client: Client, packet: Pubrec) -> None:
@@ -62,12 +68,12 @@ def handle_pubrel(core: MqttState, client: Client, packet: Pubrel) -> Awaitable[
     """
     session = client.session
     assert session is not None
-    message = session.inflight.get_held(packet.packet_id)
+    message = session.inflight.held.get(packet.packet_id)
     if message is None:
         _answer_unknown_id(core, client, Pubcomp, packet.packet_id, PUBCOMP)
         return None
     directory = core.sessions.directory
-    if directory is not None and directory.held_id(session, packet.packet_id):
+    if directory.held_id(session, packet.packet_id):
         return _release_once(core, directory, client, message, packet.packet_id)
     result = core.publishing.release(client, message, session, packet.packet_id)
     if isinstance(result, Receipt):

@@ -19,12 +19,11 @@ from broker.hook.base import AuthStep
 from broker.mqtt.client import Client
 from broker.mqtt.client_state import Phase
 from broker.mqtt.handlers.subscribe import reauthorize_subscriptions
-from broker.mqtt.session_lifecycle import maybe_await
 from broker.mqtt.state import MqttState
 from broker.packet.enums import Version
 from broker.packet.packets import Auth, Connect, Properties
 
-Accept = Callable[[MqttState, Client, Connect, dict[str, Any]], Awaitable[None] | None]
+Accept = Callable[[MqttState, Client, Connect, dict[str, Any]], Awaitable[None]]
 
 
 @dataclass(slots=True)
@@ -74,7 +73,7 @@ async def _advance_exchange(core: MqttState, client: Client, properties: Propert
     client.ensure_optional().auth_exchange = None
     if exchange.packet is not None and exchange.accept is not None:
         reply.pop("reason_string", None)
-        await maybe_await(exchange.accept(core, client, exchange.packet, reply))
+        await exchange.accept(core, client, exchange.packet, reply)
     else:
         await _finish_reauthentication(core, client, exchange.new_user_name)
         client.send(Auth(ReasonCode.SUCCESS, reply))

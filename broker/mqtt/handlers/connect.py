@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
-from contextlib import nullcontext
 from functools import lru_cache
 from typing import Any, Final
 
@@ -35,7 +33,6 @@ from broker.mqtt.session_lifecycle import (
     earlier_hooks,
     end_session,
     has_other_owner,
-    maybe_await,
     publish_will,
     take_over_session,
 )
@@ -47,9 +44,9 @@ from broker.packet.properties import Place, property_block
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.packet.wire import is_portable_text
 from broker.session.alias import OutboundAliases
-from broker.session.record import attach_recorder
 from broker.session.session import Session
 from broker.session.will import PendingWill, will_from_connect
+from broker.store.order import Action
 from broker.topic.name import check_topic_name
 
 log = logging.getLogger("broker.client")
@@ -60,11 +57,8 @@ UNUSUAL_PROPERTIES: Final = frozenset(
 )
 
 
-def handle_connect(core: MqttState, client: Client, packet: Connect) -> Awaitable[None] | None:
-    """Validate and accept a CONNECT, or raise MqttError to refuse it.
-
-    Return an awaitable only if a hook, or an earlier connection with this ClientID, must be waited for.
-    """
+async def handle_connect(core: MqttState, client: Client, packet: Connect) -> None:
+    """Validate and accept a CONNECT, or raise MqttError to refuse it."""
     if client.phase is not Phase.NEW:
         raise ProtocolError("the client sent a second CONNECT")
     core.access.check_connect_rate()
@@ -74,8 +68,9 @@ def handle_connect(core: MqttState, client: Client, packet: Connect) -> Awaitabl
     _check_connect(core, packet)
     _set_identity(core, client, packet)
     if "authentication_method" in packet.properties:
-        return begin_authentication(core, client, packet, accept_connect)
-    return accept_connect(core, client, packet, {})
+        await begin_authentication(core, client, packet, accept_connect)
+    else:
+        await accept_connect(core, client, packet, {})
 
 
 def _check_version(core: MqttState, packet: Connect) -> None:
@@ -144,46 +139,19 @@ def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
         info.session_expiry_interval = _requested_expiry(core, packet)
 
 
-def accept_connect(
+async def accept_connect(
     core: MqttState, client: Client, packet: Connect, connack_properties: dict[str, Any]
-) -> Awaitable[None] | None:
+) -> None:
     """Authenticate the client and attach its session.
 
     *connack_properties* holds the last step of enhanced authentication, if there was one.
     """
     requested_id = packet.client_id
     authentication = core.access.authenticate(client, packet)
-    if authentication is not None or _must_authorize_will(core, packet):
-        return _admit_after_hooks(core, client, packet, requested_id, connack_properties, authentication)
-    return _admit(core, client, packet, requested_id, connack_properties)
-
-
-def _must_authorize_will(core: MqttState, packet: Connect) -> bool:
-    if packet.will is None or not core.hooks.checks_publish:
-        return False
-    return core.config.protocol.authorize_will == "connect"
-
-
-async def _admit_after_hooks(
-    core: MqttState,
-    client: Client,
-    packet: Connect,
-    requested_id: str,
-    connack_properties: dict[str, Any],
-    authentication: Awaitable[None] | None,
-) -> None:
-    await maybe_await(authentication)
-    if _must_authorize_will(core, packet):  # it is authorized again when it is published
-        will = _build_will(core, packet)
-        assert will is not None
-        await core.admission.authorize(Sender("will", client.client_id, client.info), will.message)
-    await maybe_await(_admit(core, client, packet, requested_id, connack_properties))
-
-
-def _admit(
-    core: MqttState, client: Client, packet: Connect, requested_id: str, connack_properties: dict[str, Any]
-) -> Awaitable[None] | None:
-    """Attach a session to an authenticated client. *requested_id* is the ClientID before hooks ran."""
+    if authentication is not None:
+        await authentication
+    if packet.will is not None and core.hooks.checks_publish:
+        await _authorize_will(core, client, packet)
     core.access.check_quota(packet.client_id, client.user_name)
     if not packet.client_id:
         packet.client_id = core.sessions.new_client_id()
@@ -192,62 +160,33 @@ def _admit(
         client.client_id = packet.client_id
         connack_properties["assigned_client_identifier"] = packet.client_id
     will = None if packet.will is None else _build_will(core, packet)
-    if not core.turns.is_free(packet.client_id) or _has_predecessor(core, client, packet):
-        return _admit_with_lock(core, client, packet, will, connack_properties)
-    changes = core.journal.change_count
-    _check_store(core, packet)
-    session, present = _resume_or_create(core, client, packet, core.sessions.get(packet.client_id))
-    _attach_session(core, client, packet, session, present, will, connack_properties, changes)
-    return _start_connected_hooks(core, client, present, None) if core.hooks.observes_connects else None
 
-
-def _has_predecessor(core: MqttState, client: Client, packet: Connect) -> bool:
-    """Return True if a connection, a session or a will with this ClientID must be dealt with first."""
-    if packet.client_id in core.clients or core.sessions.directory is not None:  # or on another node
-        return True
-    session = core.sessions.get(packet.client_id)
-    if session is None:
-        return False
-    if has_other_owner(core, session.user_name, client.user_name):
-        return True
-    return packet.clean_start or min(session.will_due, session.expires_at) <= core.clock()
-
-
-async def _admit_with_lock(
-    core: MqttState,
-    client: Client,
-    packet: Connect,
-    will: PendingWill | None,
-    connack_properties: dict[str, Any],
-) -> None:
     directory = core.sessions.directory
-    if directory is not None:
-        directory.check_available()
-    async with (
-        core.turns.lock(packet.client_id),
-        nullcontext() if directory is None else directory.claim(packet.client_id, client.user_name),
-    ):
+    directory.check_available()
+    async with core.turns.lock(packet.client_id), directory.claim(packet.client_id, client.user_name):
         changes = core.journal.change_count
         _check_store(core, packet)
         previous_hooks = await take_over_session(core, client, packet)
         resumable = await _resumable_session(core, client, packet)
-        if directory is not None and resumable is not None and resumable.optional.source is not None:
+        if resumable is not None and resumable.optional.source is not None:
             await directory.resume_source(resumable)
         core.access.check_quota(packet.client_id, client.user_name)  # others may have connected meanwhile
         session, present = _resume_or_create(core, client, packet, resumable)
         _attach_session(core, client, packet, session, present, will, connack_properties, changes)
+
     if core.hooks.observes_connects:
-        await _start_connected_hooks(core, client, present, previous_hooks)
+        # The hooks get their own task, so that they finish even if a takeover ends this connection.
+        disconnect_hooks = earlier_hooks(core, client.client_id)
+        hooks = _run_connected_hooks(core, client, present, previous_hooks, disconnect_hooks)
+        task = client.ensure_optional().connect_hooks_task = asyncio.create_task(hooks)
+        await asyncio.shield(task)
 
 
-def _start_connected_hooks(
-    core: MqttState, client: Client, present: bool, previous_hooks: asyncio.Task[None] | None
-) -> Awaitable[None]:
-    """Run the hooks in their own task, so that they finish even if a takeover ends this connection."""
-    disconnect_hooks = earlier_hooks(core, client.client_id)
-    task = asyncio.create_task(_run_connected_hooks(core, client, present, previous_hooks, disconnect_hooks))
-    client.ensure_optional().connect_hooks_task = task
-    return asyncio.shield(task)
+async def _authorize_will(core: MqttState, client: Client, packet: Connect) -> None:
+    """Ask the hooks about the will, if the settings want that. They are asked again when it is published."""
+    will = _build_will(core, packet) if core.config.protocol.authorize_will == "connect" else None
+    if will is not None:
+        await core.admission.authorize(Sender("will", client.client_id, client.info), will.message)
 
 
 async def _run_connected_hooks(
@@ -317,7 +256,7 @@ async def _resumable_session(core: MqttState, client: Client, packet: Connect) -
     if is_expired or packet.clean_start or has_other_owner(core, session.user_name, client.user_name):
         if not is_expired:
             check_session_owner(core, session.user_name, client.user_name)
-        await maybe_await(end_session(core, session, "expired" if is_expired else "ended"))
+        await end_session(core, session, "expired" if is_expired else "ended")
         return None
     return session
 
@@ -334,10 +273,12 @@ def _resume_or_create(
         raise QuotaExceeded(
             f"too many sessions (capacity.maximum_sessions = {core.config.capacity.maximum_sessions})"
         )
-    if core.budget.is_critical:
+    if not core.budget.allows(Action.NEW_SESSION):
         raise QuotaExceeded("not enough memory for a new session (capacity.maximum_bytes)")
     if min(_requested_expiry(core, packet), core.config.limits.session_expiry_interval):
-        if core.budget.is_low:  # abandoned sessions must leave room for the others
+        if not core.budget.allows(
+            Action.NEW_PERSISTENT_SESSION
+        ):  # abandoned sessions must leave room for the others
             raise QuotaExceeded("not enough memory for a new persistent session (capacity.maximum_bytes)")
         if not core.journal.try_grow(packet.client_id, packet.user_name):
             raise core.journal.full_error()
@@ -371,10 +312,7 @@ def _attach_session(
         has_new_rights = update_rights(core, session, client.info)
     session.user_name = client.user_name
     session.version = client.version
-    if core.sessions.directory is None:
-        attach_recorder(session, core.journal)
-    else:
-        core.sessions.directory.attach_recorder(session)
+    core.sessions.directory.attach_recorder(session)
     client.session = session
     keep_alive = _granted_keep_alive(core, packet)
     if keep_alive != packet.keep_alive:
@@ -467,7 +405,7 @@ def _granted_keep_alive(core: MqttState, packet: Connect) -> int:
     return packet.keep_alive
 
 
-def connack_limit_properties(limits: Limits) -> dict[str, Any]:
+def _limit_properties(limits: Limits) -> dict[str, Any]:
     """Return the CONNACK properties for the limits that differ from the defaults [MQTT5 3.2.2.3]."""
     properties: dict[str, Any] = {}
     if limits.receive_maximum < 65535:
@@ -491,8 +429,8 @@ def connack_limit_properties(limits: Limits) -> dict[str, Any]:
 
 def _server_properties(core: MqttState, client: Client, packet: Connect, session: Session) -> dict[str, Any]:
     """Return the CONNACK properties for this client."""
-    properties = connack_limit_properties(core.config.limits)
-    if core.sessions.directory is not None:
+    properties = _limit_properties(core.config.limits)
+    if core.sessions.directory.is_shared:
         storable = core.sessions.directory.maximum_packet_size
         properties["maximum_packet_size"] = min(storable, properties.get("maximum_packet_size", storable))
     unchecked: dict[str, Any] = {}  # from hooks and settings, so possibly not encodable

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-
 from broker.errors import DisconnectedByClient, ProtocolError
 from broker.mqtt.client import Client
-from broker.mqtt.session_lifecycle import clean_up_connection, maybe_await
+from broker.mqtt.client_state import Pause
+from broker.mqtt.input import read_loop
+from broker.mqtt.session_lifecycle import clean_up_connection
 from broker.mqtt.state import MqttState
 from broker.packet.packets import Disconnect
 
@@ -27,19 +27,12 @@ def handle_disconnect(core: MqttState, client: Client, packet: Disconnect) -> No
     client.flush_and_close()
 
 
-async def serve_client(core: MqttState, client: Client, data: bytes) -> bool:
-    """Handle *data* and any further input. If the connection has ended, clean up and return False."""
+async def serve_client(core: MqttState, client: Client, pause: Pause | None) -> bool:
+    """Run the read loop. If the connection has ended, clean up and return False."""
     is_open = False
     try:
-        is_open = await client.run(data)
+        is_open = await read_loop(client, pause)
     finally:
         if not is_open:
-            await maybe_await(clean_up_connection(core, client))
+            await clean_up_connection(core, client)
     return is_open
-
-
-def handle_empty_disconnect(core: MqttState, client: Client) -> Awaitable[None] | None:
-    """Handle a two-byte DISCONNECT from an idle client without starting its read loop."""
-    handle_disconnect(core, client, Disconnect())
-    client.end_reading()
-    return clean_up_connection(core, client)

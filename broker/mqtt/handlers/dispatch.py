@@ -40,6 +40,7 @@ def handle_pingreq(core: MqttState, client: Client, packet: Pingreq) -> None:
     client.send(Pingresp())
 
 
+# The reader has refused every other type.
 HANDLERS: Final[dict[type, Handler]] = {
     Publish: handle_publish,
     Puback: handle_puback,
@@ -62,15 +63,10 @@ def make_dispatcher(core: MqttState) -> Callable[[Client, Packet], Awaitable[Non
     """Return the function that a Client calls with each packet. The client awaits any result."""
 
     def dispatch(client: Client, packet: Packet) -> Awaitable[None] | None:
-        if type(packet) is Publish and client.phase is CONNECTED:  # the common case skips the table
-            return handle_publish(core, client, packet)
         if client.phase is not CONNECTED and not isinstance(
             packet, ALLOWED_BEFORE_CONNACK.get(client.phase, ())
         ):
             raise ProtocolError(f"{type(packet).__name__} before the connection was accepted")
-        handler = HANDLERS.get(type(packet))
-        if handler is None:
-            raise ProtocolError(f"a client must not send {type(packet).__name__}")
-        return handler(core, client, packet)
+        return HANDLERS[type(packet)](core, client, packet)
 
     return dispatch

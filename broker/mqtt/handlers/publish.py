@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Final
 
-from broker.core.receipt import MATCHED, UNMATCHED, Receipt
+from broker.core.receipt import MATCHED, Receipt
 from broker.errors import (
     AcknowledgeOnly,
     MqttError,
@@ -71,11 +71,7 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
     if qos and not session.inflight.is_shared_empty:
         packet_id = packet.packet_id
         unreleased = client.optional.inbound_qos2_ids
-        # Reading `held` expands the fast lane's runs, so the cheaper sets are tried first.
-        may_be_held = packet_id in session.inflight.held_outside_runs or (
-            unreleased and packet_id in unreleased
-        )
-        if may_be_held and packet_id in session.inflight.held:
+        if packet_id in session.inflight.held:
             _answer_reused_id(core, client, packet)
             return None
         if unreleased and len(unreleased) >= limits.receive_maximum and client.version is Version.MQTT_5:
@@ -101,13 +97,11 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
     except MqttError as refusal:
         _refuse(core, client, packet, message, refusal)
         return None
-    if result is MATCHED:
-        if qos:
-            client.send_success_ack(PUBACK, packet.packet_id)
-        return None
-    if result is UNMATCHED and not qos:
-        return None
-    return _reply(core, client, packet, message, result)
+    if not isinstance(result, Receipt):
+        return _finish_commit(core, client, packet, message, result)
+    if qos:
+        acknowledge(client, PUBACK, packet.packet_id, result)
+    return None if result.hold is None else pause_reading(result)
 
 
 async def _finish_admit(
@@ -125,7 +119,7 @@ async def _finish_admit(
             pending = _hold(core, client, session, packet, message)
         else:
             result = core.publishing.commit(client, message, packet.dup, packet.qos == 1)
-            pending = _reply(core, client, packet, message, result)
+            pending = _finish_commit(core, client, packet, message, result)
     except MqttError as refusal:
         _refuse(core, client, packet, message, refusal)
         return
@@ -133,26 +127,18 @@ async def _finish_admit(
         await pending
 
 
-def _reply(
-    core: MqttState, client: Client, packet: Publish, message: Message, result: Receipt | Awaitable[Receipt]
-) -> Awaitable[None] | None:
-    if not isinstance(result, Receipt):
-        return _finish_commit(core, client, packet, message, result)
-    if packet.qos:
-        acknowledge(client, PUBACK, packet.packet_id, result)
-    return None if result.hold is None else pause_reading(result)
-
-
 async def _finish_commit(
-    core: MqttState, client: Client, packet: Publish, message: Message, result: Awaitable[Receipt]
+    core: MqttState, client: Client, packet: Publish, message: Message, result: Receipt | Awaitable[Receipt]
 ) -> None:
-    """Continue `handle_publish` with a `store_retained` hook."""
+    """Reply once a `store_retained` hook, if there is one, has finished."""
     try:
-        receipt = await result
+        receipt = result if isinstance(result, Receipt) else await result
     except MqttError as refusal:
         _refuse(core, client, packet, message, refusal)
         return
-    pending = _reply(core, client, packet, message, receipt)
+    if packet.qos:
+        acknowledge(client, PUBACK, packet.packet_id, receipt)
+    pending = pause_reading(receipt)
     if pending is not None:
         await pending
 
@@ -161,7 +147,7 @@ def _hold(
     core: MqttState, client: Client, session: Session, packet: Publish, message: Message
 ) -> Awaitable[None] | None:
     receipt = core.publishing.hold(client, message, packet.dup, session, packet.packet_id)
-    if session.state_recorder is not None and core.sessions.directory is not None:
+    if session.state_recorder is not None and core.sessions.directory.is_shared:
         receipt = Receipt(True, core.journal.pending_batch, receipt.hold)  # waits for the session's record
     _send_pubrec(client, packet.packet_id, receipt)
     return None if receipt.hold is None else pause_reading(receipt)

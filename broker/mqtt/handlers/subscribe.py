@@ -65,10 +65,8 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
     _check_subscribe(core, client, packet)
     outcomes = await _decide(core, client, session, packet)
     directory = core.sessions.directory
-    is_shared = False
-    if directory is not None:
-        is_shared = any(isinstance(each, Grant) and each.subscription.share_name for each in outcomes)
-        await directory.before_subscribe(session, is_shared)
+    is_shared = any(isinstance(each, Grant) and each.subscription.options.share_name for each in outcomes)
+    await directory.before_subscribe(session, is_shared)
     changes = core.journal.change_count
     codes: list[int] = []
     grants: list[Grant] = []
@@ -86,11 +84,8 @@ async def handle_subscribe(core: MqttState, client: Client, packet: Subscribe) -
         _notify_subscribed(core, client, packet, outcomes, codes)
     properties = client.error_properties(first_refusal) if first_refusal else NO_PROPERTIES
     suback = Suback(packet.packet_id, codes, properties)
-    announced = None
-    refresh = None
-    if directory is not None:
-        announced = await directory.announce_subscriptions(session.client_id, is_shared)
-        refresh = directory.refresh_retained()
+    announced = await directory.announce_subscriptions(session.client_id, is_shared)
+    refresh = directory.refresh_retained()
     client.output.cork(core.journal.require_commit(changes))
     if announced is None:
         client.send(suback)
@@ -303,8 +298,7 @@ async def handle_unsubscribe(core: MqttState, client: Client, packet: Unsubscrib
     packet_refusal = _packet_refusal(core, client, session, packet.packet_id, len(packet.topic_filters))
     first_refusal = None
     codes: list[int] = []
-    if core.sessions.directory is not None:
-        await core.sessions.directory.route_earlier_messages()
+    await core.sessions.directory.route_earlier_messages()
     changes = core.journal.change_count
     for topic_filter in packet.topic_filters:
         refusal = packet_refusal or await _unsubscribe_refusal(core, client, session, topic_filter)

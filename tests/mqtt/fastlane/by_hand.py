@@ -67,3 +67,9 @@ def take(broker: Broker, client_id: str, data: bytes) -> bytes:
     """What the lane leaves of *data*."""
     stop_clocks(broker)
     return broker._mqtt_server._context.fast_lane(broker.clients[client_id], data)
+
+
+def receive(broker: Broker, client_id: str, data: bytes) -> None:
+    """Pass *data* to the client as its transport would."""
+    stop_clocks(broker)
+    assert broker.clients[client_id].take(data) == b""

@@ -23,6 +23,7 @@ from broker import Broker, Capacity, Config, Limits
 from broker.packet import packets as mqtt
 from broker.packet.enums import Version
 from broker.session.delivery import Delivery, DeliveryState
+from broker.session.recent_entries import disk_queue_of
 from broker.session.runs import QueuedRun
 from broker.store.base import Table
 from broker.store.repair import verify
@@ -146,7 +147,7 @@ async def compare(happening: list[dict[str, Any]], limits: dict[str, Any], folde
                 await side.quiet()
             fast, readable = (side.image() for side in sides)
             for session in chain.from_iterable(side.broker._core.sessions for side in sides):
-                if session.optional.disk_queue is not None:  # a run moves to the disk as a whole
+                if disk_queue_of(session) is not None:  # a run moves to the disk as a whole
                     lists = [image["kept"][session.client_id] for image in (fast, readable)]
                     in_both = min(map(len, lists))
                     for each in lists:
@@ -190,7 +191,7 @@ async def refuse(sides: tuple[DurableSide, ...], talk: Conversation, event: dict
     event = {**event, "messages": few}
     for side in sides:
         journal = journal_of(side.broker)
-        one_turn = mock.patch("broker.mqtt.client.monotonic", lambda: 0.0)  # however busy the machine is
+        one_turn = mock.patch("broker.mqtt.input.monotonic", lambda: 0.0)  # however busy the machine is
         with broken_disk(side.broker), one_turn:
             before, alone = journal.change_count, Conversation((side,))  # type: ignore[arg-type]
             alone.versions = talk.versions

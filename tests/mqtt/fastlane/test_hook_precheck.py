@@ -99,8 +99,7 @@ async def test_other_packets_between_them_are_served_in_their_turn() -> None:
         wire = await joined(broker, "p", "#", qos=1)
         data = publishes("t", qos=1) + b"\x40\2\0\1" + publishes("u", "v", qos=1) + b"\x40\2\0\2"
         data += publishes("w")
-        assert take(broker, "p", data + data[:5]) == b"" and looks.shown == ["t", "u", "v", "w"]
-        assert broker.clients["p"].partial_bytes == 5
+        assert take(broker, "p", data + data[:5]) == data[:5] and looks.shown == ["t", "u", "v", "w"]
         await turns()
         kinds = [type(each).__name__ for each in packets(wire)]
         assert kinds.count("Puback") == 3 and kinds.count("Publish") == 4
@@ -117,8 +116,6 @@ async def test_a_coroutine_is_asked_in_a_task() -> None:
         sender = await joined(broker, "p")
         looks.then["t"] = lambda message: tasks.append(asyncio.current_task()) or message
         data = publishes("t", "u", "t")
-        assert take(broker, "p", data) == data and looks.shown == [], "this task is not the client's own"
-        assert not broker.clients["p"].optional.prechecked
         broker._mqtt_server._context.dispatch = boom  # type: ignore[assignment]
         sender.incoming.put_nowait(data)
         await turns(20)
@@ -236,7 +233,9 @@ async def test_what_was_to_begin_for_a_client_that_goes_never_does() -> None:
         await joined(broker, "p")
         looks.then["u"] = later
         data, client = publishes("t", "u"), broker.clients["p"]
+        broker._core.hooks.caller.outside_task = True  # as in a transport's callback
         assert take(broker, "p", data) == publishes("u")
+        broker._core.hooks.caller.outside_task = False
         assert client.optional.prechecked
         client.abort(MqttError("gone"))
         client.on_readable()

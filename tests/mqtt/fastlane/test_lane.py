@@ -15,7 +15,7 @@ from broker.packet.codec import encode
 from broker.packet.message import Message
 from broker.packet.packets import Disconnect, Pingresp, Puback, Publish
 from broker.packet.reader import PacketReader
-from tests.mqtt.fastlane.by_hand import BY_HAND, V3, V5, by_hand, joined, publishes, take
+from tests.mqtt.fastlane.by_hand import BY_HAND, V3, V5, by_hand, joined, publishes, receive, take
 from tests.support.peer import Clock, Peer, memory_broker, run_async, settle
 from tests.support.wire import turns
 
@@ -63,12 +63,12 @@ async def test_who_sees_what_is_published_leaves_it_all_else() -> None:
         assert take(broker, "p", b"\x31\x05\0\1t\0r") == b"\x31\x05\0\1t\0r"
         session, sent = broker.clients["s"].session, broker.stats.messages_received
         assert session is not None
-        for number in range(4):
-            broker._core.router.route(Message("t", b"x", 1 + number // 3))
+        for _ in range(4):
+            broker._core.router.route(Message("t", b"x", 1))
         assert session.inflight.used_slots == 4
-        data = b"\x40\x02\0\2\x40\x02\0\1\x40\x02\0\3\x50\x02\0\4\x70\x02\0\4\xc0\0"
+        data = b"\x40\x02\0\2\x40\x02\0\1\x40\x02\0\3\x40\x02\0\4\xc0\0"
         assert take(broker, "s", data) == b"" and session.inflight.used_slots == 0
-        assert broker.stats.messages_received - sent == 6 and session.message_bytes == 0
+        assert broker.stats.messages_received - sent == 5 and session.message_bytes == 0
         assert take(broker, "s", data[:4]) == data[:4], "nobody waits for it"
 
 
@@ -81,9 +81,9 @@ async def test_who_sees_what_is_published_leaves_it_all_else() -> None:
         (publishes("t", "u", "t"), b""),
         (publishes("t", "t", qos=1), b""),
         (publishes("t", qos=1) + b"\xc0\0" * 3 + publishes("t"), b""),
-        (publishes("t", qos=2), b""),
+        (publishes("t", qos=2), publishes("t", qos=2)),
         (publishes("t") + b"\x31\x05\0\1t\0r" + publishes("t"), b""),
-        (b"\x31\x05\0\1t\0r" * 3 + b"\x31\x05\0\1t", b""),
+        (b"\x31\x05\0\1t\0r" * 3 + b"\x31\x05\0\1t", b"\x31\x05\0\1t"),
         (b"\x31\x04\0\1t\0" + publishes("t"), b"\x31\x04\0\1t\0" + publishes("t")),  # it is deleted
         (b"\x31\x07\0\1t\2\1\0r", b"\x31\x07\0\1t\2\1\0r"),
         (b"\x31\x06\0\2\xc3\xa9\0r", b"\x31\x06\0\2\xc3\xa9\0r"),
@@ -102,7 +102,7 @@ async def test_who_sees_what_is_published_leaves_it_all_else() -> None:
         (b"\x32\x04\0\5hello\0\1\0", b"\x32\x04\0\5hello\0\1\0"),
         (publishes("t", payload=b"x" * 20_000), publishes("t", payload=b"x" * 20_000)),
         (b"\x40\x02\0\7", b"\x40\x02\0\7"),
-        (publishes("t")[:3], b""),  # begun: it is kept for the next read
+        (publishes("t")[:3], publishes("t")[:3]),
     ],
 )
 @run_async
@@ -120,7 +120,8 @@ async def test_a_packet_in_two_pieces_is_taken_whole() -> None:
         await joined(broker, "p")
         data = publishes("t", "t")
         for at in range(1, len(data)):
-            assert take(broker, "p", data[:at]) == take(broker, "p", data[at:]) == b""
+            receive(broker, "p", data[:at])
+            receive(broker, "p", data[at:])
             await turns()
             assert wire.sent() == data, at
 
@@ -134,10 +135,10 @@ async def test_much_at_once_arrives_as_it_came(cut: int, topics: str) -> None:
         is_v5, three = await joined(broker, "s", "t", "u"), await joined(broker, "s3", "t", "u", version=V3)
         await joined(broker, "p")
         data = b"before" + publishes(*topics, payload=b"x" * 5_000)
-        assert take(broker, "p", data[6 : len(data) - cut]) == b""
+        receive(broker, "p", data[6 : len(data) - cut])
         await turns()
         if cut:
-            assert take(broker, "p", data[len(data) - cut :]) == b""
+            receive(broker, "p", data[len(data) - cut :])
             await turns()
         assert is_v5.sent() == data[6:]
         assert three.sent() == publishes(*topics, payload=b"x" * 5_000, version=V3)
@@ -278,9 +279,10 @@ async def test_properties_that_travel(data: bytes, sent: bytes, others: bool) ->
         wire = await joined(broker, "s", "t")
         await joined(broker, "p")
         plain = publishes("t") if others else b""
-        assert take(broker, "p", plain + data + plain) == (b"" if sent else data + plain)
+        after = plain or data
+        assert take(broker, "p", plain + data + after) == (b"" if sent else data + after)
         await turns()
-        assert wire.sent() == plain + sent + (plain if sent else b"")
+        assert wire.sent() == plain + sent + ((plain or sent) if sent else b"")
 
 
 @pytest.mark.parametrize("qos", [0, 1])
@@ -324,7 +326,7 @@ async def test_what_it_takes_keeps_the_connection_alive() -> None:
         await peer.connect("p", keep_alive=10)
         for _ in range(5):
             clock.now += 14
-            assert take(broker, "p", publishes("t")) == b""
+            receive(broker, "p", publishes("t"))
             await broker.sweep()
         clock.now += 16
         await broker.sweep()
@@ -357,17 +359,17 @@ async def test_a_beginning_without_an_end_has_its_time() -> None:
         await peer.connect("p")
         budget = broker._core.budget
         before = budget.used
-        assert take(broker, "p", publishes("t", "t")[:-2]) == b""
+        receive(broker, "p", publishes("t", "t")[:-2])
         assert budget.used == before + len(publishes("t")) - 2
         clock.now += 29
-        assert take(broker, "p", publishes("t")[-2:] + publishes("t")[:3]) == b"", "another one has begun"
+        receive(broker, "p", publishes("t")[-2:] + publishes("t")[:3])
         clock.now += 29
         await broker.sweep()
-        assert take(broker, "p", publishes("t")[3:]) == b""
+        receive(broker, "p", publishes("t")[3:])
         assert budget.used == before
         clock.now += 1000
         await broker.sweep()
-        assert take(broker, "p", publishes("t")[:3]) == b""
+        receive(broker, "p", publishes("t")[:3])
         clock.now += 31
         await broker.sweep()
         assert isinstance(await peer.recv(), Disconnect)
@@ -387,9 +389,8 @@ async def test_a_bug_in_it_costs_its_client_the_connection_and_nobody_else(
         await bystander.subscribe("t")
         with monkeypatch.context() as patch:
             patch.setattr(broker._mqtt_server._context, "fast_lane", lambda client, data: 1 // 0)
-            bad.send(Publish("t", b"lost"))
-            with pytest.raises(ConnectionResetError):
-                await bad.recv()
+            bad.send_raw(publishes("t", "t"))
+            assert (await bad.expect(Disconnect)).reason_code == 0x83
             await settle(broker, "bad")
         assert [record.levelname for record in caplog.records if record.exc_info] == ["ERROR"]
         other = Peer(broker)

@@ -267,7 +267,7 @@ async def test_a_message_of_a_run_expires_like_any_other() -> None:
         await peer.subscribe("t", qos=1)
         await joined(broker, "p")
         data = encode(Publish("t", b"", 1, packet_id=1, properties={"message_expiry_interval": 50}), V5)
-        assert take(broker, "p", data) == b""
+        assert take(broker, "p", data + publishes("t", qos=1)) == b""
         peer.drop()
         await settle(broker, "s")
         clock.now += 20

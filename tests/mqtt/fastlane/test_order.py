@@ -52,9 +52,9 @@ async def test_what_waits_goes_first() -> None:
         assert len(session.queue) == 1
         session.ensure_inflight().window = 10
         assert take(broker, "p", data) == b"" and session.queued_count == 3, "not before what is queued"
-        session.ensure_optional().queued_qos_0 = 1
+        session.ensure_backlog().qos_0_count = 1
         assert take(broker, "p", publishes("t")) == publishes("t"), "nor QoS 0 before QoS 0 that is"
-        session.ensure_optional().queued_qos_0 = 0
+        session.ensure_backlog().qos_0_count = 0
 
 
 @pytest.mark.parametrize("qos", [0, 1])

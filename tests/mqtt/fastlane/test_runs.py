@@ -14,16 +14,15 @@ from broker.mqtt.fastlane.runs import (
     MIN_VIEW_BYTES,
     MixedRun,
     UniformRun,
-    ack_table,
     convert_publishes,
     count_uniform,
-    is_partial_packet,
-    packet_bounds,
+    puback_table,
     slice_or_view,
 )
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Publish
+from broker.packet.raw import packet_bounds
 from broker.packet.reader import PacketReader
 
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
@@ -73,22 +72,22 @@ def test_rewritten_is_decoded_changed_and_encoded(
 
 @given(
     st.lists(st.tuples(topics, payloads), min_size=1, max_size=8), st.booleans(), st.booleans(),
-    st.integers(1, 65535 - 8), st.sampled_from(((1, 1), (2, 1), (2, 2))),
+    st.integers(1, 65535 - 8),
 )  # fmt: skip
 def test_a_stretch_with_new_identifiers(
-    messages: list[tuple[str, bytes]], is_v5: bool, to_five: bool, first: int, qos: tuple[int, int]
+    messages: list[tuple[str, bytes]], is_v5: bool, to_five: bool, first: int
 ) -> None:
     heads, tails = [], []
     for topic, payload in messages:
-        raw = encode(Publish(topic, payload, qos[0], packet_id=0x4141), version(is_v5))
+        raw = encode(Publish(topic, payload, 1, packet_id=0x4141), version(is_v5))
         at = raw.index(topic.encode()) + len(topic.encode())
         heads.append(raw[:at])
         tails.append(raw[at + 2 :])
-    stretch = MixedRun(heads, tails, is_v5, "p", qos[0])
-    found = decoded(stretch.with_packet_ids(to_five, first, qos[1]), version(to_five))
+    stretch = MixedRun(heads, tails, is_v5, "p")
+    found = decoded(stretch.with_packet_ids(to_five, first), version(to_five))
     assert [(packet.topic_name, packet.payload) for packet in found] == messages
     assert [packet.packet_id for packet in found] == list(range(first, first + len(messages)))
-    assert all(packet.qos == qos[1] for packet in found)
+    assert all(packet.qos == 1 for packet in found)
     plain = decoded(stretch.as_qos0(to_five), version(to_five))
     assert [(packet.topic_name, packet.payload, packet.qos) for packet in plain] == [
         (*message, 0) for message in messages
@@ -102,7 +101,7 @@ def test_a_run_with_new_identifiers(identifiers: list[int], is_v5: bool, to_five
     ]
     run = UniformRun(b"".join(packets), len(packets[0]), packets[0].index(b"t") + 1, is_v5, "p")
     assert run.count == len(packets)
-    assert run.encode_acks(0x40) == b"".join(encode(Puback(number), V3) for number in identifiers)
+    assert run.encode_pubacks() == b"".join(encode(Puback(number), V3) for number in identifiers)
     found = decoded(run.with_packet_ids(to_five, first), version(to_five))
     assert [packet.packet_id for packet in found] == list(range(first, first + len(packets)))
     assert [packet.payload for packet in found] == [b"%5d" % number for number in identifiers]
@@ -112,7 +111,7 @@ def test_a_run_with_new_identifiers(identifiers: list[int], is_v5: bool, to_five
 @pytest.mark.parametrize(("identifiers", "right"), [((1, 256, 513), True), ((1, 0, 2), False), ((0,), False)])
 def test_a_run_with_the_identifier_0_is_none_of_ours(identifiers: tuple[int, ...], right: bool) -> None:
     packets = [b"\x32\x06\0\1t" + number.to_bytes(2, "big") + b"x" for number in identifiers]
-    assert bool(UniformRun(b"".join(packets), 8, 5, False, "p").encode_acks(0x40)) is right
+    assert bool(UniformRun(b"".join(packets), 8, 5, False, "p").encode_pubacks()) is right
 
 
 @given(st.lists(st.sampled_from((b"abcd", b"abce", b"xbcd", b"abc")), max_size=600), st.integers(1, 4))
@@ -134,7 +133,7 @@ def test_all_of_a_long_run_are_counted(count: int) -> None:
 
 
 def test_every_acknowledgement_stands_where_its_number_says() -> None:
-    table = ack_table(0x40)
+    table = puback_table()
     assert len(table) == 4 * 65536
     for number in (1, 2, 255, 256, 65535):
         assert table[4 * number : 4 * number + 4] == encode(Puback(number), V3)
@@ -167,21 +166,6 @@ def test_bounds(data: bytes, found: tuple[int, int]) -> None:
     assert packet_bounds(data, 0) == found
     start, end = packet_bounds(b"--" + data, 2)
     assert (start, end) == (found[0] + 2 if found[1] else 0, found[1] + 2 if found[1] else 0)
-
-
-@pytest.mark.parametrize("kind", [0x30, 0x31, 0x32, 0x34, 0x40, 0x50, 0x62, 0x70, 0x33, 0x82])
-def test_what_has_begun(kind: int) -> None:
-    """Whatever the length of a packet of ours, every beginning of it is one."""
-    for size in (0, 1, 5, 127, 128, 300):
-        head = bytes((kind, size)) if size < 128 else bytes((kind, size & 0x7F | 0x80, size >> 7))
-        packet = head + bytes(size)
-        ours = kind in (0x30, 0x31, 0x32, 0x34, 0x40, 0x50, 0x62, 0x70)
-        for at in range(1, len(packet)):
-            assert is_partial_packet(packet[:at], 0) is (ours or at == 1), (size, at)
-        assert not is_partial_packet(packet, 0) and not is_partial_packet(packet * 2, 0)
-        assert is_partial_packet(packet + packet[:1], len(packet))
-    assert not is_partial_packet(bytes((kind, 0x80, 0)), 0)
-    assert not is_partial_packet(bytes((kind, 0x80, 0x80)), 0)
 
 
 @example(0, MIN_VIEW_BYTES + 1, 3 * MIN_VIEW_BYTES)  # much, and not the most of it

@@ -180,14 +180,14 @@ async def test_properties_behind_packets_without_any_are_looked_at() -> None:
 async def test_qos_0_waits_behind_what_is_queued() -> None:
     async with memory_broker(by_hand()) as broker:
         await known(broker, 0)
-        broker.clients["s"].session.ensure_optional().queued_qos_0 = 1  # type: ignore[union-attr]
+        broker.clients["s"].session.ensure_backlog().qos_0_count = 1  # type: ignore[union-attr]
         assert take(broker, "p", packets(0, 2, V5)) == packets(0, 2, V5)
-        broker.clients["s"].session.ensure_optional().queued_qos_0 = 0  # type: ignore[union-attr]
+        broker.clients["s"].session.ensure_backlog().qos_0_count = 0  # type: ignore[union-attr]
 
 
 @run_async
 async def test_qos_1_waits_while_qos_2_holds_identifiers() -> None:
     async with memory_broker(by_hand()) as broker:
         await known(broker, 1)
-        assert take(broker, "p", encode(Publish("t", b"x", 2, packet_id=7), V5)) == b""
+        assert broker.clients["p"].take(encode(Publish("t", b"x", 2, packet_id=7), V5)) == b""
         assert take(broker, "p", packets(1, 1, V5)) == packets(1, 1, V5)

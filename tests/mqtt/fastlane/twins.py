@@ -31,7 +31,7 @@ from broker.packet.enums import Version
 from broker.packet.message import Message, as_message
 from broker.packet.reader import PacketReader
 from broker.session.delivery import Delivery
-from broker.session.inflight import Inflight
+from broker.session.recent_entries import disk_queue_of
 from broker.session.runs import QueuedRun
 from broker.transport.memory import MemoryListener
 from tests.support.peer import Clock, memory_broker
@@ -281,21 +281,12 @@ class Side:
     @staticmethod
     def of_session(session: Any) -> tuple[Any, ...]:
         inflight = session.inflight
-        in_flight = len(inflight.entries) + sum(run.count for run in inflight.all_runs())
+        in_flight = len(inflight.entries) + sum(run.count for run in inflight.qos1_runs or ())
         queued = sum(of_queued(each, session.context.overhead) for each in session.queue)
-        if session.optional.disk_queue is not None:
-            queued += session.optional.disk_queue.cost
+        if disk_queue_of(session) is not None:
+            queued += disk_queue_of(session).cost
         flow = (session.queued_count, queued, session.queued_qos_0, in_flight, inflight.used_slots)
-        return (session.connected, *flow, sorted(held_identifiers(inflight)))
-
-
-def held_identifiers(inflight: Inflight) -> Iterator[int]:
-    """Of QoS 2 messages that are held, without a look at `held`, which would tell runs apart."""
-    yield from inflight._held
-    run = inflight.held_run
-    while run is not None:
-        yield from (int.from_bytes(run.pubrels[at + 2 : at + 4], "big") for at in range(0, 4 * run.count, 4))
-        run = run.next
+        return (session.connected, *flow, sorted(inflight.held))
 
 
 def of_queued(queued: Delivery | QueuedRun, overhead: int) -> int:

@@ -1,4 +1,4 @@
-"""ClientIdLocks: one at a time for each ClientID, in the order asked for, and nothing left behind."""
+"""KeyedLocks: one at a time for each ClientID, in the order asked for, and nothing left behind."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from broker.session.locks import ClientIdLocks
+from broker.locks import KeyedLocks
 from tests.support.peer import run_async
 
 
@@ -14,7 +14,7 @@ class Room:
     """Takes turns and writes down who is inside; a visit lasts until `leave` is called for it."""
 
     def __init__(self) -> None:
-        self.turns = ClientIdLocks()
+        self.turns = KeyedLocks()
         self.inside: list[str] = []
         self.history: list[str] = []
         self.doors: dict[str, asyncio.Event] = {}
@@ -69,7 +69,7 @@ async def test_other_clients_do_not_wait() -> None:
 
 @run_async
 async def test_free_lock_does_not_suspend() -> None:
-    turns = ClientIdLocks()
+    turns = KeyedLocks()
     entered = turns.lock("c").__aenter__()
     with pytest.raises(StopIteration):
         entered.send(None)

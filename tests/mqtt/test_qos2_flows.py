@@ -1,4 +1,4 @@
-"""Whole flows of QoS 2 in runs: who is sent what, and what happens when a run has to be told apart."""
+"""Whole QoS 2 flows of clients that pipeline their packets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import pytest
 
 from broker import Broker
 from broker.mqtt.client import Client
-from broker.mqtt.fastlane.qos2 import MAX_HELD_RUN_MESSAGES
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.message import Message
@@ -16,9 +15,11 @@ from broker.packet.packets import Pubcomp, Publish, Subscribe, SubscribeRequest
 from broker.packet.reader import PacketReader
 from broker.session.delivery import Delivery
 from broker.session.inflight import Inflight
-from tests.mqtt.fastlane.by_hand import by_hand, joined, take
+from tests.mqtt.fastlane.by_hand import by_hand, joined
 from tests.support.peer import memory_broker, run_async
 from tests.support.wire import Wire, turns, until
+
+pytestmark = pytest.mark.usefixtures("no_time_slice")
 
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
 
@@ -31,6 +32,10 @@ def burst(*packet_ids: int, alike: bool = True, topic: str = "t", version: Versi
     payloads = (b"%03d" % n if alike else b"x" * (n % 5) for n in packet_ids)
     packets = (Publish(topic, p, 2, packet_id=n) for n, p in zip(packet_ids, payloads, strict=True))
     return b"".join(encode(packet, version) for packet in packets)
+
+
+def take(broker: Broker, client_id: str, data: bytes) -> bytes:
+    return broker.clients[client_id].take(data)
 
 
 def table(broker: Broker, client_id: str) -> Inflight:
@@ -51,15 +56,9 @@ def client(broker: Broker, client_id: str) -> Client:
 
 
 async def release(broker: Broker, *packet_ids: int) -> None:
-    """Send PUBRELs from the publisher, so that the handlers get those that the lane leaves."""
+    """Send PUBRELs from the publisher."""
     assert client(broker, "p").take(acks(0x62, *packet_ids)) == b""
-    await until(lambda: not table(broker, "p").has_held)
-
-
-def known(broker: Broker) -> None:
-    """The topic has been published to before."""
-    for _ in range(2):
-        broker._core.tree.match("t")
+    await until(lambda: not table(broker, "p").held)
 
 
 @pytest.mark.parametrize("alike", [False, True])
@@ -77,10 +76,10 @@ async def test_each_gets_its_qos_and_its_version(publisher: Version, alike: bool
         used = broker._core.budget.used
         for _ in range(2):
             assert take(broker, "p", burst(*numbers, alike=alike, version=publisher)) == b""
-            assert table(broker, "p").has_held and not table(broker, "p").held_outside_runs
+            assert table(broker, "p").held
             assert client(broker, "p").optional.inbound_qos2_ids == {*numbers}
             assert take(broker, "p", acks(0x62, *numbers)) == b""
-            assert not client(broker, "p").optional.inbound_qos2_ids and not table(broker, "p").has_held
+            assert not client(broker, "p").optional.inbound_qos2_ids and not table(broker, "p").held
             await turns()
             assert sender.sent() == acks(0x50, *numbers) + acks(0x70, *numbers)
             for (version, qos), wire in wires.items():
@@ -126,11 +125,11 @@ async def test_answers_that_come_in_pieces(recs: tuple[int, ...], comps: tuple[i
                 at += piece
             await turns()
             assert wire.sent() == (acks(0x62, *range(1, 11)) if first_byte == 0x50 else b"")
-        assert not table(broker, "s").qos2_runs and not table(broker, "s").entries
+        assert not table(broker, "s").entries
 
 
 @run_async
-async def test_pubrels_in_pieces_and_those_of_several_runs_at_once() -> None:
+async def test_pubrels_in_pieces() -> None:
     async with memory_broker(by_hand()) as broker:
         wire = await joined(broker, "s", "t", qos=2)
         await joined(broker, "p")
@@ -141,66 +140,6 @@ async def test_pubrels_in_pieces_and_those_of_several_runs_at_once() -> None:
         got = await received(wire, V5)
         wanted = [b"%03d" % n for n in range(1, 21)] + [b"x" * (n % 5) for n in range(21, 31)]
         assert [p.payload for p in got] == wanted and [p.packet_id for p in got] == [*range(1, 31)]
-
-
-ZERO = b"\x34\x09\0\1t\0\0\0" + b"000"  # as a burst would have it
-
-
-@pytest.mark.parametrize(
-    "data",
-    [
-        burst(1, 2, 2, 3, alike=False),
-        burst(*range(1, 16), 1),
-        burst(*range(1, 16)) + ZERO,
-        burst(*range(1, 7), 3, alike=False),
-    ],
-)
-@run_async
-async def test_run_with_a_repeated_or_zero_identifier_goes_to_the_handlers(data: bytes) -> None:
-    async with memory_broker(by_hand()) as broker:
-        known(broker)
-        await joined(broker, "s", "t", qos=2)
-        await joined(broker, "p")
-        assert take(broker, "p", data) == data
-        assert not table(broker, "p").has_held
-
-
-@run_async
-async def test_an_identifier_of_an_earlier_read_is_held_as_well() -> None:
-    async with memory_broker(by_hand()) as broker:
-        known(broker)
-        await joined(broker, "s", "t", qos=2)
-        await joined(broker, "p")
-        assert take(broker, "p", burst(*range(1, 16))) == b""
-        assert take(broker, "p", burst(*range(12, 30))) == burst(*range(12, 30))
-        assert table(broker, "p").held_run is not None and not table(broker, "p").held_outside_runs
-
-
-@run_async
-async def test_runs_stay_runs_while_others_come_and_go_and_beside_single_messages() -> None:
-    retained = encode(Publish("t", b"kept", 2, retain=True, packet_id=900), V5)
-    async with memory_broker(by_hand()) as broker:
-        known(broker)
-        wires = [await joined(broker, "s", "t", qos=2)]
-        mine = await joined(broker, "p")
-        mine.incoming.put_nowait(retained)
-        await turns(10)
-        held = table(broker, "p")
-        assert [*held.held_outside_runs] == [900] and held.held_run is None
-        assert take(broker, "p", burst(*range(1, 16))) == b"" and held.held_run is not None
-        wires.append(await joined(broker, "t", "t", qos=1))
-        assert take(broker, "p", acks(0x62, *range(1, 4))) == b""
-        assert held.held_run is not None and held.held_run.count == 12 and [*held.held_outside_runs] == [900]
-        assert take(broker, "p", burst(*range(20, 26), alike=False)) == b""
-        wires.append(await joined(broker, "u", "#", qos=0))
-        mine.incoming.put_nowait(acks(0x62, *range(4, 16), 900))
-        await turns(10)
-        assert held.held_run is not None and held.held_run.count == 6 and not held.held_outside_runs
-        assert take(broker, "p", acks(0x62, *range(20, 26))) == b"" and not held.has_held
-        wanted = [b"%03d" % n for n in range(1, 16)] + [b"kept"] + [b"x" * (n % 5) for n in range(20, 26)]
-        for wire, before in zip(wires, (0, 0, 3), strict=True):
-            got = [p.payload for p in await received(wire, V5)]
-            assert got == wanted[before:]
 
 
 @run_async
@@ -220,28 +159,13 @@ async def test_somebody_of_two_audiences_gets_all_in_order() -> None:
             assert [p.payload for p in await received(wire, V5)] == wanted
 
 
+@pytest.mark.parametrize("why", ["gone", "came", "blocked", "window"])
 @run_async
-async def test_receive_maximum_holds_in_runs() -> None:
-    async with memory_broker(by_hand(receive_maximum=20)) as broker:
-        known(broker)
-        await joined(broker, "s", "t", qos=2)
-        await joined(broker, "p")
-        await joined(broker, "q", version=V3)
-        assert take(broker, "p", burst(*range(1, 16))) == b""
-        assert take(broker, "p", burst(*range(16, 22))) == burst(*range(16, 22))
-        assert take(broker, "p", burst(*range(16, 21))) == b""
-        assert take(broker, "q", burst(*range(1, 31), version=V3)) == b"", "3.1.1 knows none"
-        assert table(broker, "q").held_run is not None and not table(broker, "q").held_outside_runs
-
-
-@pytest.mark.parametrize("why", ["gone", "came", "blocked", "window", "no topic"])
-@run_async
-async def test_what_is_not_so_any_more_at_pubrel_is_looked_at_one_by_one(why: str) -> None:
+async def test_recipients_are_chosen_at_pubrel(why: str) -> None:
     async with memory_broker(by_hand(receive_maximum=100)) as broker:
-        known(broker)
         wires = [await joined(broker, "s", "t", qos=2)]
         await joined(broker, "p")
-        assert take(broker, "p", burst(*range(1, 16))) == b"" and table(broker, "p").held_run is not None
+        assert take(broker, "p", burst(*range(1, 16))) == b""
         if why == "gone":
             wires.pop().incoming.put_nowait(b"\xa2\x06\0\1\0\0\1t")
         elif why == "came":
@@ -252,8 +176,6 @@ async def test_what_is_not_so_any_more_at_pubrel_is_looked_at_one_by_one(why: st
             session = client(broker, "s").session
             assert session is not None
             session.ensure_inflight().window = 4
-        elif why == "no topic":
-            broker._mqtt_server._context.fast_lane.__self__.route_cache.clear()  # type: ignore[attr-defined]
         await turns(10)
         await release(broker, *range(1, 16))
         if why == "blocked":
@@ -262,7 +184,7 @@ async def test_what_is_not_so_any_more_at_pubrel_is_looked_at_one_by_one(why: st
             got = await received(wire, V5)
             wanted = [b"%03d" % n for n in range(1, 5 if why == "window" else 16)]
             assert [p.payload for p in got] == wanted
-        assert not table(broker, "p").has_held and not client(broker, "p").optional.inbound_qos2_ids
+        assert not table(broker, "p").held and not client(broker, "p").optional.inbound_qos2_ids
 
 
 @pytest.mark.parametrize("order", ["reversed", "skipped", "twice", "unknown first"])
@@ -284,7 +206,7 @@ async def test_pubrels_in_another_order(order: str) -> None:
         mine.incoming.put_nowait(acks(0x62, *orders[order]))
         got = await received(wire, V5)
         assert [p.payload for p in got] == [b"%03d" % n for n in dict.fromkeys(orders[order]) if n < 900]
-        assert not table(broker, "p").has_held
+        assert not table(broker, "p").held
         reader = PacketReader(from_client=False)
         reader.version = V5
         assert [p.packet_id for p in reader.feed(mine.sent()) if isinstance(p, Pubcomp)] == orders[order]
@@ -294,7 +216,6 @@ async def test_pubrels_in_another_order(order: str) -> None:
 async def test_what_is_held_and_what_was_sent_outlive_the_connection() -> None:
     later = {"session_expiry_interval": 60}
     async with memory_broker(by_hand()) as broker:
-        known(broker)
         wire = await joined(broker, "s", "t", qos=2, properties=later)
         mine = await joined(broker, "p", properties=later)
         take(broker, "p", burst(*range(1, 16)))
@@ -313,17 +234,16 @@ async def test_what_is_held_and_what_was_sent_outlive_the_connection() -> None:
         found = [(p.packet_id, p.dup, p.payload) for p in again]
         assert found == [(n, True, b"%03d" % n) for n in range(4, 8)]
         mine = await joined(broker, "p", clean_start=False, properties=later)
-        assert take(broker, "p", burst(8)) == burst(8), "held since before"
+        assert take(broker, "p", burst(8)) == b"", "held since before"
         await release(broker, *range(8, 16))
         got = await received(wire, V5)
         assert [p.payload for p in got] == [b"%03d" % n for n in range(8, 16)]
 
 
 @run_async
-async def test_pubcomp_of_a_run_lets_retained_messages_go_on() -> None:
+async def test_pubcomp_lets_retained_messages_go_on() -> None:
     """They wait while the window and the queue are full, and nobody but the client's answers wakes them."""
     async with memory_broker(by_hand(maximum_queued_messages=2)) as broker:
-        known(broker)
         wire = await joined(broker, "s", "t", qos=2, properties={"receive_maximum": 3})
         await joined(broker, "p")
         for number in range(4):
@@ -335,48 +255,6 @@ async def test_pubcomp_of_a_run_lets_retained_messages_go_on() -> None:
         assert not await received(wire, V5)
         assert take(broker, "s", acks(0x70, 1, 2, 3)) == b""
         assert [p.payload for p in await received(wire, V5)] == [b"kept"] * 3
-
-
-@run_async
-async def test_properties_in_the_middle_of_packets_that_look_alike() -> None:
-    async with memory_broker(by_hand()) as broker:
-        known(broker)
-        await joined(broker, "s", "t", qos=2)
-        await joined(broker, "p")
-        packets = [burst(n) for n in range(1, 21)]
-        other = encode(Publish("t", b"", 2, packet_id=10, properties={"content_type": ""}), V5)
-        assert len(other) == len(packets[9])
-        packets[9] = other
-        assert take(broker, "p", b"".join(packets)) == b"".join(packets[9:])
-
-
-@run_async
-async def test_a_run_has_so_many_messages_at_most() -> None:
-    async with memory_broker(by_hand()) as broker:
-        await joined(broker, "s", "t", qos=2)
-        await joined(broker, "p")
-        for alike, first in ((True, 1), (False, 1000)):
-            numbers = range(first, first + MAX_HELD_RUN_MESSAGES + 44)
-            assert take(broker, "p", burst(*numbers, alike=alike)) == b""
-            counts, run = [], table(broker, "p").held_run
-            while run is not None:
-                counts.append(run.count)
-                run = run.next
-            assert counts == [MAX_HELD_RUN_MESSAGES, 44]
-            assert take(broker, "p", acks(0x62, *numbers)) == b"" and not table(broker, "p").has_held
-
-
-@run_async
-async def test_who_gets_a_message_now_and_then_keeps_no_table() -> None:
-    async with memory_broker(by_hand()) as broker:
-        await joined(broker, "s", "t", qos=2)
-        await joined(broker, "p")
-        for number in (1, 2):
-            take(broker, "p", burst(number) + acks(0x62, number))
-            take(broker, "s", acks(0x50, number))
-            assert not table(broker, "s").is_shared_empty
-            take(broker, "s", acks(0x70, number))
-            assert table(broker, "s").is_shared_empty
 
 
 @pytest.mark.parametrize("why", ["room", "window", "blocked", "queue"])
@@ -392,7 +270,7 @@ async def test_one_of_several_audiences_has_no_room(why: str) -> None:
         if why == "window":
             session.ensure_inflight().window = 4
         elif why == "queue":
-            session.enqueue(Delivery(Message("u", b"before", 2), 2, False))
+            session.ensure_backlog().enqueue(Delivery(Message("u", b"before", 2), 2, False))
         elif why == "blocked":
             client(broker, "su").output._ensure_backpressure().blocked = True
         for _ in range(2):  # the second time after what the first left behind

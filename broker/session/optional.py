@@ -1,0 +1,48 @@
+"""The fields that most sessions never set. Those sessions share EMPTY_SESSION_STATE to save memory."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+from broker.session.context import NEVER, DeliverySource
+from broker.session.will import PendingWill
+
+
+class Recheck(IntEnum):
+    """Which hooks must allow the waiting messages again when the session resumes."""
+
+    NONE = 0
+    USER = 1  # only `user_may_receive`; after a restart, `can_read` may not know the client yet
+    ALL_HOOKS = 2
+
+
+class OptionalSessionState:
+    """Call `Session.ensure_optional` before setting a field."""
+
+    __slots__ = (
+        "disconnect_slow", "grant", "recheck", "rewritten_filters", "source", "will", "will_client_info",
+        "will_due",
+    )  # fmt: skip
+
+    def __init__(self) -> None:
+        self.source: DeliverySource | None = None
+        self.disconnect_slow = False
+        self.recheck = Recheck.NONE
+        self.grant: object = None  # the topic rules of the latest connection, if clients have different ones
+        self.rewritten_filters: dict[str, str] | None = None  # granted filters, by those that were requested
+        self.will: PendingWill | None = None
+        self.will_due = NEVER
+        self.will_client_info: object = None
+
+    @property
+    def is_empty(self) -> bool:
+        """True if EMPTY_SESSION_STATE can replace this object."""
+        if self.recheck or self.disconnect_slow or self.source is not None:
+            return False
+        if self.grant is not None or self.rewritten_filters:
+            return False
+        return self.will is None and self.will_due == NEVER and self.will_client_info is None
+
+
+EMPTY_SESSION_STATE: Final = OptionalSessionState()  # never modified
