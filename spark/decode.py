@@ -39,18 +39,18 @@ def parser() -> argparse.ArgumentParser:
     return result
 
 
-def run(options: argparse.Namespace, session: SparkSession | None = None) -> int:
+def run(chosen: argparse.Namespace, session: SparkSession | None = None) -> int:
     """Run the job, in a session of its own unless one is given or running. Raise Refused."""
-    pause = interval(options.trigger)
-    if not options.redo and (options.rule or options.since or options.until):
+    pause = interval(chosen.trigger)
+    if not chosen.redo and (chosen.rule or chosen.since or chosen.until):
         raise Refused("--rule, --since and --until need --redo")
-    period_keys(options.since, options.until)
-    once = options.once or options.redo
-    with command.opened("spark.decode", options, session, needs_tables=True) as pipeline:
+    period_keys(chosen.since, chosen.until)
+    once = chosen.once or chosen.redo
+    with command.opened("spark.decode", chosen, session, needs_tables=True) as pipeline:
         if once:
             command.require_tables(pipeline)
-        if options.redo:
-            pipeline.redo(options.rule, options.since, options.until)
+        if chosen.redo:
+            pipeline.redo(chosen.rule, chosen.since, chosen.until)
         pipeline.keeps_valid_rules = True
         with pipeline.ending.listening() as ending:
             while not ending:

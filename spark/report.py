@@ -43,17 +43,17 @@ def parser() -> argparse.ArgumentParser:
     return result
 
 
-def run(options: argparse.Namespace, session: SparkSession | None = None) -> int:
+def run(chosen: argparse.Namespace, session: SparkSession | None = None) -> int:
     """Run the job, in a session of its own unless one is given or running. Raise Refused."""
-    period_keys(options.since, options.until)
-    with command.opened("spark.report", options, session, needs_tables=True) as pipeline:
+    period_keys(chosen.since, chosen.until)
+    with command.opened("spark.report", chosen, session, needs_tables=True) as pipeline:
         command.require_tables(pipeline)
-        if options.live:
+        if chosen.live:
             with pipeline.lake.job("report-live"), pipeline.ending.listening() as ending:
                 return live.run(
-                    pipeline.lake, ending, None if options.once else options.trigger, options.watermark
+                    pipeline.lake, ending, None if chosen.once else chosen.trigger, chosen.watermark
                 )
-        return _show(pipeline, options.since, options.until, options.format, options.output, options.series)
+        return _show(pipeline, chosen.since, chosen.until, chosen.format, chosen.output, chosen.series)
 
 
 def report(

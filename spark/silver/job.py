@@ -122,20 +122,23 @@ class Decoder:
                 return []
             if self._progress.position:
                 self._learn_births()
-                if (rows := self._newly_matched(None)) is not None:
-                    hours = {key_of(*row) for row in rows.select("date", "hour").distinct().collect()}
-                    try:
-                        self._redo(hours, self._newly_matched)
-                    except AppendOnly as error:
-                        print(f"{error}. The new rules apply to new messages", file=sys.stderr, flush=True)
+                try:
+                    self._redo_newly_matched(None)
+                except AppendOnly as error:
+                    print(f"{error}. The new rules apply to new messages", file=sys.stderr, flush=True)
             self._progress.notes["rules"] = current
             self._progress.save()
             previous, digests = dict(recorded or ()), dict(current)
             names = (name for name in self._silver.rule_tables() if name in previous and name != CATCH_ALL)
             return [name for name in names if previous[name] != digests.get(name)]
 
-    def redo(self, names: Sequence[str], since: str | None, until: str | None) -> None:
-        """Decode a period again. With *names*, only topics that those rules match now, or decoded before."""
+    def redo(
+        self, names: Sequence[str], since: str | None, until: str | None, only_unmatched: bool = False
+    ) -> None:
+        """Decode a period again. With *names*, only topics that those rules match now, or decoded before.
+
+        *only_unmatched* instead chooses the topics that had no rule of their own and now have one.
+        """
 
         def of_rules(hours: Collection[str] | None) -> DataFrame:
             rows = self._bronze.read(hours).where(rule_of_topic(self.rules).isin(*names))
@@ -149,7 +152,16 @@ class Decoder:
                 raise Refused(f"--rule: there is no rule named {', '.join(sorted(unknown))}")
             if self._progress.position:
                 self._learn_births()
-                self._redo(set(self._bronze.partitions(since, until)), of_rules if names else None)
+                hours = set(self._bronze.partitions(since, until))
+                if only_unmatched:
+                    self._redo_newly_matched(hours)
+                else:
+                    self._redo(hours, of_rules if names else None)
+
+    def _redo_newly_matched(self, hours: Collection[str] | None) -> None:
+        if (rows := self._newly_matched(hours)) is not None:
+            found = rows.select("date", "hour").distinct().collect()
+            self._redo({key_of(*row) for row in found}, self._newly_matched)
 
     def _newly_matched(self, hours: Collection[str] | None) -> DataFrame | None:
         """Return the hours and topics that were unmatched or left to the catch-all, and now have a rule."""

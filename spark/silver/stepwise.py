@@ -7,8 +7,9 @@ from contextlib import contextmanager
 
 from pyspark.sql import SparkSession
 
+from spark.hours import key_of
 from spark.pipeline import Pipeline
-from spark.session import build
+from spark.session import build, running_session
 from spark.silver import job
 from spark.silver.frame import declared_kinds
 from spark.silver.messages import check_rules
@@ -33,7 +34,7 @@ class Decoder:
         layout: str | None,
         max_records: int,
     ) -> None:
-        self.session = session or build("spark.decode")
+        self.session = session or running_session() or build("spark.decode")
         self.out = out
         self.rules = rules
         self.max_records = max_records
@@ -55,11 +56,15 @@ class Decoder:
         names: Sequence[str] = (),
         since: tuple[str, int] | None = None,
         until: tuple[str, int] | None = None,
+        only_unmatched: bool = False,
     ) -> None:
-        """Decode again from *since* to before *until*, which are pairs of a date and an hour."""
-        period = [each and f"{each[0]}T{each[1]:02}" for each in (since, until)]
+        """Decode again from *since* to before *until*, which are pairs of a date and an hour.
+
+        With *names*, decode only the topics that those rules match now, or decoded before. With
+        *only_unmatched*, decode only the topics that had no rule of their own and now have one.
+        """
         with self._running() as decoder:
-            decoder.redo(names, *period)
+            decoder.redo(names, since and key_of(*since), until and key_of(*until), only_unmatched)
 
     @contextmanager
     def _running(self) -> Iterator[job.Decoder]:
