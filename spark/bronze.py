@@ -29,7 +29,7 @@ from spark.tables.base import IDENTITY, Table
 from spark.tables.lake import BRONZE, DERIVED, Lake
 
 IS_GAP = f"(startswith(bad, '{GAP}') OR startswith(bad, '{DATA_LOSS}'))"
-RESUME = "Remove the checkpoint and pass --resume-from-table"
+RESUME = "Remove the checkpoint and pass `resume=True`"
 
 
 def checkpoint_of(lake: Lake, kind: str) -> Location:
@@ -76,7 +76,7 @@ class Ingest:
         except LogUnreadable as error:
             raise Refused(str(error), UNREADABLE) from error
         if "offsets" in list_names(self._checkpoint):
-            raise Refused(f"{self._checkpoint} was written with --source files: give that option again")
+            raise Refused(f"{self._checkpoint} can be continued only by spark.ingest --source files")
         if not self.progress.exists:
             self._start(resume)
         self._planner.commit(self.progress.position)  # a killed run may not have
@@ -113,7 +113,8 @@ class Ingest:
             records = read_steps(self._lake.session, self._planner.rows, steps) if steps else None
             self._run_batch(records, end, self.progress.is_repeating, began)
         except Lost as error:
-            raise Refused(str(error).replace("failOnDataLoss=false", "--allow-loss"), LOSS) from error
+            message = str(error).replace("failOnDataLoss=false", "`failOnDataLoss=False`")
+            raise Refused(message, LOSS) from error
         except LogUnreadable as error:
             raise Refused(str(error), UNREADABLE) from error
         except PythonException as error:  # a segment may go between the plan and the task
@@ -148,7 +149,7 @@ class Ingest:
         if self._bronze.partitions() and not resume:
             raise Refused(
                 f"{self._bronze.name} in {self._lake} has rows, but {self._checkpoint} is new: all would be "
-                "read again. --resume-from-table goes on where the table ends; or choose a new --out"
+                "read again. `resume=True` goes on where the table ends; or choose a new `out`"
             )
 
     def _start(self, resume: bool) -> None:

@@ -1,6 +1,19 @@
 """Exit codes of the jobs, and the error that carries one."""
 
+import re
+
 DONE, LOSS, USAGE, UNREADABLE = range(4)
+
+# Messages name an argument of the Python API in backticks. The commands show its flag instead.
+FLAGS = {
+    **{name: f"--{name}" for name in ("out", "database", "since", "until", "before", "after", "series")},
+    "max_records": "--max-records",
+    "rules": "--schemas",
+    "topics": "--topic",
+    "clients": "--client",
+    "resume=True": "--resume-from-table",
+    "failOnDataLoss=False": "--allow-loss",
+}
 
 
 class Refused(Exception):
@@ -9,3 +22,7 @@ class Refused(Exception):
     def __init__(self, message: str, code: int = USAGE) -> None:
         super().__init__(message)
         self.code = code
+
+    def with_flags(self) -> str:
+        """Return the message as a command prints it."""
+        return re.sub(r"`([\w=]+)`", lambda found: FLAGS.get(found[1], found[0]), str(self))

@@ -48,11 +48,11 @@ def hour_key(flag: str, given: str, up: bool) -> str:
 
 
 def period_keys(since: str | None, until: str | None) -> tuple[str | None, str | None]:
-    """Round --since and --until outwards to whole hours. Raise Refused."""
-    first = None if since is None else hour_key("--since", since, up=False)
-    stop = None if until is None else hour_key("--until", until, up=True)
+    """Round a period outwards to whole hours. Raise Refused."""
+    first = None if since is None else hour_key("`since`", since, up=False)
+    stop = None if until is None else hour_key("`until`", until, up=True)
     if first is not None and stop is not None and first >= stop:
-        raise Refused(f"--since {since} is not before --until {until}")
+        raise Refused(f"`since` {since} is not before `until` {until}")
     return first, stop
 
 

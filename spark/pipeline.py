@@ -83,7 +83,7 @@ class Pipeline:
         if not hasattr(session, "sql"):
             raise TypeError(f"the first argument must be a SparkSession, not {type(session).__name__}")
         if max_records is not None and max_records < 1:
-            raise Refused("--max-records wants a number above 0")
+            raise Refused("`max_records` wants a number above 0")
         self.session = session
         self.lake = open_lake(session, out, database, table)
         self.ending = Ending()  # once it is asked, steps return after their current batch
@@ -162,7 +162,7 @@ class Pipeline:
         with self.step(), self.lake.job("decode"):
             decoder = self._current_decoder()
             if adopts_rules and (changed := decoder.adopt_rules()):
-                advice = "Earlier messages keep their results; decode them again with --redo"
+                advice = "Earlier messages keep their results; --redo (in Python, redo()) decodes them again"
                 print(f"changed rules: {', '.join(changed)}. {advice}", file=sys.stderr, flush=True)
             for _ in decoder.batches(self._batch_records()):
                 count += 1
@@ -209,10 +209,10 @@ class Pipeline:
 
     def compact(self, after: str = "2h", *, since: str | None = None, dry_run: bool = False) -> None:
         """Merge the files of the hours that ended at least *after* ago, and delete long replaced files."""
-        until = time_ago("--after", after).strftime(HOUR_FORMAT)
+        until = time_ago("`after`", after).strftime(HOUR_FORMAT)
         with self.step(), self.lake.job("compact"):
             maintenance.compact(
-                self.lake, since and hour_key("since", since, False), until, dry_run, self._json_lines
+                self.lake, since and hour_key("`since`", since, False), until, dry_run, self._json_lines
             )
 
     def delete(
@@ -231,12 +231,12 @@ class Pipeline:
         """
         lists = [[each] if isinstance(each, str) else list(each) for each in (topics, clients, series)]
         if sum(map(bool, (before, *lists))) != 1:
-            raise Refused("give one of --before, --topic, --client and --series")
+            raise Refused("give one of `before`, `topics`, `clients` and `series`")
         try:
             for topic_filter in lists[0]:
                 check_filter(topic_filter)
         except ValueError as error:
-            raise Refused(f"--topic: {error}") from error
+            raise Refused(f"`topics`: {error}") from error
         with self.step():
             if before:
                 counts = maintenance.delete_days(self.lake, _first_kept_day(str(before)), dry_run)
@@ -301,7 +301,7 @@ class Pipeline:
         except Refused as error:
             if self._decoder is None or not self.keeps_valid_rules:
                 raise
-            self._say("rules", f"keeping the previous rules: {error}")
+            self._say("rules", f"keeping the previous rules: {error.with_flags()}")
         return self._decoder
 
     def _say(self, subject: str, message: str, content: object = None) -> None:
@@ -325,9 +325,9 @@ def _first_kept_day(before: str) -> str:
     except ValueError:
         if not before.endswith("d"):
             raise Refused(
-                f"invalid --before {before!r}: expected a date such as 2026-01-31, or 365d"
+                f"invalid `before` {before!r}: expected a date such as 2026-01-31, or 365d"
             ) from None
-    return time_ago("--before", before).date().isoformat()
+    return time_ago("`before`", before).date().isoformat()
 
 
 def render(report: Mapping[str, Any], format: str) -> str:

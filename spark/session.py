@@ -240,7 +240,7 @@ def carried_out(name: str, job: Callable[[], int]) -> int:
     try:
         return job()
     except Refused as refused:
-        print(f"{name}: {refused}", file=sys.stderr)
+        print(f"{name}: {refused.with_flags()}", file=sys.stderr)
         return refused.code
     except (PySparkException, Py4JError, ConnectionError) as error:  # ConnectionError: the JVM is gone
         print(f"{name}: {why(error)}", file=sys.stderr)

@@ -77,9 +77,9 @@ class DocumentReader(JsonReader):
         if self.rule.format == "json":
             return super().read(points, topic, payload, received_at)
         if self.parser is None:
-            document = self._parse_text(decode_text(payload))
+            document = self._parse_text(decode_text(payload, self.rule.encoding))
         elif self.rule.format == "regex":
-            text = decode_text(payload).strip(PADDING)
+            text = decode_text(payload, self.rule.encoding).strip(PADDING)
             document = self.parser(topic, text.encode())
             if not document and self.rule.fallback:
                 return self._as_text(points, text)
@@ -169,7 +169,7 @@ class AutoReader(DocumentReader):
         return reading
 
     def _read(self, points: Points, payload: bytes, received_at: int) -> Reading:
-        text = decode_text(payload).strip(PADDING)
+        text = decode_text(payload, self.rule.encoding).strip(PADDING)
         document, layout = self.parse(text)
         if isinstance(document, list) and senml.is_pack(document):
             return text, self._add_array(points, document, received_at), None

@@ -25,17 +25,22 @@ NONSTANDARD = re.compile(
        | (?P<nan>-?\bnan\b) | (?P<infinity>\binf(?:inity)?\b) """,
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
+LATIN_1_TEXT = re.compile(rb"(?=.*?[0-9A-Za-z])[\t\r\n -~\xa0-\xff]++\0*", re.DOTALL)
 REQUOTED = {"\\'": "'", '"': '\\"'}
 
 # The value, the event time, and the payload's text if the value does not represent it.
 Reading = tuple[Any, int | None, str | None]
 
 
-def decode_text(payload: bytes) -> str:
+def decode_text(payload: bytes, encoding: str | None) -> str:
     try:
+        if encoding:  # encoding the text again rejects the lone surrogates that some codecs give
+            payload = payload.decode(encoding).encode()
         return payload.decode().removeprefix("\ufeff").rstrip("\0")
-    except UnicodeDecodeError:
-        raise ValueError("not UTF-8") from None
+    except UnicodeError:
+        if encoding is None and LATIN_1_TEXT.fullmatch(payload):
+            raise ValueError('not UTF-8; if it is Latin-1, add encoding = "latin-1" to the rule') from None
+        raise ValueError(f"not {encoding or 'UTF-8'}") from None
 
 
 def parse_json(text: str, decoder: json.JSONDecoder) -> Any:
@@ -85,7 +90,7 @@ class ScalarReader(PayloadReader):
         if self.rule.format == "raw":
             points.add("value", payload)
             return payload, None, None
-        text = decode_text(payload)
+        text = decode_text(payload, self.rule.encoding)
         if self.rule.format == "text":
             text = text.rstrip("\r\n")
             points.add("value", text)
@@ -113,7 +118,7 @@ class JsonReader(PayloadReader):
         self.decoder = json.JSONDecoder(parse_float=Decimal if needs_all_digits else None, strict=False)
 
     def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
-        text = decode_text(payload).strip(PADDING)
+        text = decode_text(payload, self.rule.encoding).strip(PADDING)
         try:
             document = parse_json(text, self.decoder)
             value = document if self.rule.schema is None else self._declared(document)

@@ -149,7 +149,7 @@ class Decoder:
 
         with self._opened():
             if unknown := set(names) - self._declared.keys() - self._silver.rule_tables().keys():
-                raise Refused(f"--rule: there is no rule named {', '.join(sorted(unknown))}")
+                raise Refused(f"cannot decode again: there is no rule named {', '.join(sorted(unknown))}")
             if self._progress.position:
                 self._learn_births()
                 hours = set(self._bronze.partitions(since, until))

@@ -17,6 +17,7 @@ from spark.silver.times import configured_zone
 
 DOCUMENT_FORMATS = ("json", "jsonl", "csv", "influx", "cbor", "msgpack", "protobuf", "python", "regex")
 FORMATS = (*DOCUMENT_FORMATS, "auto", "number", "text", "boolean", "raw", "sparkplug")
+TEXT_FORMATS = ("json", "jsonl", "csv", "influx", "regex", "auto", "number", "text", "boolean")
 FORMAT_KEYS = {
     "protobuf": ("descriptor", "message"),
     "python": ("function",),
@@ -28,7 +29,8 @@ NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
 ZONE = re.compile(r"[+-]\d\d:\d\d|[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
 RESERVED = {"points"}
 KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes", "fallback", "timeout"}
-KEYS |= {"records", "payload_tags", "series", "compression", "numbers"}.union(*FORMAT_KEYS.values())
+KEYS |= {"records", "payload_tags", "series", "compression", "encoding", "numbers"}
+KEYS.update(*FORMAT_KEYS.values())
 MAX_TIMEOUT_SECONDS = 3600
 DEFAULT = Path(__file__).parent.parent / "schemas.toml"
 
@@ -67,6 +69,7 @@ class Rule:
     like_0_1: bool = False  # an array is one point, and a new table is silver/<rule>/schema=1
     pattern: str = field(default="", repr=False)
     numbers: tuple[str, ...] = field(default=(), repr=False)  # fields with a decimal comma or a unit
+    encoding: str | None = field(default=None, repr=False)  # of text that is not UTF-8
     timeout: float = field(default=10.0, repr=False)  # seconds for one message; 0: run in this process
 
     __repr__ = fingerprint_repr
@@ -133,7 +136,7 @@ def load_rules(path: Path, zone: str | None = None, compat: str | None = None) -
     except ValueError as error:
         raise Refused(str(error)) from error
     except OSError as error:
-        raise Refused(f"--schemas: {error}", UNREADABLE) from error
+        raise Refused(f"`rules`: {error}", UNREADABLE) from error
     return [
         replace(rule, zone=zone, event_time=rule.event_time and replace(rule.event_time, zone=zone))
         for rule in rules
@@ -221,6 +224,8 @@ def payload_settings(table: dict[str, Any], folder: Path) -> dict[str, Any]:
         raise RulesError(f'numbers does not apply to format = "{format}"; use format = "text"')
     if "timeout" in table:
         found["timeout"] = timeout_of(table["timeout"], format)
+    if "encoding" in table:
+        found["encoding"] = encoding_of(table["encoding"], format)
     if format == "regex":
         found["pattern"] = pattern_of(table["pattern"])
     delimiter = found.get("delimiter", ",")
@@ -249,6 +254,16 @@ def timeout_of(raw: Any, format: str) -> float:
     if type(raw) not in (int, float) or not 0 < raw <= MAX_TIMEOUT_SECONDS:
         raise RulesError(f"timeout is a number of seconds above 0 and up to {MAX_TIMEOUT_SECONDS}")
     return float(raw)
+
+
+def encoding_of(raw: Any, format: str) -> str:
+    if format not in TEXT_FORMATS:
+        raise RulesError(f'encoding does not apply to format = "{format}"')
+    try:
+        "a".encode(raw)
+    except (LookupError, TypeError, ValueError):
+        raise RulesError(f'unknown encoding {raw!r}: expected a name such as "latin-1"') from None
+    return str(raw)
 
 
 def pattern_of(raw: str) -> str:

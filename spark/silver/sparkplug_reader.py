@@ -37,7 +37,7 @@ class SparkplugReader(PayloadReader):
     def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
         levels = topic.split("/")
         if len(levels) == 3 and levels[1] == "STATE":
-            return self._host_state(points, levels[2], decode_text(payload))
+            return self._host_state(points, levels[2], decode_text(payload, "UTF-8"))
         if len(levels) not in (4, 5) or levels[2] not in MESSAGE_TYPES:
             raise ValueError("not a Sparkplug B topic")
         device = "".join(levels[4:])

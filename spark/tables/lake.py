@@ -165,7 +165,7 @@ class CatalogLake(Lake):
         details = {row[0]: row[1] for row in session.sql(f"DESCRIBE DATABASE {database}").collect()}
         self._catalog = details.get("Catalog Name", SESSION_CATALOG)
         if root is None and not details.get("Location"):
-            raise Refused(f"the database {database} has no folder of its own: give --out for the checkpoints")
+            raise Refused(f"the database {database} has no folder of its own: give `out` for the checkpoints")
         super().__init__(session, root or _locate_folder(details["Location"]), format)
 
     def __str__(self) -> str:
@@ -212,7 +212,7 @@ def open_lake(
     if database is not None:
         return CatalogLake(session, database, root, format)
     if root is None:
-        raise Refused("give a folder (--out) or a database (--database) for the tables")
+        raise Refused("give a folder (`out`) or a database (`database`) for the tables")
     return FolderLake(session, root, format)
 
 

@@ -27,7 +27,7 @@ class Ingest:
         try:
             code = ingest.run(chosen, self.spark)
         except Refused as refused:
-            code, self.said = refused.code, str(refused)
+            code, self.said = refused.code, refused.with_flags()
             return code
         finally:
             self.spark.sparkContext.setLogLevel("ERROR")

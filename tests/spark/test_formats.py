@@ -267,3 +267,25 @@ def test_the_reason_for_a_gzip_payload_names_the_key(keys):
 def test_explain_shows_what_becomes_of_one_message(capsys, arguments, code, words):
     assert explain.main(arguments) == code
     assert words in " ".join(capsys.readouterr().out.split())
+
+
+def test_latin_1_is_quarantined_with_the_key_that_reads_it():
+    payload = '{"unit":"°C"}'.encode("latin-1")
+    assert decoded(payload) == 'not UTF-8; if it is Latin-1, add encoding = "latin-1" to the rule'
+    for format in ("auto", "json"):
+        rule = RULE | {"format": format, "encoding": "latin-1"}
+        assert decoded(payload, rule) == [("t", "unit", "°C", None)]
+    assert decoded(b"a\x01\xff") == "not UTF-8"
+    assert decoded(b"\xff", RULE | {"encoding": "utf-16"}) == "not utf-16"
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        *(({"encoding": each}, "unknown encoding") for each in ("latin-99", "hex", 1)),
+        ({"encoding": "latin-1", "format": "raw"}, 'encoding does not apply to format = "raw"'),
+    ],
+)
+def test_an_unusable_encoding_is_refused(keys, message):
+    with pytest.raises(ValueError, match=message):
+        decoded(b"1", RULE | keys)

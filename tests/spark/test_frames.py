@@ -6,7 +6,9 @@ from datetime import UTC, datetime
 import pytest
 
 from spark import __main__ as command
+from spark.errors import Refused
 from spark.frames import decode, read_log, summarize
+from spark.pipeline import Pipeline
 from spark.session import settings_of, temporary_settings
 from tests.spark.decoding import NOON, SECOND, sparkplug
 from tests.spark.lake import Lake
@@ -113,3 +115,18 @@ def test_a_command_leaves_the_session_of_its_caller_as_it_was(spark, tmp_path, m
     report = json.loads((tmp_path / "report.json").read_text())
     found = {each["series"]: (each["min"], each["max"]) for each in report["values"]["series"]}
     assert (found, report["doubts"]) == ({"house room=hall": (20, 20), "house room=cellar": (8, 8)}, [])
+
+
+def test_errors_name_the_arguments_of_python_and_the_flags_of_commands(spark, tmp_path):
+    pipeline = Pipeline(spark, tmp_path)
+    for call, arguments, flags in (
+        (lambda: Pipeline(spark), "(`out`) or a database (`database`)", "(--out) or a database (--database)"),
+        (lambda: Pipeline(spark, tmp_path, max_records=0), "`max_records` wants", "--max-records wants"),
+        (lambda: Pipeline(spark, tmp_path, rules="nowhere"), "`rules`: ", "--schemas: "),
+        (lambda: pipeline.report(since="noon"), "invalid `since` 'noon'", "invalid --since 'noon'"),
+        (lambda: pipeline.compact("soon"), "invalid `after`", "invalid --after"),
+        (pipeline.delete, "`topics`, `clients` and `series`", "--topic, --client and --series"),
+    ):
+        with pytest.raises(Refused) as caught:
+            call()
+        assert arguments in str(caught.value) and flags in caught.value.with_flags()
