@@ -22,7 +22,7 @@ from spark.log.planner import Planner
 from spark.log.rows import Lost
 from spark.progress import Progress, furthest
 from spark.schema import DATA_LOSS, GAP
-from spark.session import Ending, age_of, announce, crash_point
+from spark.session import Ending, age_of, announce, crash_point, tuned_for
 from spark.storage import Location, hadoop_path, list_names
 from spark.tables import BRONZE_TABLES, GAPS_TABLE, LINES_TABLE
 from spark.tables.base import IDENTITY, Table
@@ -111,7 +111,8 @@ class Ingest:
                 return False
             steps = self._planner.steps_between(start, end)
             records = read_steps(self._lake.session, self._planner.rows, steps) if steps else None
-            self._run_batch(records, end, self.progress.is_repeating, began)
+            with tuned_for(self._lake.session, sum(step.count for step in steps)):
+                self._run_batch(records, end, self.progress.is_repeating, began)
         except Lost as error:
             message = str(error).replace("failOnDataLoss=false", "`failOnDataLoss=False`")
             raise Refused(message, LOSS) from error

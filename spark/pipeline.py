@@ -26,7 +26,7 @@ from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
 from spark.page.text import doubts, text
 from spark.schema import KINDS
-from spark.session import ENDED_TOO, Ending, parallelism, temporary_settings
+from spark.session import ENDED_TOO, Ending, parallelism, temporary_settings, tuned_for
 from spark.silver.job import Decoder, fingerprints
 from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
 from spark.silver.tables import Silver, decode_progress
@@ -198,7 +198,8 @@ class Pipeline:
         with self.step(), self.lake.locked(DERIVED):
             gold = Gold(self.lake)
             gold.refresh(*period)
-            report = summary(gold, *period, series, explorer=format == "html")
+            with tuned_for(self.session, gold.records):
+                report = summary(gold, *period, series, explorer=format == "html")
         if output is not None:
             write_report(Path(output), render(report, format))
         spent = f"{len(gold.computed)} hours computed in {time.monotonic() - began:.1f} s"

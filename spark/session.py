@@ -16,7 +16,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +45,7 @@ SETTINGS: Mapping[str, str] = {
     "spark.sql.sources.partitionOverwriteMode": "dynamic",
     # A cycle of the pipeline generates more classes than the default of 100, and would compile them again.
     "spark.sql.codegen.cache.maxEntries": "2000",
+    "spark.sql.ui.explainMode": "simple",  # Spark describes each query, even if nothing listens
     # Recording the call site of each expression takes several round trips to the JVM.
     "spark.python.sql.dataFrameDebugging.enabled": "false",
 }
@@ -54,8 +55,28 @@ LOCAL: Mapping[str, str] = {
     "spark.driver.bindAddress": "127.0.0.1",
     "spark.ui.enabled": "false",
     "spark.sql.shuffle.partitions": "2",
+    "spark.buffer.pageSize": "2m",  # each sort and aggregation clears a page, by default one of 16 MB
 }
+# Most of the code that plans queries runs too seldom to repay the JVM's optimizing compiler.
+JAVA_OPTIONS = (
+    "-XX:+UseParallelGC -XX:Tier3DelayOn=1 -XX:Tier4InvocationThreshold=50000 "
+    "-XX:Tier4MinInvocationThreshold=6000 -XX:Tier4CompileThreshold=150000"
+)
+# Through any of these the user may have chosen another collector, and with two the JVM does not start.
+JAVA_VARIABLES = (
+    *("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS"),
+    *("PYSPARK_SUBMIT_ARGS", "SPARK_SUBMIT_OPTS", "SPARK_HOME", "SPARK_CONF_DIR"),
+)
 MAX_ASSUMED_CORES = 16
+# Over a few rows, generating code, planning again and broadcasting take longer than the query itself.
+FEW_ROWS_SETTINGS: Mapping[str, str] = {
+    "spark.sql.adaptive.enabled": "false",
+    "spark.sql.autoBroadcastJoinThreshold": "-1",
+    "spark.sql.codegen.factoryMode": "NO_CODEGEN",
+    "spark.sql.codegen.wholeStage": "false",
+    "spark.sql.shuffle.partitions": "1",
+}
+FEW_ROWS = 10_000
 
 
 def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = None) -> SparkSession:
@@ -118,6 +139,11 @@ def temporary_settings(session: SparkSession, values: Mapping[str, object]) -> I
                     session.conf.set(key, value)
 
 
+def tuned_for(session: SparkSession, rows: int) -> AbstractContextManager[None]:
+    """Give *session* the temporary settings that suit queries over so many records."""
+    return temporary_settings(session, FEW_ROWS_SETTINGS if rows <= FEW_ROWS else {})
+
+
 def settings_of(session: SparkSession) -> dict[str, str]:
     """Return the settings that have been set. Spark 3.5 has no `conf.getAll`."""
     found = getattr(session.conf, "getAll", None)
@@ -139,6 +165,8 @@ def submitted(master: str | None, conf: Mapping[str, str]) -> dict[str, str]:
         return settings_of(active)
     # LOCAL has to wait, because PYSPARK_SUBMIT_ARGS may name another master.
     launch = {key: value for key, value in settings(master, conf).items() if key not in LOCAL}
+    if not any(map(os.environ.get, JAVA_VARIABLES)) and "spark.driver.defaultJavaOptions" not in conf:
+        launch.setdefault("spark.driver.extraJavaOptions", JAVA_OPTIONS)
     SparkContext._ensure_initialized(conf=SparkConf(loadDefaults=False).setAll(list(launch.items())))
     return dict(SparkConf().getAll())
 

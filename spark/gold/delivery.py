@@ -86,7 +86,7 @@ def late(tables: Iterable[tuple[str, DataFrame]]) -> DataFrame | None:
             F.unix_millis("event_time").alias("then"),
         )
         rows = one if rows is None else rows.unionByName(one)
-    if rows is None:
+    if rows is None or rows.isEmpty():
         return None
     keys = (*HOUR, "rule")
     lateness = F.col("at") - F.col("then")

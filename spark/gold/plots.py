@@ -153,12 +153,13 @@ class Plots:
         chosen = chosen.selectExpr(*SERIES, "first AS start", f"(last - first) DIV {length} + 1 AS width")
         rows = values.join(chosen.hint("broadcast"), list(SERIES))
         buckets = rows.groupBy(*SERIES, F.expr("(first - start) DIV width")).agg(*map(F.expr, SPAN_MERGES))
-        lists = buckets.groupBy(*SERIES).agg(
-            F.expr("collect_list(struct(first, last, count, sum, min, max))")
-        )
-        found = {tuple(row[:-1]): row[-1] for row in lists.collect()}
+        names = ("first", "last", "count", "sum", "min", "max")
+        lists = buckets.groupBy(*SERIES).agg(F.collect_list(F.struct(*names)).alias("all"))
+        # Python receives lists of numbers much faster than lists of rows.
+        columns = lists.selectExpr(*SERIES, *(f"all.{name}" for name in names)).collect()
+        found = {row[: len(SERIES)]: sorted(map(Bucket, *row[len(SERIES) :])) for row in columns}
         for series in self.series:
-            series["buckets"] = sorted(Bucket(*each) for each in found.get(_key(series), ()))
+            series["buckets"] = found.get(_key(series), [])
 
     def featured(self) -> dict[str, Any]:
         """Return the first few series, as `values` of the JSON report."""

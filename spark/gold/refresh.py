@@ -12,8 +12,9 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict
+from functools import reduce
 from typing import Any
 
 from pyspark.sql import DataFrame
@@ -27,6 +28,7 @@ from spark.gold.tables import GOLD_TABLES
 from spark.hours import by_days, days_of, hours_of, is_within, key_of, moved
 from spark.progress import Progress, before, furthest
 from spark.schema import KINDS
+from spark.session import tuned_for
 from spark.silver.tables import Silver, decode_progress
 from spark.storage import write_durably
 from spark.tables import GAPS_TABLE, LINES_TABLE
@@ -59,6 +61,7 @@ class Gold:
         self.balances: dict[str, dict[str, Any]] = {}  # the rows of gold/decoding in the period, by hour
         self.failed_hours: list[str] = []  # of decoding, in any period
         self.computed: set[str] = set()
+        self.records = 0  # in the period
         self._lines = lake.table(LINES_TABLE, like=self.bronze["messages"])
         self._progress = Progress(lake.root / "gold" / "_computed")
         self._jobs = writers(lake)
@@ -97,7 +100,7 @@ class Gold:
             moved(hour, 1) for hour in stale
         } & digests.keys()  # a drop may follow its message by an hour
         for hours in by_days(stale, DAYS_AT_ONCE):
-            computed = self._compute(hours)
+            computed = self._compute(hours, entries)
             for hour in hours:
                 entries.pop(hour, None)
                 if hour in digests:
@@ -115,7 +118,9 @@ class Gold:
             for hour, entry in entries.items()
             if entry["balance"] and is_within(hour, since, until)
         }
-        self._audit(totals.values())
+        self.records = _records(entries, (hour for hour in entries if is_within(hour, since, until)))
+        with tuned_for(self.lake.session, 0):
+            self._audit(totals.values())
         notes |= {name: job.mark for name, job in jobs.items()}
         self._progress.save()
         (self.lake.root / "gold" / "_made_from.json").unlink(missing_ok=True)  # of earlier releases
@@ -153,16 +158,32 @@ class Gold:
         return rows if rows is None or not end else rows.where(before(end))
 
     def _write(self, name: str, keys: Collection[str], rows: DataFrame | None) -> None:
+        """Write one file for each partition."""
         table = self.table(name)
-        table.overwrite(keys, rows and rows.repartition(*table.definition.partitions))
+        if rows is not None:
+            is_one_task = self.lake.session.conf.get("spark.sql.shuffle.partitions") == "1"
+            rows = rows.coalesce(1) if is_one_task else rows.repartition(*table.definition.partitions)
+        table.overwrite(keys, rows)
 
-    def _compute(self, hours: set[str]) -> dict[str, Any]:
-        """Write all tables for *hours*. Return the accounts and the balance of each."""
+    def _compute(self, hours: set[str], entries: Mapping[str, Any]) -> dict[str, Any]:
+        """Write all tables for *hours*, and return their entries. *entries* has those of other hours."""
         messages, events = (self.ingested(kind, hours) for kind in KINDS)
-        self._compute_traffic(hours, messages)
-        self._compute_delivery(hours, messages, events)
-        balances = self._compute_values(hours, messages)
-        accounts = defaultdict(list)
+        accounts = self._compute_accounts(hours, messages, events)
+        computed = {hour: {"accounts": list(map(asdict, audit.merged(accounts[hour])))} for hour in hours}
+        has_markers = any(each.gap_markers for some in accounts.values() for each in some)
+        with tuned_for(self.lake.session, _records(computed, hours)):
+            self._compute_traffic(hours, messages)
+            balances = self._compute_values(hours, messages)
+        around = hours_of(days_of(hours)) | {moved(hour, -1) for hour in hours}
+        with tuned_for(self.lake.session, _records({**entries, **computed}, around)):
+            self._compute_days(days_of(hours))
+            self._compute_delivery(hours, messages, events, has_markers)
+        return {hour: entry | {"balance": balances.get(hour)} for hour, entry in computed.items()}
+
+    def _compute_accounts(
+        self, hours: set[str], messages: DataFrame | None, events: DataFrame | None
+    ) -> dict[str, list[Account]]:
+        accounts: dict[str, list[Account]] = {hour: [] for hour in hours}
         for kind, rows in (("messages", messages), ("events", events)):
             self._write(f"blocks/{kind}", hours, rows and audit.blocks(rows))
             for row in self.table(f"blocks/{kind}").read(hours).toLocalIterator() if rows else ():
@@ -170,35 +191,31 @@ class Gold:
         if (lines := self._lines.find(hours)) is not None:
             for row in lines.withColumn("is_absent", F.col("bad").startswith("missing")).toLocalIterator():
                 accounts[key_of(row["date"], row["hour"])].append(Account.of_bad_line(row))
-        return {
-            hour: {"accounts": list(map(asdict, audit.merged(accounts[hour]))), "balance": balances.get(hour)}
-            for hour in hours
-        }
+        return accounts
 
     def _compute_traffic(self, hours: set[str], messages: DataFrame | None) -> None:
-        minutes = messages and traffic.client_minutes(messages)
-        self._write("rates", hours, minutes and traffic.rates(minutes))
-        self._write("client_hours", hours, minutes and traffic.client_hours(minutes))
+        self._write("rates", hours, messages and traffic.rates(messages))
+        self._write("client_hours", hours, messages and traffic.client_hours(messages))
         self._write("topic_hours", hours, messages and traffic.topic_hours(messages))
         topics, clients = self.table("topic_hours"), self.table("client_hours")
         self._write("top", hours, messages and traffic.top(topics.read(hours), clients.read(hours)))
-        days = days_of(hours)
-        whole = hours_of(days)
-        self._write("topics", days, (rows := topics.find(whole)) and traffic.topics(rows))
-        events = self.ingested("events", whole) or self.bronze["events"].read(())
-        self._write("clients", days, traffic.clients(clients.read(whole), events))
+
+    def _compute_days(self, days: set[str]) -> None:
+        hours = hours_of(days)
+        self._write("topics", days, (rows := self.table("topic_hours").find(hours)) and traffic.topics(rows))
+        clients = traffic.clients(self.table("client_hours").read(hours), self.ingested("events", hours))
+        self._write("clients", days, clients)
 
     def _compute_delivery(
-        self, hours: set[str], messages: DataFrame | None, events: DataFrame | None
+        self, hours: set[str], messages: DataFrame | None, events: DataFrame | None, has_markers: bool
     ) -> None:
-        present = [rows for rows in (messages, events) if rows is not None]
-        drops = delivery.overflow(*present) if present else None
+        drops = [delivery.overflow(*filter(None, (messages, events)))] if has_markers else []
         # Most logs have no deliveries, and one look is cheaper than the queries that would find none.
         seen = {row[0] for row in events.select("event").distinct().collect()} if events else set()
-        if events and drops and "dropped" in seen:
+        if events and "dropped" in seen:
             earlier = self.bronze["messages"].read(hours | {moved(hour, -1) for hour in hours})
-            drops = drops.unionByName(delivery.drops(events, earlier))
-        self._write("drops", hours, drops)
+            drops.append(delivery.drops(events, earlier))
+        self._write("drops", hours, reduce(DataFrame.unionByName, drops) if drops else None)
         self._write(
             "latency", hours, events and delivery.latency(events) if seen & {"delivered", "acked"} else None
         )
@@ -255,6 +272,11 @@ class Gold:
             rows = self.lake.session.range(0, 1, 1, 1).select(F.inline(F.from_json(text, ArrayType(schema))))
             self.table("audit").overwrite([""], rows)
             self._progress.notes["audit"] = digest
+
+
+def _records(entries: Mapping[str, Any], hours: Iterable[str]) -> int:
+    """Return the number of rows that bronze has in *hours*."""
+    return sum(each["rows"] for hour in hours if hour in entries for each in entries[hour]["accounts"])
 
 
 def _total(entries: dict[str, Any]) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from pyspark.sql import functions as F
 from spark.gold.sketch import merged, quantiles, sketches
 
 HOUR = ("date", "hour")
+SUMS = ("messages", "bytes")
 TOP = 20  # of each ranking
 DEAD_AFTER = 10  # times the usual gap
 MIN_SILENCE_SECONDS = 300
@@ -26,37 +27,22 @@ def messages_of(bronze: DataFrame) -> DataFrame:
     return bronze.filter(F.col("topic").isNotNull())
 
 
-def client_minutes(bronze: DataFrame) -> DataFrame:
-    """One row for each (minute, topic root, client): what rates and clients are added up from."""
-
-    def count(condition: Column) -> Column:
-        return F.sum(condition.cast("bigint"))
-
-    minute = F.date_trunc("minute", "received_at").alias("minute")
-    root = F.get("levels", F.lit(0)).alias("root")
-    chosen = messages_of(bronze).select(*HOUR, minute, root, "client_id", "size", "qos", "retain", "dup")
-    return chosen.groupBy(*HOUR, "minute", "root", "client_id").agg(
-        F.count("*").alias("messages"),
-        F.sum("size").alias("bytes"),
-        *[count(F.col("qos") == qos).alias(f"qos{qos}") for qos in range(3)],
-        count(F.col("retain")).alias("retained"),
-        count(F.col("dup")).alias("dup"),
-    )
-
-
-def rates(minutes: DataFrame) -> DataFrame:
-    """From `client_minutes`: minute, topic root. `publishers` is off by some 2 %; its sketches merge.
+def rates(bronze: DataFrame) -> DataFrame:
+    """One row for each (minute, topic root). `publishers` is off by some 2 %; its sketches merge.
 
     Sorted before the sketch is made, for its bytes depend on the order in which clients come.
     """
     keys = (*HOUR, "minute", "root")
-    ordered = minutes.repartition(*keys).sortWithinPartitions(*keys, "client_id")
-    sums = ("messages", "bytes", "qos0", "qos1", "qos2", "retained", "dup")
-    made = ordered.groupBy(*keys).agg(
-        *[F.sum(name).alias(name) for name in sums],
-        F.hll_sketch_agg("client_id").alias("publishers_sketch"),
-    )
-    return made.withColumn("publishers", F.hll_sketch_estimate("publishers_sketch"))
+    minute = "timestamp_seconds(unix_seconds(received_at) DIV 60 * 60) AS minute"
+    counts = {"messages": "count(*)", "bytes": "sum(size)"}
+    counts |= {f"qos{qos}": f"sum(int(qos = {qos}))" for qos in range(3)}
+    counts |= {"retained": "sum(int(retain))", "dup": "sum(int(dup))"}
+    groups = messages_of(bronze).groupBy(*HOUR, F.expr(minute), F.expr("get(levels, 0) AS root"), "client_id")
+    by_client = groups.agg(*(F.expr(f"{count} AS {name}") for name, count in counts.items()))
+    ordered = by_client.repartition(*keys).sortWithinPartitions(*keys, "client_id")
+    sums = (F.expr(f"sum({name}) AS {name}") for name in counts)
+    made = ordered.groupBy(*keys).agg(*sums, F.expr("hll_sketch_agg(client_id) AS publishers_sketch"))
+    return made.selectExpr("*", "hll_sketch_estimate(publishers_sketch) AS publishers")
 
 
 def topic_hours(bronze: DataFrame) -> DataFrame:
@@ -66,7 +52,7 @@ def topic_hours(bronze: DataFrame) -> DataFrame:
     hour at most, and not by its messages.
     """
     keys = (*HOUR, "topic")
-    second = F.date_trunc("second", "received_at").alias("second")
+    second = F.unix_seconds("received_at").alias("second")
     chosen = messages_of(bronze).select(*keys, second, "received_at", "size")
     seconds = chosen.groupBy(*keys, "second").agg(
         F.count("*").alias("messages"),
@@ -115,21 +101,19 @@ def topics(hours: DataFrame) -> DataFrame:
     span = gap_seconds(F.col("first"), F.col("last"))
     days = days.withColumn("mean_gap", F.when(F.col("messages") > 1, span / (F.col("messages") - 1)))
     days = days.join(merged(hours, keys, "size_sketch"), [*keys])
-    newest = hours.groupBy("date").agg(F.max("last").alias("newest"))
-    silent = gap_seconds(F.col("last"), F.col("newest"))
+    silent = gap_seconds(F.col("last"), F.expr("max(last) OVER (PARTITION BY date)"))
     limit = F.greatest(DEAD_AFTER * F.col("mean_gap"), 2 * F.col("largest_gap"), F.lit(MIN_SILENCE_SECONDS))
     dead = (F.col("messages") >= MANY) & (silent > limit)
-    days = days.join(F.broadcast(newest), "date").withColumn("dead", dead)
-    return days.select("*", *quantiles("size_", "size_sketch")).drop("newest")
+    return days.select("*", dead.alias("dead"), *quantiles("size_", "size_sketch"))
 
 
-def client_hours(minutes: DataFrame) -> DataFrame:
-    """From `client_minutes`: one row for each (hour, client)."""
-    sums = [F.sum(name).alias(name) for name in ("messages", "bytes")]
-    return minutes.groupBy(*HOUR, "client_id").agg(*sums)
+def client_hours(bronze: DataFrame) -> DataFrame:
+    """One row for each (hour, client)."""
+    sums = map(F.expr, ("count(*) AS messages", "sum(size) AS bytes"))
+    return messages_of(bronze).groupBy(*HOUR, "client_id").agg(*sums)
 
 
-def clients(hours: DataFrame, events: DataFrame) -> DataFrame:
+def clients(hours: DataFrame, events: DataFrame | None) -> DataFrame:
     """From `client_hours` and the events of whole days: one row for each (day, client).
 
     Seconds are those of the day: what began before it counts from its first event, what goes on at its end
@@ -137,6 +121,10 @@ def clients(hours: DataFrame, events: DataFrame) -> DataFrame:
     """
     keys = ["date", "client_id"]
     said = hours.groupBy(*keys).agg(F.sum("messages").alias("messages"), F.sum("bytes").alias("bytes"))
+    zeros = ("connections", "takeovers", "keep_alive_losses", "refused")
+    zeros += ("connection_seconds", "session_seconds")
+    if events is None:
+        return said.selectExpr("*", *(f"0 AS {name}" for name in zeros))
     known = events.filter(F.col("client_id").isNotNull() & F.col("event").isNotNull())
     accepted = (F.col("event") == "connect") & (F.coalesce("reason_code", F.lit(0)) == 0)
     counts = known.groupBy(*keys).agg(
@@ -147,8 +135,7 @@ def clients(hours: DataFrame, events: DataFrame) -> DataFrame:
     made = said.join(counts, keys, "full")
     for more in (refusals(known), connection_seconds(known), session_seconds(known)):
         made = made.join(more, keys, "left")
-    zero = {"messages": 0, "bytes": 0, "connections": 0, "takeovers": 0, "keep_alive_losses": 0}
-    return made.fillna({**zero, "refused": 0, "connection_seconds": 0.0, "session_seconds": 0.0})
+    return made.fillna(0, [*SUMS, *zeros])
 
 
 def refusals(events: DataFrame) -> DataFrame:
@@ -193,17 +180,9 @@ def session_seconds(events: DataFrame) -> DataFrame:
 
 def top(topic_hours: DataFrame, client_hours: DataFrame) -> DataFrame:
     """One row for each (hour, by, measure, rank): the TOP loudest topics and clients."""
-    by_topic = topic_hours.select(*HOUR, F.lit("topic").alias("by"), F.col("topic").alias("name"), *SUMS)
-    name = F.col("client_id").alias("name")
-    by_client = client_hours.select(*HOUR, F.lit("client").alias("by"), name, *SUMS)
-    both = by_topic.unionByName(by_client)
-    ranked = []
-    for measure in SUMS:
-        order = Window.partitionBy(*HOUR, "by").orderBy(F.col(measure).desc(), "name")
-        rank = F.row_number().over(order)
-        one = both.select("*", F.lit(measure).alias("measure"), rank.alias("rank"))
-        ranked.append(one.filter(F.col("rank") <= TOP))
-    return ranked[0].unionByName(ranked[1])
-
-
-SUMS = ("messages", "bytes")
+    by_topic = topic_hours.selectExpr(*HOUR, "'topic' AS by", "topic AS name", *SUMS)
+    by_client = client_hours.selectExpr(*HOUR, "'client' AS by", "client_id AS name", *SUMS)
+    rank = "row_number() OVER (PARTITION BY date, hour, by ORDER BY {0} DESC, name) AS by_{0}"
+    ranked = by_topic.union(by_client).selectExpr("*", *map(rank.format, SUMS))
+    pairs = "stack(2, 'messages', by_messages, 'bytes', by_bytes) AS (measure, rank)"
+    return ranked.selectExpr(*HOUR, "by", "name", *SUMS, pairs).where(f"rank <= {TOP}")

@@ -172,7 +172,6 @@ def merged(kind: Type, proposals: Iterable[str]) -> Type:
 def _ordered(messages: DataFrame, rules: Sequence[Rule]) -> DataFrame:
     """Spread the messages over all cores. Those of a Sparkplug edge node stay together, in order."""
     names = messages.columns
-    has_identity = set(IDENTITY) <= set(names)
     order = [name for name in IDENTITY if name in names]
     level = "get(split(topic, '/'), {})".format
     edge = F.expr(f"concat_ws('/', {level(1)}, {level(3)})")
@@ -180,7 +179,7 @@ def _ordered(messages: DataFrame, rules: Sequence[Rule]) -> DataFrame:
     spread = F.expr(f"coalesce(_edge, string(hash({', '.join(['received_at', *order])}) % 1024))")
     rows = rows.withColumn("_share", spread).repartition(parallelism(messages.sparkSession), "_share")
     arrival = "received_at"
-    if has_identity:
+    if set(IDENTITY) <= set(names) and any(rule.format == "sparkplug" for rule in rules):
         # A broker's clock can go back, so its offsets decide. The times only merge different brokers.
         window = "PARTITION BY _share, node ORDER BY epoch, offset ROWS UNBOUNDED PRECEDING"
         arrival = f"max(received_at) OVER ({window})"

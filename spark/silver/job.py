@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from functools import reduce
 from typing import Any, NamedTuple
 
@@ -21,8 +22,8 @@ from spark.hours import by_days, key_of, moved
 from spark.log.listing import Positions
 from spark.log.plan import as_offset
 from spark.progress import before, between, furthest
-from spark.session import age_of, announce, crash_point, temporary_settings
-from spark.silver.ddl import Type, read_ddl, write_type
+from spark.session import FEW_ROWS, age_of, announce, crash_point, temporary_settings, tuned_for
+from spark.silver.ddl import VOID, Type, read_ddl, write_type
 from spark.silver.frame import IS_EMPTY, Decoded, declared_kinds, is_sparkplug, merged, rule_of_topic
 from spark.silver.rules import Rule
 from spark.silver.sparkplug_reader import BIRTH_TOPIC
@@ -38,6 +39,7 @@ COUNTED_REASON = "regexp_replace(reason, '(^| )[0-9]+', '$1n')"  # does not matc
 MAX_REASONS = 100  # in the line of a batch
 BUFFERED_PAYLOAD_BYTES = 32 << 20
 MAX_BUFFERED_ROWS = 8192
+SAMPLED_RECORDS = 2000
 
 
 class Span(NamedTuple):
@@ -67,6 +69,7 @@ class Decoder:
         self._as_json = as_json
         self._declared = declared_kinds(lake.session, rules)
         self._inferred = {rule.name for rule in rules if rule.is_inferred}
+        self._has_sampled = False
 
     @contextmanager
     def _opened(self) -> Iterator[None]:
@@ -103,10 +106,11 @@ class Decoder:
                 return
             rows = self._bronze.read(hours if is_complete else None)
             spans, largest = _spans(rows.where(between(start, target)))
+        records = min(_length(spans), max_records)
         while start != target:
             end, hours = plan_batch(spans, start, target, max_records)
-            with self._opened(), self._buffers_for(largest):
-                self._run_batch(start, end, hours, ingested.mark if end == target else None)
+            with self._opened(), self._buffers_for(largest), tuned_for(self._lake.session, records):
+                self._run_batch(start, end, hours, records, ingested.mark if end == target else None)
             start = end
             yield
 
@@ -180,7 +184,9 @@ class Decoder:
         ]
         return reduce(DataFrame.union, parts) if parts else None
 
-    def _run_batch(self, start: Positions, end: Positions, hours: set[str], mark: list[Any] | None) -> None:
+    def _run_batch(
+        self, start: Positions, end: Positions, hours: set[str], records: int, mark: list[Any] | None
+    ) -> None:
         """*mark* is that of ingest, if this batch catches up with it."""
         began = time.monotonic()
         progress = self._progress
@@ -189,9 +195,8 @@ class Decoder:
         # In a database, SQL should find the quarantine tables even while they are empty.
         for table in self._silver.shared_tables()[: None if isinstance(self._lake, CatalogLake) else 1]:
             table.create()
-        with self._decoded(
-            self._bronze.read(hours).where(in_range), progress.notes.get("edges", {})
-        ) as outcome:
+        messages = self._bronze.read(hours).where(in_range)
+        with self._decoded(messages, records, progress.notes.get("edges", {})) as outcome:
             progress.begin(end)
             for table in self._silver.all_tables():
                 rows = outcome.rows.get(table.name)
@@ -221,7 +226,12 @@ class Decoder:
             topics = (
                 None if topics_in is None else topics_in(day).select("topic").distinct().localCheckpoint()
             )
-            with self._buffers_for(_spans(messages)[1]), self._decoded(messages, edges, topics) as outcome:
+            spans, largest = _spans(messages)
+            with (
+                self._buffers_for(largest),
+                tuned_for(self._lake.session, _length(spans)),
+                self._decoded(messages, _length(spans), edges, topics) as outcome,
+            ):
                 self._replace(outcome, day, topics)
             progress.notes.pop("redo", None)
             edges = outcome.edges
@@ -270,15 +280,24 @@ class Decoder:
 
     @contextmanager
     def _decoded(
-        self, messages: DataFrame, edges: Mapping[str, str], topics: DataFrame | None = None
+        self, messages: DataFrame, records: int, edges: Mapping[str, str], topics: DataFrame | None = None
     ) -> Iterator[Outcome]:
-        """Decode *messages*, or those of *topics*, and give the rule tables the types that they need."""
+        """Decode *messages*, or those of *topics*, and give the rule tables the types that they need.
+
+        *records* is an estimate of their number.
+        """
         messages = messages.where("topic IS NOT NULL").select(*COLUMNS)
         if topics is not None:  # other Sparkplug messages still update the state of their edge node
             marked = messages.join(topics.withColumn("is_chosen", F.lit(True)), "topic", "left")
             messages = marked.where(F.col("is_chosen") | is_sparkplug(self.rules))
         stored = {name: self._silver.versions(name).newest()[1] for name in self._inferred}
         decoded = Decoded(messages, self.rules, self._declared | stored, edges)
+        if VOID in stored.values() and records > FEW_ROWS and topics is None and not self._has_sampled:
+            # A batch that needs other types is decoded twice, so let a sample propose the first ones.
+            self._has_sampled = True
+            sample = messages.where(f"pmod(hash(offset), {records // SAMPLED_RECORDS}) = 0")
+            counts = _count(replace(decoded, messages=sample).rows, False)
+            decoded = decoded.with_kinds(self._wider_kinds(decoded.kinds, counts))
         try:
             counts = _count(decoded.rows.persist(), topics is not None)
             if wider := self._wider_kinds(decoded.kinds, counts):
@@ -401,6 +420,10 @@ def _spans(messages: DataFrame) -> tuple[list[Span], int]:
     rows = messages.groupBy("date", "hour", "node", "epoch").agg(*measures).collect()
     spans = sorted(Span(key_of(*row[:2]), *row[2:-1]) for row in rows)
     return spans, max((row[-1] or 1 for row in rows), default=1)
+
+
+def _length(spans: Sequence[Span]) -> int:
+    return sum(span.last + 1 - span.first for span in spans)
 
 
 def plan_batch(

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DataType, MapType, StructField, StructType
 
@@ -138,9 +138,14 @@ class Table(ABC):
             fields += [field for field in rows.schema if field.name not in names]
         if list(present.items()) == [(field.name, field.dataType) for field in fields]:
             return rows
-        values = (F.col(quoted(field.name)) if field.name in present else F.lit(None) for field in fields)
-        pairs = zip(values, fields, strict=True)
-        return rows.select(*(value.cast(field.dataType).alias(field.name) for value, field in pairs))
+
+        def column(field: StructField) -> Column | str:
+            if present.get(field.name) == field.dataType:
+                return quoted(field.name)
+            value = F.col(quoted(field.name)) if field.name in present else F.lit(None)
+            return value.cast(field.dataType).alias(field.name)
+
+        return rows.select(*map(column, fields))
 
 
 def quoted(name: str) -> str:

@@ -23,7 +23,7 @@ from spark.s3 import S3Path
 from spark.session import crash_point
 from spark.storage import ANY_URL, Location, list_names, locate
 from spark.tables.base import TARGET_FILE_BYTES, Definition, Partition, Table, struct_type
-from spark.tables.files import arrow_schema, read_batches, read_files, write_files
+from spark.tables.files import arrow_schema, in_one_task_if_small, read_batches, read_files, write_files
 from spark.tables.staging import Staging
 
 # With any other feature, the rows of a table are more than its Parquet files say.
@@ -108,7 +108,7 @@ class DeltaRsTable(Table):
     def find(self, keys: Collection[str] | None = None) -> DataFrame | None:
         listed = self._files(lambda key: keys is None or key in keys)
         files = {self._locate(name): key for key, sizes in listed.items() for name in sizes}
-        return read_files(self.session, files, self.schema()) if files else None
+        return in_one_task_if_small(read_files(self.session, files, self.schema()), listed) if files else None
 
     def append(self, rows: DataFrame, label: str) -> None:
         self.create()

@@ -27,6 +27,8 @@ from spark.tables.base import quoted
 
 BATCH_BYTES = 8 << 20
 MAX_BATCH_ROWS = 8192
+SMALL_BYTES = 1 << 20
+FILE_COST_BYTES = 16 << 10  # opening a file takes as long as reading this much
 READ_OPTIONS = {"datetimeRebaseMode": "CORRECTED", "int96RebaseMode": "CORRECTED"}
 WRITE_OPTIONS = {
     "compression": "zstd",
@@ -44,6 +46,17 @@ def arrow_schema(schema: StructType) -> pa.Schema:
     # Newer PySpark versions require the zone. Older ones assume UTC and lack the parameter.
     zone: dict[str, Any] = {"timezone": "UTC"} if "timezone" in signature(to_arrow_schema).parameters else {}
     return to_arrow_schema(schema, **zone)
+
+
+def is_small(size: int, files: int) -> bool:
+    """Return True if sharing these files among tasks would cost more than it saves."""
+    return size + files * FILE_COST_BYTES <= SMALL_BYTES
+
+
+def in_one_task_if_small(rows: DataFrame, files: Mapping[str, Mapping[str, int]]) -> DataFrame:
+    """Spark groups, joins and sorts a single partition without a shuffle. *files* has sizes by partition."""
+    sizes = [size for some in files.values() for size in some.values()]
+    return rows.coalesce(1) if is_small(sum(sizes), len(sizes)) else rows
 
 
 def read_files(

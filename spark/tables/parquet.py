@@ -14,7 +14,7 @@ from pyspark.sql.types import StructField, StructType
 from spark.hours import days_of, folder_of, is_within, key_in, values_of
 from spark.storage import Location, hadoop_path, list_files, list_names, make_folder, write_durably
 from spark.tables.base import Definition, Partition, Table, column_ddl, literal, struct_type
-from spark.tables.files import columns_in, is_data_file, read_files, write_files
+from spark.tables.files import columns_in, in_one_task_if_small, is_data_file, read_files, write_files
 from spark.tables.staging import Staging
 
 SCHEMA_FILE = "_schema.json"  # exists once the schema has changed
@@ -61,8 +61,11 @@ class ParquetTable(Table):
         return found
 
     def find(self, keys: Collection[str] | None = None) -> DataFrame | None:
-        files = {self.path / name: key for key, sizes in self._files(keys).items() for name in sizes}
-        return read_files(self.session, files, self.schema(), self.path) if files else None
+        listed = self._files(keys)
+        files = {self.path / name: key for key, sizes in listed.items() for name in sizes}
+        if not files:
+            return None
+        return in_one_task_if_small(read_files(self.session, files, self.schema(), self.path), listed)
 
     def find_whole(self, keys: Collection[str] | None = None) -> DataFrame | None:
         """Include the columns that other programs have added to some files."""

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest import mock
 
 from tests.support.tools import require_tool
 
@@ -39,15 +40,17 @@ INTERPRETED = {
 
 
 @contextmanager
-def compiled(session: SparkSession) -> Iterator[None]:
-    """Run queries as jobs do, with adaptive planning and generated code."""
-    for name, value in INTERPRETED.items():
-        session.conf.set(name, "FALLBACK" if value == "NO_CODEGEN" else "true")
-    try:
+def as_if_large(session: SparkSession) -> Iterator[None]:
+    """Run queries as jobs do over many rows: in several tasks, with adaptive planning and generated code."""
+    from spark.session import temporary_settings
+
+    defaults = {name: "FALLBACK" if value == "NO_CODEGEN" else "true" for name, value in INTERPRETED.items()}
+    with (
+        temporary_settings(session, defaults),
+        mock.patch("spark.session.FEW_ROWS", 0),
+        mock.patch("spark.tables.files.SMALL_BYTES", 0),
+    ):
         yield
-    finally:
-        for name, value in INTERPRETED.items():
-            session.conf.set(name, value)
 
 
 def require_java() -> None:

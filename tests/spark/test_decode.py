@@ -16,6 +16,7 @@ from spark import decode
 from spark.errors import Refused
 from spark.silver.job import Span, plan_batch
 from spark.silver.tables import read_wide
+from tests.spark import jvm
 from tests.spark.decoding import NOON, RULE, SECOND, SPARKPLUG, sparkplug
 from tests.spark.lake import Lake, is_killed
 
@@ -82,6 +83,16 @@ def test_other_tools_read_one_table_after_types_change(lake, capsys):
     found = [(value["t"], value["s"], value["T_2"]) for value in lake.values("r")[1:]]
     assert found == [(21, "1", None), (21.5, None, None), (None, "off", 5)]
     assert [row["extra"] and json.loads(row["extra"]) for row in lake.rows("r")] == [17, None, None, odd]
+
+
+def test_a_large_batch_gets_the_fields_that_its_sample_lacks(lake, monkeypatch):
+    monkeypatch.setattr("spark.silver.job.FEW_ROWS", 10)
+    monkeypatch.setattr("spark.silver.job.SAMPLED_RECORDS", 5)
+    lake.publish(*(("t", {"n": n, f"only_{n}": True}) for n in range(40)))
+    with jvm.as_if_large(lake.spark):
+        lake.decode(RULE)
+    values = [{name: each for name, each in value.items() if each is not None} for value in lake.values("r")]
+    assert values == [{"n": n, f"only_{n}": True} for n in range(40)]
 
 
 def test_changing_a_declared_schema_keeps_old_values(lake):

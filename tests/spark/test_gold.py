@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -54,13 +55,13 @@ def rows(lake: Lake, name: str, *order: str) -> list[dict[str, Any]]:
     return sorted(read_folder(lake.out / "gold" / name), key=lambda row: [row[each] for each in order])
 
 
-@pytest.fixture(scope="module")
-def gold(shared_session, tmp_path_factory: pytest.TempPathFactory) -> Lake:
+@pytest.fixture(scope="module", params=["small", pytest.param("large", marks=pytest.mark.full)])
+def gold(shared_session, tmp_path_factory: pytest.TempPathFactory, request) -> Lake:
     lake = Lake(shared_session.get(), tmp_path_factory.mktemp("gold"))
     write_segments(lake.log, "messages", MESSAGES[:4], node="n1", epoch=100, first=0)
     write_segments(lake.log, "messages", MESSAGES[4:], node="n1", epoch=100, first=4)
     write_segments(lake.log, "events", EVENTS, node="n1", epoch=100, first=0)
-    with jvm.compiled(lake.spark):
+    with jvm.as_if_large(lake.spark) if request.param == "large" else nullcontext():
         lake.report = lake.pipeline().run(lake.log)
     return lake
 

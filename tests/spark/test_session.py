@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
+from unittest.mock import DEFAULT
 
 import pytest
 from py4j.protocol import Py4JError
@@ -23,6 +25,33 @@ def test_a_session_has_our_settings(spark: SparkSession) -> None:
     wanted = {**session.SETTINGS, **session.LOCAL}
     assert {key: spark.conf.get(key) for key in wanted} == wanted
     assert spark.sparkContext.master == "local[2]"
+
+
+@pytest.mark.parametrize(
+    ("variables", "conf", "options"),
+    [
+        ({}, {}, session.JAVA_OPTIONS),
+        ({"JAVA_TOOL_OPTIONS": "-XX:+UseG1GC"}, {}, None),
+        ({}, {"spark.driver.defaultJavaOptions": "-XX:+UseG1GC"}, None),
+        ({}, {"spark.driver.extraJavaOptions": "-XX:+UseG1GC"}, "-XX:+UseG1GC"),
+    ],
+)
+def test_our_java_options_yield_to_those_of_the_user(monkeypatch, variables, conf, options) -> None:
+    monkeypatch.setattr(os, "environ", variables)
+    with mock.patch.multiple(session, SparkSession=DEFAULT, SparkContext=DEFAULT, SparkConf=DEFAULT) as fakes:
+        fakes["SparkSession"].getActiveSession.return_value = None
+        session.submitted(None, conf)
+    [launch] = fakes["SparkConf"]().setAll.call_args.args
+    assert dict(launch).get("spark.driver.extraJavaOptions") == options
+
+
+def test_settings_for_few_rows_are_temporary(spark: SparkSession) -> None:
+    before = session.settings_of(spark)
+    with session.tuned_for(spark, session.FEW_ROWS + 1):
+        assert session.settings_of(spark) == before
+    with session.tuned_for(spark, session.FEW_ROWS):
+        assert session.settings_of(spark) == before | session.FEW_ROWS_SETTINGS
+    assert session.settings_of(spark) == before
 
 
 def test_no_java_is_said_with_the_way_out(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
