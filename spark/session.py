@@ -76,7 +76,7 @@ FEW_ROWS_SETTINGS: Mapping[str, str] = {
     "spark.sql.codegen.wholeStage": "false",
     "spark.sql.shuffle.partitions": "1",
 }
-FEW_ROWS = 10_000
+FEW_ROWS = 5_000
 
 
 def build(app: str, master: str | None = None, conf: Mapping[str, str] | None = None) -> SparkSession:

@@ -22,7 +22,7 @@ from spark.hours import by_days, key_of, moved
 from spark.log.listing import Positions
 from spark.log.plan import as_offset
 from spark.progress import before, between, furthest
-from spark.session import FEW_ROWS, age_of, announce, crash_point, temporary_settings, tuned_for
+from spark.session import age_of, announce, crash_point, temporary_settings, tuned_for
 from spark.silver.ddl import VOID, Type, read_ddl, write_type
 from spark.silver.frame import IS_EMPTY, Decoded, declared_kinds, is_sparkplug, merged, rule_of_topic
 from spark.silver.rules import Rule
@@ -292,7 +292,8 @@ class Decoder:
             messages = marked.where(F.col("is_chosen") | is_sparkplug(self.rules))
         stored = {name: self._silver.versions(name).newest()[1] for name in self._inferred}
         decoded = Decoded(messages, self.rules, self._declared | stored, edges)
-        if VOID in stored.values() and records > FEW_ROWS and topics is None and not self._has_sampled:
+        is_large = topics is None and records > 10 * SAMPLED_RECORDS
+        if is_large and VOID in stored.values() and not self._has_sampled:
             # A batch that needs other types is decoded twice, so let a sample propose the first ones.
             self._has_sampled = True
             sample = messages.where(f"pmod(hash(offset), {records // SAMPLED_RECORDS}) = 0")
