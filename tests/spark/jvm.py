@@ -24,7 +24,13 @@ FLAGS = (
     "-XX:MetaspaceSize=256m",  # avoids full collections while classes load
 )
 
+# Without verification, the JVM prints a warning on stdout, which the tests of commands read.
+SHARED_FLAGS = ("-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote")
+
 SHARED_SETTINGS = {
+    "spark.broadcast.compress": "false",
+    "spark.shuffle.compress": "false",
+    "spark.sql.lightweightPlanChangeValidation": "false",
     # Recording the call site of each column expression takes several round trips to the JVM.
     "spark.python.sql.dataFrameDebugging.enabled": "false",
     "spark.python.authenticate.socketTimeout": "120s",
@@ -58,11 +64,11 @@ def require_java() -> None:
     require_tool(f"{home}/bin/java" if home else "java", install="default-jre-headless")
 
 
-def environment(folder: Path) -> dict[str, str]:
+def environment(folder: Path, *flags: str) -> dict[str, str]:
     """Return environment variables for a process that starts Spark. Helper files go into *folder*."""
     require_java()
     return {
-        "PYSPARK_SUBMIT_ARGS": f"--driver-java-options '{' '.join(FLAGS)}' pyspark-shell",
+        "PYSPARK_SUBMIT_ARGS": f"--driver-java-options '{' '.join([*FLAGS, *flags])}' pyspark-shell",
         "PYSPARK_PYTHON": str(worker_python(folder / "worker")),
         "SPARK_LOCAL_IP": "127.0.0.1",
         "AWS_EC2_METADATA_DISABLED": "true",

@@ -28,7 +28,7 @@ class SharedSession:
                 "spark.sql.warehouse.dir": str(self.folder / "warehouse"),
                 "spark.local.dir": str(self.folder),
             }
-            with mock.patch.dict(os.environ, jvm.environment(self.folder)):
+            with mock.patch.dict(os.environ, jvm.environment(self.folder, *jvm.SHARED_FLAGS)):
                 self.session = build("tests", conf=folders | jvm.SHARED_SETTINGS | jvm.INTERPRETED)
         return self.session
 

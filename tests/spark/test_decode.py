@@ -16,7 +16,6 @@ from spark import decode
 from spark.errors import Refused
 from spark.silver.job import Span, plan_batch
 from spark.silver.tables import read_wide
-from tests.spark import jvm
 from tests.spark.decoding import NOON, RULE, SECOND, SPARKPLUG, sparkplug
 from tests.spark.lake import Lake, is_killed
 
@@ -69,6 +68,7 @@ def test_batches_cover_every_record_even_if_clocks_go_back(records, limit):
     assert not places
 
 
+@FULL
 def test_other_tools_read_one_table_after_types_change(lake, capsys):
     odd = {"s": "off", "": 1, "T": 5, "é,;{}()=\n`": 6}
     for hour, payload in enumerate([17, {"t": 21, "s": 1}, {"t": 21.5}, odd]):
@@ -85,16 +85,24 @@ def test_other_tools_read_one_table_after_types_change(lake, capsys):
     assert [row["extra"] and json.loads(row["extra"]) for row in lake.rows("r")] == [17, None, None, odd]
 
 
-def test_a_large_batch_gets_the_fields_that_its_sample_lacks(lake, monkeypatch):
-    monkeypatch.setattr("spark.silver.job.FEW_ROWS", 10)
-    monkeypatch.setattr("spark.silver.job.SAMPLED_RECORDS", 5)
-    lake.publish(*(("t", {"n": n, f"only_{n}": True}) for n in range(40)))
-    with jvm.as_if_large(lake.spark):
+def test_a_wider_type_converts_the_stored_rows(spark, tmp_path):
+    lake = Lake(spark, tmp_path)
+    for payload in ({"t": 21}, {"t": 21.5, "s": "on"}):
+        lake.publish(("t", payload))
         lake.decode(RULE)
+    query = f"SELECT value.t, value.s FROM '{lake.out}/silver/r/**/*.parquet' ORDER BY value.t"
+    assert duckdb.sql(query).fetchall() == [(21, None), (21.5, "on")]
+
+
+def test_a_large_batch_gets_the_fields_that_its_sample_lacks(lake, monkeypatch):
+    monkeypatch.setattr("spark.silver.job.SAMPLED_RECORDS", 3)
+    lake.publish(*(("t", {"n": n, f"only_{n}": True}) for n in range(40)))
+    lake.decode(RULE)
     values = [{name: each for name, each in value.items() if each is not None} for value in lake.values("r")]
     assert values == [{"n": n, f"only_{n}": True} for n in range(40)]
 
 
+@FULL
 def test_changing_a_declared_schema_keeps_old_values(lake):
     lake.publish(("t", '{"a":1,"d":2.50,"m":{"k":{"x y":3}}}'))
     lake.decode(RULE | {"schema": "a SHORT, d DEC(6,2), m MAP<STRING, STRUCT<`x y`: INTEGER>>"})
@@ -184,6 +192,7 @@ def test_redo_finds_sparkplug_births_outside_its_period(lake):
     assert lake.offsets("quarantine/unmatched") == [0]
 
 
+@FULL
 def test_sparkplug_follows_offsets_when_the_clock_goes_back(lake):
     lake.publish(sparkplug("NBIRTH", "birth"), at=NOON + SECOND)
     lake.publish(sparkplug("NDATA", "gzip"), at=NOON - SECOND)
@@ -217,7 +226,7 @@ def test_compat_lasts_until_it_is_turned_off(lake):
 
 def test_a_function_that_hangs_or_crashes_costs_only_its_message(lake):
     (lake.folder / "mine.py").write_text(
-        "import os\ndef read(topic, data):\n    while data == b'loop': pass\n"
+        "import os, time\ndef read(topic, data):\n    while data == b'loop': time.sleep(1)\n"
         "    return os.abort() if data == b'abort' else {'a': int(data)}\n"
     )
     lake.publish(*(("t", payload) for payload in ("1", "loop", "abort", "2")))

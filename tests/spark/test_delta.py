@@ -47,6 +47,7 @@ def test_deletion_vectors_are_refused_before_anything_changes(lake):
     } == set()
 
 
+@FULL
 def test_added_columns_and_comments_survive(lake):
     lake.publish(("a", {"v": 1}), ("b", {"v": 2}))
     lake.decode(RULE | {"filter": "a"}, AUTO, adopts_rules=True)
@@ -61,6 +62,7 @@ def test_added_columns_and_comments_survive(lake):
         assert '"comment":"where"' in delta(lake, name).schema().to_json()
 
 
+@FULL
 def test_a_constraint_stops_the_batch_until_it_is_dropped(lake):
     lake.publish(("t", "20"))
     lake.decode(RULE)
@@ -74,6 +76,7 @@ def test_a_constraint_stops_the_batch_until_it_is_dropped(lake):
     assert lake.values("r") == [20, 850]
 
 
+@FULL
 def test_an_append_only_table_keeps_its_type_and_goes_on(lake):
     lake.publish(("t", {"v": 1}))
     lake.decode(RULE)
@@ -104,6 +107,7 @@ def test_a_new_rule_does_not_stop_append_only_tables(lake, capsys):
     assert (lake.values("auto"), lake.values("r")) == (["1"], [2])
 
 
+@FULL
 def test_partitions_come_from_the_log(lake):
     for hour in range(2):
         lake.publish(("t", str(hour)), at=NOON + hour * 3600 * SECOND)

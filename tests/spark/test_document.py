@@ -91,6 +91,7 @@ def test_the_five_commands(tmp_path: Path) -> None:
     assert page.lstrip().lower().startswith("<!doctype html>")
 
 
+@pytest.mark.full
 def test_tables_can_be_read_without_spark(spark, tmp_path, monkeypatch, capfd):
     guide = ROOT / "docs" / "spark-decoding.md"
     lake = Lake(spark, tmp_path, out=tmp_path / "tables")

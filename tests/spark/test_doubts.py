@@ -128,6 +128,7 @@ def test_the_suggested_rule_corrects_the_series(kinds, make, corrected):
     assert decoded(payloads[0], *pasted(doubts)) == corrected
 
 
+@pytest.mark.full
 def test_one_file_holds_the_rules_for_all_topics():
     doubts = [doubt for name, case in MISREAD.items() for doubt in find_doubts(name, run(case[1]))]
     rules = pasted(doubts)

@@ -30,7 +30,8 @@ def lake(shared_session, tmp_path_factory):
     return lake
 
 
-@pytest.mark.parametrize("detailed_points", [pytest.param(0, marks=pytest.mark.full), 1000])
+@pytest.mark.full
+@pytest.mark.parametrize("detailed_points", [0, 1000])
 def test_sensors_stay_apart_and_follow_plausible_event_times(lake, monkeypatch, detailed_points):
     monkeypatch.setattr(plots, "DETAILED_POINTS", detailed_points)
     report = lake.report if detailed_points else lake.pipeline().report(format="html")
@@ -70,9 +71,8 @@ def test_only_a_long_silence_is_a_gap(pauses, gaps):
     assert plots.find_gaps(buckets) == gaps
 
 
-@pytest.mark.parametrize(
-    ("width", "scheme"), [(1280, "light"), pytest.param(375, "dark", marks=pytest.mark.full)]
-)
+@pytest.mark.full
+@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (375, "dark")])
 def test_a_reader_searches_chooses_zooms_and_reloads(lake, browser, width, scheme):  # noqa: F811
     from playwright.sync_api import expect
 

@@ -62,7 +62,10 @@ def gold(shared_session, tmp_path_factory: pytest.TempPathFactory, request) -> L
     write_segments(lake.log, "messages", MESSAGES[4:], node="n1", epoch=100, first=4)
     write_segments(lake.log, "events", EVENTS, node="n1", epoch=100, first=0)
     with jvm.as_if_large(lake.spark) if request.param == "large" else nullcontext():
-        lake.report = lake.pipeline().run(lake.log)
+        pipeline = lake.pipeline()
+        pipeline.ingest(lake.log)
+        pipeline.decode()
+        lake.report = pipeline.report(format="html")
     return lake
 
 
@@ -159,6 +162,16 @@ def test_a_summary_of_what_spark_wrote(gold: Lake) -> None:
     assert report["latency"]["worst"]["worst_latency"] == 100_000
     assert next((row["reason"], row["count"]) for row in report["drops"]) == ("log_overflow", 40)
     assert [row["client_id"] for row in report["clients"]] == ["c1", "c2"]
+
+
+def test_the_series_of_the_page(gold: Lake) -> None:
+    found = {each["series"]: each for each in gold.report["explorer"]["series"]}
+    assert (found["a/x"]["start"], found["a/x"]["at"]) == (NOON // 1000, [0, 30_000, 3_600_000])
+    assert {name: each["means"] for name, each in found.items()} == {"a/x": [1234, 123456, 12], "a/y": [12]}
+
+
+@pytest.mark.full
+def test_a_summary_of_one_hour(gold: Lake) -> None:
     noon = gold.pipeline().report(since="2026-11-27T12", until="2026-11-27T12:30")
     assert (noon["totals"]["messages"], noon["totals"]["publishers"]) == (4, 2)
     assert sum(point["messages"]["a"] for point in rate_points(noon)) == 3

@@ -37,7 +37,7 @@ def offsets(job: Ingest) -> list[int]:
     return [row["offset"] for row in read_folder(job.out / "bronze" / "messages")]
 
 
-@pytest.mark.parametrize("layout", ["parquet", "delta"])
+@pytest.mark.parametrize("layout", LAYOUTS)
 def test_golden_to_bronze(job: Ingest, layout: str) -> None:
     shutil.copytree(GOLDEN, job.log)
     assert job.run("--table", layout, kind="both") == 0
@@ -58,6 +58,7 @@ def test_golden_to_bronze(job: Ingest, layout: str) -> None:
     assert not [line for line in job.batches if line["rows"]], "nothing is read again"
 
 
+@pytest.mark.full
 def test_a_16_mib_payload_reaches_bronze_intact(job: Ingest) -> None:
     payloads = [b"before", random.Random(0).randbytes(16 << 20), b"after"]
     records = [MessageRecord(AT, "t", 4, WHO, payload) for payload in payloads]
@@ -222,6 +223,7 @@ def test_checkpoint_lost(job: Ingest, layout: str) -> None:
     assert job.run() == 0 and offsets(job) == [*range(30)]
 
 
+@pytest.mark.full
 def test_a_checkpoint_older_than_the_table_repeats_nothing(job: Ingest) -> None:
     closed(job.log, 0, 10)
     assert job.run() == 0
@@ -262,8 +264,16 @@ def test_a_first_batch_that_is_done_again_begins_where_it_did(job: Ingest) -> No
     assert offsets(job) == [*range(10, 30)]
 
 
+def test_a_batch_that_was_written_before_a_kill_is_not_repeated(job: Ingest) -> None:
+    closed(job.log, 0, 10)
+    assert is_killed(job.run, 0, "after table commit")
+    closed(job.log, 10, 10)
+    assert job.run() == 0 and offsets(job) == [*range(20)]
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("loses_checkpoint", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("loses_checkpoint", [False, True])
 def test_a_kill_at_any_point_loses_and_repeats_nothing(
     job: Ingest, layout: str, loses_checkpoint: bool
 ) -> None:

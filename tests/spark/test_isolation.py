@@ -29,9 +29,9 @@ def read(topic, data):
     if word == b"orphan":
         print(os.getpid())
         os.kill(os.getppid(), signal.SIGKILL)
-    while word in (b"loop", b"deaf", b"orphan"):
+    while word in (b"loop", b"orphan"):
         pass
-    if word == b"sleep":
+    if word in (b"sleep", b"deaf"):
         time.sleep(1000)
     if word == b"slow":
         time.sleep(0.3)
@@ -80,13 +80,13 @@ def test_a_pattern_that_backtracks_times_out():
 
 def test_a_repeated_frame_is_not_tried_again_by_later_tasks(tmp_path):
     rule = function_rule(tmp_path)
-    run(rule, "loop", "loop")
-    first, *between, last = run(rule, "pid", *["loop", "ok"] * 1000, "pid")
+    run(rule, "sleep", "sleep")
+    first, *between, last = run(rule, "pid", *["sleep", "ok"] * 1000, "pid")
     assert between == ["mine.py:read: timed out (timeout = 2 s)", GOOD] * 1000
     assert first == last
 
 
-@pytest.mark.parametrize("word", ["loop", "sleep"])
+@pytest.mark.parametrize("word", [pytest.param("loop", marks=pytest.mark.full), "sleep"])
 def test_different_bad_frames_get_less_time(tmp_path, word):
     start = time.monotonic()
     found = run(function_rule(tmp_path), *(each for n in range(30) for each in (f"{word} {n}", "ok")))
@@ -108,7 +108,11 @@ def test_a_child_that_was_killed_while_idle_costs_nothing(tmp_path):
 
 @pytest.mark.parametrize(
     ("source", "cause"),
-    [("while True: pass", "timed out"), ("import os; os.abort()", "crashed"), ("1 / 0", "ZeroDivisionError")],
+    [
+        ("import time; time.sleep(1000)", "timed out"),
+        ("import os; os.abort()", "crashed"),
+        ("1 / 0", "ZeroDivisionError"),
+    ],
 )
 def test_loading_is_protected(tmp_path, monkeypatch, source, cause):
     monkeypatch.setattr(isolation, "MIN_LOAD_SECONDS", 2)
@@ -135,6 +139,7 @@ def test_a_child_keeps_no_descriptor_of_its_parent(tmp_path):
     assert parser("t", b"ok") == GOOD
 
 
+@pytest.mark.full
 def test_a_looping_child_ends_without_its_parent(tmp_path):
     function_rule(tmp_path)
     rules = tmp_path / "r.toml"

@@ -4,8 +4,9 @@ import uuid
 
 import pytest
 
-from tests.spark.decoding import RULE
-from tests.spark.journey import travel
+from spark.maintenance import delete_days
+from tests.spark.decoding import NOON, RULE
+from tests.spark.journey import DAY, travel
 from tests.spark.lake import Lake
 
 FULL = pytest.mark.full
@@ -17,6 +18,7 @@ def test_in_a_folder(spark, tmp_path, table):
     travel(Lake(spark, tmp_path / ("my läke +{x}" + "[1]" * (table == "parquet")), table))
 
 
+@FULL
 def test_in_a_catalog(spark, tmp_path):
     travel(Lake(spark, tmp_path, database=f"iot_{uuid.uuid4().hex}"))
 
@@ -51,6 +53,19 @@ def test_a_catalog_that_forgot_its_tables_is_told_again(spark, tmp_path):
     assert spark.sql(f"SELECT value.a FROM {database}.silver_r").collect() == [(1,)]
     assert spark.sql(f"SELECT count(*) FROM {database}.silver_points").collect() == [(1,)]
     assert spark.sql(f"SELECT count(*) FROM {database}.quarantine_unmatched").collect() == [(0,)]
+
+
+def test_old_days_and_a_device_are_deleted_from_a_catalog(spark, tmp_path):
+    lake = Lake(spark, tmp_path, database="deleting")
+    lake.publish(("old", "1"), at=NOON - 2 * DAY)
+    lake.publish(("private", "2"), ("kept", "3"))
+    pipeline = lake.decode(RULE)
+    with pipeline.step():  # unlike Pipeline.delete, this leaves gold to the next step
+        assert delete_days(pipeline.lake, "2026-11-27", dry_run=False) == {"messages": 1, "events": 0}
+    assert pipeline.delete(topics="private") == {"messages": 1, "events": 0}
+    for name in ("bronze_messages", "silver_points", "gold_topics"):
+        assert spark.table(f"deleting.{name}").select("topic").dropna().collect() == [("kept",)]
+    assert spark.sql("SELECT ok, deleted FROM deleting.gold_audit").collect() == [(True, 1)]
 
 
 @FULL

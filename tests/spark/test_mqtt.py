@@ -270,6 +270,7 @@ def test_a_pingresp_is_no_puback(tmp_path: Path) -> None:
         window.settle()
 
 
+@pytest.mark.full
 def test_identifiers_begin_anew(tmp_path: Path) -> None:
     """More messages than there are identifiers, over one connection, some of them at QoS 0."""
     with broker_with_dedup(tmp_path) as broker, Line(Address(port=broker.port)) as line:

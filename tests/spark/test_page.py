@@ -219,7 +219,7 @@ return {
 }"""
 
 
-@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
+@pytest.mark.parametrize("dark", [False, pytest.param(True, marks=pytest.mark.full)], ids=["light", "dark"])
 @pytest.mark.parametrize("width", [375, pytest.param(1200, marks=pytest.mark.full)])
 def test_the_page_in_chromium(show, width: int, dark: bool) -> None:
     """No request leaves it, nothing is complained of, nothing is cut or lies on something else.
@@ -240,6 +240,7 @@ def test_the_page_in_chromium(show, width: int, dark: bool) -> None:
     assert found["contrast"] > 4.5 and (found["page"] < 0.1) == dark
 
 
+@pytest.mark.full
 def test_a_silent_step_is_zero_messages_and_a_gap_in_latency(show) -> None:
     page, _ = show(document(full()))
     assert page.evaluate("rates.data[0].x[0]") == "2026-11-27T12:00:00.000"
@@ -254,6 +255,7 @@ def test_a_silent_step_is_zero_messages_and_a_gap_in_latency(show) -> None:
     }
 
 
+@pytest.mark.full
 def test_a_single_step_is_visible(show) -> None:
     report = full()
     del report["rates"]["points"][1:], report["latency"]["points"][1:]
@@ -274,6 +276,7 @@ def test_plots_of_values_come_first_and_all_plots_follow_the_color_scheme(show) 
     assert complaints == []
 
 
+@pytest.mark.full
 def test_names_are_text_in_a_plot(show) -> None:
     names = ["<b>a</b><br>", "%{x} %{meta}", "&lt;i&gt; &#37;", "<extra>'\"</extra>", "</script>", "$SYS$"]
     report = full()

@@ -18,9 +18,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:The pyarrow engine:DeprecationWa
 FULL = pytest.mark.full
 NEW_RESULTS = {5: {"temperature": 22, "humidity": 40}, 6: "not JSON", 7: {"speed": -3, "level": -4}}
 RELEASES = [
-    pytest.param(
-        version, layout, marks=() if (version, layout) in {("0.3.0", "delta"), ("0.1.0", "parquet")} else FULL
-    )
+    pytest.param(version, layout, marks=() if (version, layout) == ("0.3.0", "delta") else FULL)
     for version in ("0.1.0", "0.2.0", "0.3.0")
     for layout in ("parquet", "delta")
 ]

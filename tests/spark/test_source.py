@@ -79,6 +79,7 @@ def test_what_a_worker_has_imported_is_no_garbage(spark: SparkSession) -> None:
     assert count > 10_000
 
 
+@pytest.mark.full
 def test_source_matches_files(spark: SparkSession, tmp_path: Path) -> None:
     """`--source files` has the same columns, types and rows."""
     shutil.copytree(GOLDEN, tmp_path / "log")
