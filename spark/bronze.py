@@ -22,14 +22,14 @@ from spark.log.planner import Planner
 from spark.log.rows import Lost
 from spark.progress import Progress, furthest
 from spark.schema import DATA_LOSS, GAP
-from spark.session import Ending, age_of, announce, crash_point
+from spark.session import Ending, age_of, announce, crash_point, tuned_for
 from spark.storage import Location, hadoop_path, list_names
 from spark.tables import BRONZE_TABLES, GAPS_TABLE, LINES_TABLE
 from spark.tables.base import IDENTITY, Table
 from spark.tables.lake import BRONZE, DERIVED, Lake
 
 IS_GAP = f"(startswith(bad, '{GAP}') OR startswith(bad, '{DATA_LOSS}'))"
-RESUME = "Remove the checkpoint and pass --resume-from-table"
+RESUME = "Remove the checkpoint and pass `resume=True`"
 
 
 def checkpoint_of(lake: Lake, kind: str) -> Location:
@@ -76,7 +76,7 @@ class Ingest:
         except LogUnreadable as error:
             raise Refused(str(error), UNREADABLE) from error
         if "offsets" in list_names(self._checkpoint):
-            raise Refused(f"{self._checkpoint} was written with --source files: give that option again")
+            raise Refused(f"{self._checkpoint} can be continued only by spark.ingest --source files")
         if not self.progress.exists:
             self._start(resume)
         self._planner.commit(self.progress.position)  # a killed run may not have
@@ -111,9 +111,11 @@ class Ingest:
                 return False
             steps = self._planner.steps_between(start, end)
             records = read_steps(self._lake.session, self._planner.rows, steps) if steps else None
-            self._run_batch(records, end, self.progress.is_repeating, began)
+            with tuned_for(self._lake.session, sum(step.count for step in steps)):
+                self._run_batch(records, end, self.progress.is_repeating, began)
         except Lost as error:
-            raise Refused(str(error).replace("failOnDataLoss=false", "--allow-loss"), LOSS) from error
+            message = str(error).replace("failOnDataLoss=false", "`failOnDataLoss=False`")
+            raise Refused(message, LOSS) from error
         except LogUnreadable as error:
             raise Refused(str(error), UNREADABLE) from error
         except PythonException as error:  # a segment may go between the plan and the task
@@ -148,7 +150,7 @@ class Ingest:
         if self._bronze.partitions() and not resume:
             raise Refused(
                 f"{self._bronze.name} in {self._lake} has rows, but {self._checkpoint} is new: all would be "
-                "read again. --resume-from-table goes on where the table ends; or choose a new --out"
+                "read again. `resume=True` goes on where the table ends; or choose a new `out`"
             )
 
     def _start(self, resume: bool) -> None:

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest import mock
 
 from tests.support.tools import require_tool
 
@@ -23,7 +24,13 @@ FLAGS = (
     "-XX:MetaspaceSize=256m",  # avoids full collections while classes load
 )
 
+# Without verification, the JVM prints a warning on stdout, which the tests of commands read.
+SHARED_FLAGS = ("-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote")
+
 SHARED_SETTINGS = {
+    "spark.broadcast.compress": "false",
+    "spark.shuffle.compress": "false",
+    "spark.sql.lightweightPlanChangeValidation": "false",
     # Recording the call site of each column expression takes several round trips to the JVM.
     "spark.python.sql.dataFrameDebugging.enabled": "false",
     "spark.python.authenticate.socketTimeout": "120s",
@@ -39,15 +46,17 @@ INTERPRETED = {
 
 
 @contextmanager
-def compiled(session: SparkSession) -> Iterator[None]:
-    """Run queries as jobs do, with adaptive planning and generated code."""
-    for name, value in INTERPRETED.items():
-        session.conf.set(name, "FALLBACK" if value == "NO_CODEGEN" else "true")
-    try:
+def as_if_large(session: SparkSession) -> Iterator[None]:
+    """Run queries as jobs do over many rows: in several tasks, with adaptive planning and generated code."""
+    from spark.session import temporary_settings
+
+    defaults = {name: "FALLBACK" if value == "NO_CODEGEN" else "true" for name, value in INTERPRETED.items()}
+    with (
+        temporary_settings(session, defaults),
+        mock.patch("spark.session.FEW_ROWS", 0),
+        mock.patch("spark.tables.files.SMALL_BYTES", 0),
+    ):
         yield
-    finally:
-        for name, value in INTERPRETED.items():
-            session.conf.set(name, value)
 
 
 def require_java() -> None:
@@ -55,11 +64,11 @@ def require_java() -> None:
     require_tool(f"{home}/bin/java" if home else "java", install="default-jre-headless")
 
 
-def environment(folder: Path) -> dict[str, str]:
+def environment(folder: Path, *flags: str) -> dict[str, str]:
     """Return environment variables for a process that starts Spark. Helper files go into *folder*."""
     require_java()
     return {
-        "PYSPARK_SUBMIT_ARGS": f"--driver-java-options '{' '.join(FLAGS)}' pyspark-shell",
+        "PYSPARK_SUBMIT_ARGS": f"--driver-java-options '{' '.join([*FLAGS, *flags])}' pyspark-shell",
         "PYSPARK_PYTHON": str(worker_python(folder / "worker")),
         "SPARK_LOCAL_IP": "127.0.0.1",
         "AWS_EC2_METADATA_DISABLED": "true",
