@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from broker.packet.enums import Version
 from broker.session import queue_limits
@@ -19,11 +19,9 @@ from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState
 from broker.session.disk_queue import DiskQueue
 from broker.session.inflight import NO_DELIVERIES
+from broker.session.owner import BacklogOwner
 from broker.session.runs import PUBLISHER_SEPARATOR, QueuedRun, RunRecorder, SentRun
-from broker.store.budget import MAX_WINDOW_BYTES, MIN_SHARED_BYTES
-
-if TYPE_CHECKING:
-    from broker.session.session import Session
+from broker.store.budget import CLIENT_RESERVE_BYTES, MAX_WINDOW_BYTES, MIN_SHARED_BYTES
 
 # Looking for expired messages scans the whole queue, so a long queue is scanned less often.
 EXPIRY_SCAN_PAUSE_SECONDS: Final = 0.01  # for each 1,000 queued messages
@@ -37,7 +35,7 @@ class Backlog:
         "shared_filters",
     )  # fmt: skip
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: BacklogOwner) -> None:
         self.session = session
         self.entries: deque[Delivery | QueuedRun] = NO_DELIVERIES  # those in memory
         self.disk: DiskQueue | None = None  # for use within this package only
@@ -70,7 +68,7 @@ class Backlog:
         if message.expires_at is not None and message.expires_at <= context.clock():
             context.dropped(session.client_id, message, "expired")
             return False
-        if not queue_limits.make_room(session, delivery, cost):
+        if not self._make_room(delivery, cost):
             return False
         if context.pager is not None and self._must_page(cost):
             context.pager.append_delivery(session, delivery)
@@ -400,6 +398,32 @@ class Backlog:
 
     # ---- trimming a full backlog
 
+    def _make_room(self, delivery: Delivery, cost: int) -> bool:
+        """Drop expired messages, then QoS 0, then apply the policy. Return True if *delivery* may stay."""
+        session = self.session
+        context = session.context
+        message = delivery.message
+        limit_bytes = queue_limits.current_limit(session, message)
+        if not queue_limits.exceeds(session, limit_bytes, 1, cost):
+            return True
+        self.drop_expired_if_due()
+        reason = queue_limits.drop_reason(session, limit_bytes)
+        self.trim(limit_bytes, 1, cost, reason)
+        if not queue_limits.exceeds(session, limit_bytes, 1, cost) or self._trim_disk_later(
+            limit_bytes, cost
+        ):
+            return True
+        # The room may have shrunk since the message was checked, or since it got its PUBREC.
+        is_released = message.qos == 2 and message.record is not None
+        was_admitted = reason != "queue_full" and (
+            context.queue_full == "refuse" or (is_released and session.backlog_bytes <= CLIENT_RESERVE_BYTES)
+        )
+        if delivery.qos and (was_admitted or queue_limits.may_overflow(session, message)):
+            return True
+        session.disconnect_slow = context.queue_full == "disconnect"
+        context.dropped(session.client_id, message, reason)
+        return False
+
     def trim(self, limit_bytes: int, count: int = 0, cost: int = 0, reason: str = "") -> None:
         """Drop what the policy allows from memory, until *count* more messages of *cost* would fit."""
         session = self.session
@@ -411,7 +435,7 @@ class Backlog:
             while self.entries and queue_limits.exceeds(session, limit_bytes, count, cost):
                 session.drop(self.take(), reason)
 
-    def trim_disk_later(self, limit_bytes: int, cost: int) -> bool:
+    def _trim_disk_later(self, limit_bytes: int, cost: int) -> bool:
         """Have messages on disk dropped in place of a new one. Return False if none qualify."""
         disk = self.disk
         if disk is None:

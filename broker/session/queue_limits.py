@@ -1,4 +1,4 @@
-"""How large the backlog of a session may be, and what gives way when it is full.
+"""How large the backlog of a session may be.
 
 The *cost* of a message is its size plus `context.overhead`. It counts toward the session's limit for as long
 as the message is queued, in flight or held. The broker's memory budget counts the same while the message is
@@ -7,30 +7,24 @@ in memory, but a payload that several sessions hold only once.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from broker.packet.message import Message
-from broker.session.delivery import Delivery
-from broker.store.budget import CLIENT_RESERVE_BYTES
-
-if TYPE_CHECKING:
-    from broker.session.session import Session
+from broker.session.owner import BacklogOwner
 
 
-def maximum_bytes(session: Session) -> int:
+def maximum_bytes(session: BacklogOwner) -> int:
     """Return the configured limit of the backlog."""
     context = session.context
     return context.maximum_stored_bytes if session.uses_disk else context.maximum_queued_bytes
 
 
-def window_bytes(session: Session) -> int:
+def window_bytes(session: BacklogOwner) -> int:
     """Return how much of the backlog may be in memory."""
     if session.uses_disk:
         return session.context.shortage.window_bytes(session.client is not None)
     return _within_cluster_limit(session, session.context.maximum_queued_bytes)
 
 
-def congestion_bytes(session: Session) -> int:
+def congestion_bytes(session: BacklogOwner) -> int:
     """Return the backlog above which the session's publishers are slowed down."""
     context = session.context
     if session.client is not None and not session.uses_disk:
@@ -39,7 +33,7 @@ def congestion_bytes(session: Session) -> int:
     return _within_cluster_limit(session, min(maximum_bytes(session), allowed_bytes))
 
 
-def _within_cluster_limit(session: Session, limit_bytes: int, message: Message | None = None) -> int:
+def _within_cluster_limit(session: BacklogOwner, limit_bytes: int, message: Message | None = None) -> int:
     """Lower a limit to what a cluster's store allows, if the backlog is saved in one."""
     cluster_limit = session.context.cluster_limit
     if cluster_limit is None or session.state_recorder is None:
@@ -47,7 +41,7 @@ def _within_cluster_limit(session: Session, limit_bytes: int, message: Message |
     return min(limit_bytes, cluster_limit(session.state_recorder, session.client is not None, message))
 
 
-def is_limited_by_disk(session: Session) -> bool:
+def is_limited_by_disk(session: BacklogOwner) -> bool:
     """Return True if a disk, rather than memory, is what would keep the backlog from growing."""
     if session.uses_disk:
         return True
@@ -55,7 +49,7 @@ def is_limited_by_disk(session: Session) -> bool:
     return _within_cluster_limit(session, memory_limit) < memory_limit
 
 
-def current_limit(session: Session, message: Message) -> int:
+def current_limit(session: BacklogOwner, message: Message) -> int:
     """Return the size that the backlog may have with *message*. In a shortage it must not grow."""
     context = session.context
     backlog_bytes = session.backlog_bytes
@@ -74,21 +68,21 @@ def current_limit(session: Session, message: Message) -> int:
     return min(backlog_bytes, maximum_bytes(session))
 
 
-def exceeds(session: Session, limit_bytes: int, count: int = 0, cost: int = 0) -> bool:
+def exceeds(session: BacklogOwner, limit_bytes: int, count: int = 0, cost: int = 0) -> bool:
     """Return True if the backlog is over a limit, or would be with *count* more messages of *cost*."""
     if session.queued_count + count > session.context.maximum_queued_messages:
         return True
     return session.backlog_bytes + cost > limit_bytes
 
 
-def excess_bytes(session: Session, limit_bytes: int) -> int:
+def excess_bytes(session: BacklogOwner, limit_bytes: int) -> int:
     """Return about how much must be dropped to bring the backlog within its limits."""
     excess_count = session.queued_count - session.context.maximum_queued_messages
     average_cost = session.backlog_bytes // max(1, session.queued_count)
     return max(session.backlog_bytes - limit_bytes, excess_count * average_cost)
 
 
-def free_queue_slots(session: Session, size: int) -> int:
+def free_queue_slots(session: BacklogOwner, size: int) -> int:
     """Return how many QoS 1 messages are sure to fit if their packets total *size* bytes."""
     context = session.context
     backlog_bytes = session.backlog_bytes
@@ -100,32 +94,7 @@ def free_queue_slots(session: Session, size: int) -> int:
     return min(context.maximum_queued_messages - session.queued_count, free_slots)
 
 
-def make_room(session: Session, delivery: Delivery, cost: int) -> bool:
-    """Drop expired messages, then QoS 0, then apply the policy. Return True if *delivery* may stay."""
-    context = session.context
-    message = delivery.message
-    limit_bytes = current_limit(session, message)
-    if not exceeds(session, limit_bytes, 1, cost):
-        return True
-    backlog = session.ensure_backlog()
-    backlog.drop_expired_if_due()
-    reason = drop_reason(session, limit_bytes)
-    backlog.trim(limit_bytes, 1, cost, reason)
-    if not exceeds(session, limit_bytes, 1, cost) or backlog.trim_disk_later(limit_bytes, cost):
-        return True
-    # The room may have shrunk since the message was checked, or since it got its PUBREC.
-    is_released = message.qos == 2 and message.record is not None
-    was_admitted = reason != "queue_full" and (
-        context.queue_full == "refuse" or (is_released and session.backlog_bytes <= CLIENT_RESERVE_BYTES)
-    )
-    if delivery.qos and (was_admitted or may_overflow(session, message)):
-        return True
-    session.disconnect_slow = context.queue_full == "disconnect"
-    context.dropped(session.client_id, message, reason)
-    return False
-
-
-def may_overflow(session: Session, message: Message) -> bool:
+def may_overflow(session: BacklogOwner, message: Message) -> bool:
     """Return True if a QoS 1 or 2 delivery of *message* is kept although the queue is full."""
     context = session.context
     if context.queue_full == "refuse":
@@ -135,7 +104,7 @@ def may_overflow(session: Session, message: Message) -> bool:
     return context.flow.is_consuming(session)
 
 
-def drop_reason(session: Session, limit_bytes: int) -> str:
+def drop_reason(session: BacklogOwner, limit_bytes: int) -> str:
     """Return the reason of a drop at a result of `current_limit`."""
     has_too_many = session.queued_count >= session.context.maximum_queued_messages
     if has_too_many or limit_bytes >= maximum_bytes(session):
@@ -143,7 +112,7 @@ def drop_reason(session: Session, limit_bytes: int) -> str:
     return "disk_full" if is_limited_by_disk(session) else "memory"
 
 
-def describe_full_limit(session: Session, cost: int) -> str:
+def describe_full_limit(session: BacklogOwner, cost: int) -> str:
     """Return the setting that keeps the queue from taking *cost* more bytes, for an error message."""
     context = session.context
     if session.queued_count >= context.maximum_queued_messages:
