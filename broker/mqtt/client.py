@@ -49,7 +49,7 @@ from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish
 from broker.packet.packets import NO_PROPERTIES, Connack, Packet, Properties
 from broker.packet.reader import PacketReader, Readers
-from broker.session.alias import encode_aliased
+from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
 from broker.session.session import Session
 from broker.store.budget import CLIENT_RESERVE_BYTES, SMALL_MESSAGE_BYTES
@@ -376,8 +376,14 @@ class Client:
             return False
         if message.expires_at is not None:
             message.count_down(context.clock())  # updates the Message Expiry Interval
+        batch = after or context.journal.delivery_gate_batch
+        is_gated = batch > 0
+        if output.gate and not is_gated:
+            is_gated = (qos > 0 or output.backpressure.gates_qos_0) and context.journal.failure is None
         if dup or self.needs_own_encoding:
-            data = self._encode_publish(message, qos, retain, identifiers, packet_id, dup)
+            # Other packets can overtake the gate, so one that waits there must not use or change an alias.
+            aliases = None if is_gated else self.optional.outbound_aliases
+            data = self._encode_publish(message, qos, retain, identifiers, packet_id, dup, aliases)
             if data is None:
                 context.dropped(self.client_id, message, "packet_too_large")
                 return False
@@ -390,14 +396,9 @@ class Client:
             self.cached_info.publish_sent += 1
         if self.phase is CLOSED:
             return True
-        if context.on_delivered is not None:
-            context.on_delivered(self.client_id, message, qos)
-        batch = after or context.journal.delivery_gate_batch
         if after and not qos:
             output.put_qos_0_after_commit(after, data)
-        elif batch or (
-            output.gate and (qos or output.backpressure.gates_qos_0) and context.journal.failure is None
-        ):
+        elif is_gated:
             output.put_after_commit(batch, data)
         else:
             output.put(data)
@@ -406,6 +407,8 @@ class Client:
                 len(data) > CLIENT_RESERVE_BYTES or context.budget.is_widely_shared(message.payload)
             ):
                 output.flush()  # the budget counts this copy only once it waits for the socket
+        if context.on_delivered is not None:
+            context.on_delivered(self.client_id, message, qos)
         return True
 
     def _drop_if_congested(self, message: Message) -> bool:
@@ -461,6 +464,7 @@ class Client:
         identifiers: tuple[int, ...],
         packet_id: int,
         dup: bool,
+        aliases: OutboundAliases | None,
     ) -> bytes | None:
         """Encode a PUBLISH for this client alone. Return None if it is too large [MQTT-3.1.2-24]."""
         seconds_left = message.count_down(self.context.clock())
@@ -468,7 +472,6 @@ class Client:
             encode_publish, message, self.version, qos, retain, dup=dup, packet_id=packet_id,
             subscription_identifiers=identifiers, message_expiry_interval=seconds_left,
         )  # fmt: skip
-        aliases = self.optional.outbound_aliases
         return encode_aliased(encode, message.topic_name, aliases, self.options.maximum_packet_size)
 
     def fits_packet_size(self, message: Message, qos: int, identifiers: tuple[int, ...]) -> bool:
