@@ -49,15 +49,21 @@ class Pause:
     Without anything to wait for, *data* is new input that must be handled in a task.
     """
 
-    __slots__ = ("data", "offset", "step_end", "wait")
+    __slots__ = ("data", "deadline", "offset", "step_end", "wait")
 
     def __init__(
-        self, wait: Awaitable[None] | None, data: bytes = b"", offset: int = 0, step_end: int = 0
+        self,
+        wait: Awaitable[None] | None,
+        data: bytes = b"",
+        offset: int = 0,
+        step_end: int = 0,
+        deadline: float = 0.0,
     ) -> None:
         self.wait = wait
         self.data = data
         self.offset = offset
         self.step_end = step_end
+        self.deadline = deadline
 
 
 class OptionalClientState:

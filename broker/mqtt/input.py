@@ -67,17 +67,21 @@ def handle_input(client: Client, data: bytes) -> Pause | None:
 
 
 def _handle_packets(
-    client: Client, data: bytes, offset: int, step_end: int, has_packet: bool = False
+    client: Client, data: bytes, offset: int, step_end: int, has_packet: bool = False, deadline: float = 0.0
 ) -> Pause | None:
     """Handle any number of packets from *offset* on, and keep an incomplete last one.
 
     From *step_end* on, waiting replies can pause the client, and the fast lane is offered the rest of *data*.
-    *has_packet* says that an earlier part of this read held a complete packet.
+    *has_packet* says that an earlier part of this read held a complete packet. *deadline* is the end of
+    the time slice, if one has begun.
     """
     context = client.context
     reader = client.reader or context.shared_readers[client.version]
-    deadline = time_slice_deadline(context.stats)
+    first_offset = -1 if deadline else offset  # a new time slice takes at least one packet
+    deadline = deadline or time_slice_deadline(context.stats)
     while offset < len(data) and not client.is_closing:
+        if offset != first_offset and monotonic() > deadline:
+            return Pause(yield_time_slice(context.stats), data, offset, step_end)
         packet, end = reader.decode(data, offset)
         if packet is None:
             client.ensure_reader().hold(data[offset:], end - offset)
@@ -90,15 +94,14 @@ def _handle_packets(
             if is_pipelined and data[offset] in FIRST_BYTES and client.session is not None:
                 data = context.fast_lane(client, data[offset:])
                 offset = 0
+                first_offset = 0
                 step_end = STEP_BYTES
                 continue
         offset = end
         context.stats.messages_received += 1
         pending = context.dispatch(client, packet)
-        if pending is None and offset < len(data) and monotonic() > deadline:
-            pending = yield_time_slice(context.stats)
         if pending is not None:
-            return Pause(pending, data, offset, step_end)
+            return Pause(pending, data, offset, step_end, deadline)  # it may never suspend
     if client.is_closing:
         return None
     if has_packet:
@@ -138,7 +141,9 @@ async def read_loop(client: Client, pause: Pause | None = None) -> bool:
             client.last_packet_at = HANDLER_RUNNING
             await pause.wait
             client.record_activity()
-            pause = _handle_packets(client, pause.data, pause.offset, pause.step_end, bool(pause.data))
+            pause = _handle_packets(
+                client, pause.data, pause.offset, pause.step_end, bool(pause.data), pause.deadline
+            )
         is_idle = not client.is_closing
     except asyncio.CancelledError:
         if not client.is_closing:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import select
 import ssl
 from typing import Any
@@ -25,7 +26,7 @@ from broker.transport.tcp import TcpConnection
 from broker.transport.tls import TlsConnection
 from broker.transport.websocket import WebSocketConnection
 from tests.support.peer import Peer, memory_broker, run_async, settle
-from tests.support.wire import Wire, until
+from tests.support.wire import Most, Wire, until
 
 CONNECT = encode(Connect("c"), Version.MQTT_5)
 SERVING = {"serve_client", "ResumedCoroutine", "_detach_and_wait"}
@@ -311,3 +312,17 @@ async def test_what_a_turn_brings_is_written_before_the_loop_goes_on() -> None:
                 listener._engine.poller._on_readable()  # and nothing else
                 assert broker.stats.bytes_sent == before + 2
                 writer.close()
+
+
+@run_async
+async def test_pipelined_subscribes_give_other_clients_a_turn(monkeypatch):
+    """Their handler is a coroutine that never suspends, which must not renew the client's time slice."""
+    ticks = itertools.count(step=0.001)
+    monkeypatch.setattr("broker.mqtt.input.monotonic", lambda: next(ticks))
+    async with memory_broker() as broker:
+        peer = Peer(broker)
+        await peer.connect("busy")
+        peer.send(*(Subscribe(n, [SubscribeRequest(f"t/{n}", 0)]) for n in range(1, 201)))
+        async with Most(lambda: broker.stats.messages_received) as handled:
+            await until(lambda: broker.stats.messages_received == 201)
+        assert handled.most < 50
