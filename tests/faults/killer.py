@@ -87,7 +87,6 @@ PLACES: dict[str, Place] = {
     "UNSUBSCRIBE arrives": Place("broker.mqtt.handlers.subscribe", "handle_unsubscribe"),
     "DISCONNECT arrives": Place("broker.mqtt.handlers.disconnect", "handle_disconnect"),
     "lane takes PUBLISH": Place("broker.mqtt.fastlane.lane", "FastLane.consume", read_of(0x32)),
-    "lane takes PUBACK": Place("broker.mqtt.fastlane.lane", "FastLane.consume", read_of(0x40)),
     # what is done
     "route": Place("broker.core.router", "Router.route"),
     "retain": Place("broker.core.router", "Router.retain_builtin"),

@@ -274,9 +274,9 @@ RUNS: dict[Flow, dict[str, str]] = {
         "PUBLISH leaves: after": AGAIN,
     },
     acknowledge: {
-        "lane takes PUBACK: before": AGAIN,
+        "PUBACK arrives: before": AGAIN,
         "append deletion: after": AGAIN,
-        "lane takes PUBACK: after": AGAIN,
+        "PUBACK arrives: after": AGAIN,
         "commit: before": AGAIN,
         "commit: after": NOTHING,
         "release: after": NOTHING,

@@ -74,6 +74,8 @@ BOUNDED: dict[str, int] = {
     "EpollPoller._connections": 20_000,  # the highest descriptor that there was
     "EpollPoller._wakers": SAMPLED_WAKEUPS,
     "CommitPacer.waits": 1000,  # the waiters of the last tenth of a second
+    **dict.fromkeys(("SubscriptionTree._new_names", "SubscriptionTree._sorted_names"), MAX_CACHED_ROUTES),
+    "SubscriptionTree._common_filters": MAX_COMMON_ROUTES,
     "SubscriptionTree._common_routes": MAX_COMMON_ROUTES,
     "rows of meta": 10,
 }
