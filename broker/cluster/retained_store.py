@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from operator import attrgetter
 from typing import Any
 
 from broker.cluster.entries import HEADER, HEADER_BYTES, KEEP, Codec
@@ -24,12 +23,15 @@ class Undecoded:
 class EntryStore(MemoryRetainedStore):
     """Also takes and returns entries of the log. An empty entry stands for the absence of a message."""
 
-    size_of: Any = attrgetter("size")
     encodes_plain = False
 
     def __init__(self, *arguments: Any, codec: Codec) -> None:
         super().__init__(*arguments)
         self._codec = codec
+
+    def size_of(self, message: Any) -> int:
+        size: int = message.size  # of a Message or an Undecoded
+        return size
 
     def put_entries(self, entries: Iterable[tuple[str, bytes]], now: float) -> None:
         """Store or delete the message of each topic, even beyond the quota."""

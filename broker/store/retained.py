@@ -56,9 +56,7 @@ def _is_live(message: Message, now: float) -> bool:
 class MemoryRetainedStore:
     """The latest retained message of each topic. Implements RetainedStore."""
 
-    # A subclass that keeps messages in a form of its own replaces these.
-    size_of = staticmethod(retained_size)
-    encodes_plain = True
+    encodes_plain = True  # False in a subclass that keeps messages in a form of its own
 
     def __init__(
         self,
@@ -86,6 +84,11 @@ class MemoryRetainedStore:
         self.size = 0  # total bytes, without overhead
         if self._journal is not None:
             self._journal.commit_observers.append(self._forget_committed)
+
+    @replaceable
+    def size_of(self, message: Retained) -> int:
+        """Return the bytes that a stored message counts toward the limits."""
+        return retained_size(message)
 
     def __len__(self) -> int:
         return len(self._index)
