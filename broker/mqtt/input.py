@@ -17,7 +17,7 @@ from broker.diagnostics import quote
 from broker.errors import ImplementationSpecificError, MqttError, StreamEnded
 from broker.mqtt.client import HANDLER_RUNNING, NEW, Client
 from broker.mqtt.client_state import Pause, ReadState
-from broker.mqtt.fastlane.runs import FIRST_BYTES, MAX_LANE_PACKET_BYTES
+from broker.mqtt.fastlane.runs import ACK_BYTES, FIRST_BYTES, MAX_LANE_PACKET_BYTES, PUBACK
 from broker.mqtt.output import NO_BACKPRESSURE
 from broker.mqtt.refusal import check_first_bytes
 from broker.stats import Stats
@@ -42,7 +42,7 @@ def handle_input(client: Client, data: bytes) -> Pause | None:
         if client.reader is not None or client.close_reason is not None or client.phase is NEW:
             return _handle_packets(client, _add_to_partial(client, data), 0, 0)
         step_end = 0
-        if data[0] in context.lane_first_bytes:
+        if data[0] in context.lane_first_bytes or (size >= 2 * ACK_BYTES and data[0] == PUBACK):
             data = context.fast_lane(client, data)
             if not data:
                 client.record_activity()
