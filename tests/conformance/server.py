@@ -101,6 +101,8 @@ def configure(config: Config | None, overrides: dict[str, Any]) -> Config:
 class Server:
     """One broker under test; made by the fixtures `server` and `serve`."""
 
+    stores_qos_2 = False  # a QoS 2 delivery waits for the store, and therefore has no Topic Alias
+
     def __init__(self, thread: LoopThread, transport: str, rng: random.Random, config: Config,
                  hooks: Sequence[HookBase] = ()) -> None:  # fmt: skip
         self.transport, self.rng, self.clock, self._thread = transport, rng, Clock(), thread

@@ -88,8 +88,9 @@ def test_b10__topic_in_full_on_first_use(server: Server, qos: int) -> None:
     client = server.connect("s", session_expiry_interval=60, topic_alias_maximum=5)
     client.subscribe("t", qos=qos)
     publish_numbers(server, 2, qos)
-    client.expect("PUBLISH", sent_topic_name="t", topic_alias=1)
-    client.expect("PUBLISH", sent_topic_name="", topic_alias=1)
+    alias = None if qos == 2 and server.stores_qos_2 else 1
+    client.expect("PUBLISH", sent_topic_name="t", topic_alias=alias)
+    client.expect("PUBLISH", sent_topic_name="" if alias else "t", topic_alias=alias)
     client = again(client, server, topic_alias_maximum=5)
     client.expect("PUBLISH", payload="0", sent_topic_name="t", dup=True)
     client.expect("PUBLISH", payload="1", topic_name="t", dup=True)

@@ -246,7 +246,7 @@ def order_is_kept(history: History) -> Iterator[str]:
     since: dict[tuple[str, str], int] = {}  # the first SUBACK of each client and filter
     seen: set[tuple[str, Tag]] = set()
     sent_at: dict[Tag, int] = {}  # the latest time
-    last: dict[tuple[str, str, str, int], tuple[int, int]] = {}  # number, and when it was first sent
+    last: dict[tuple[str, str, str, int], tuple[int, int]] = {}  # number, and when it was sent
     places = receivers(history)
     for at, event in enumerate(history):
         note_subscriptions(since, event, at)
@@ -269,7 +269,7 @@ def order_is_kept(history: History) -> Iterator[str]:
         if now[0] < before[0] and (was_there or now[1] <= before[1]):
             yield f"{event.client} got {event.tag} after number {before[0]}"
         else:
-            last[key] = event.tag.number, first_at  # this arrival may stem from the first sending
+            last[key] = now
 
 
 @dataclass(slots=True)
