@@ -55,14 +55,19 @@ class DurableSide(Side):
         return self.machine.broker
 
     async def quiet(self) -> None:
-        """Until all that was sent is handled, and what it changed is stored."""
-        for _ in range(3):
+        """Wait until all that was sent is handled, its changes are stored, and no page is being read."""
+        journal = journal_of(self.broker)
+        pager = self.broker._core.pager
+        before = None
+        while before != (now := (self.progress(), journal.change_count, journal.commits)):
+            before = now
+            for _ in range(3):
+                for _ in range(TURNS):
+                    await asyncio.sleep(0)
+                await committed(self.broker)
+                await until(lambda: not (journal._busy or pager._tasks or self.gives_way()))
             for _ in range(TURNS):
                 await asyncio.sleep(0)
-            await committed(self.broker)
-            await until(lambda: not journal_of(self.broker)._busy)
-        for _ in range(TURNS):
-            await asyncio.sleep(0)
 
     def image(self) -> dict[str, Any]:
         image = super().image()
