@@ -245,13 +245,13 @@ def order_is_kept(history: History) -> Iterator[str]:
     qos = {tag: fate.first.qos for tag, fate in known.items() if fate.first.packet_id}
     since: dict[tuple[str, str], int] = {}  # the first SUBACK of each client and filter
     seen: set[tuple[str, Tag]] = set()
-    sent_at: dict[Tag, int] = {}  # the latest time
+    sent_at: dict[Tag, list[int]] = defaultdict(list)  # the original and each repetition
     last: dict[tuple[str, str, str, int], tuple[int, int]] = {}  # number, and when it was sent
     places = receivers(history)
     for at, event in enumerate(history):
         note_subscriptions(since, event, at)
         if isinstance(event, Published):
-            sent_at[event.tag] = at
+            sent_at[event.tag].append(at)
         if not isinstance(event, Arrived) or event.retain or (event.client, event.tag) in seen:
             continue
         if event.tag not in qos:
@@ -260,7 +260,9 @@ def order_is_kept(history: History) -> Iterator[str]:
         if places(event.client, event.tag.topic_name) != [event.client]:
             continue  # a shared group makes no order among its members
         key = (event.client, event.tag.publisher, event.tag.topic_name, qos[event.tag])
-        now, before = (event.tag.number, sent_at.get(event.tag, 0)), last.get(key, (0, 0))
+        sending = event.repetition if qos[event.tag] == 1 and event.repetition is not None else -1
+        now = (event.tag.number, sent_at[event.tag][sending] if sent_at[event.tag] else 0)
+        before = last.get(key, (0, 0))
         first_at = known[event.tag].sent_at
         was_there = any(
             client == event.client and at < first_at and matches(each, event.tag.topic_name)

@@ -18,14 +18,19 @@ class Tag(NamedTuple):
     topic_name: str
     number: int
 
-    def payload(self, size: int = 0) -> bytes:
-        """The bytes that carry this tag, filled up to *size*."""
-        return f"{self.publisher} {self.number} ".encode().ljust(size, b".")
+    def payload(self, size: int = 0, repetition: int = 0) -> bytes:
+        """The bytes that carry this tag, filled up to *size*. See `Arrived.repetition`."""
+        return f"{self.publisher} {self.number} {repetition or ''}".encode().ljust(size, b".")
 
     @classmethod
     def of(cls, topic_name: str, payload: bytes) -> Tag:
         publisher, number, _ = payload.decode().split(" ", 2)
         return cls(publisher, topic_name, int(number))
+
+
+def repetition_of(payload: bytes) -> int:
+    """Return the *repetition* that was passed to `Tag.payload`."""
+    return int(payload.split(b" ", 2)[2].rstrip(b".") or 0)
 
 
 @dataclass(slots=True)
@@ -105,6 +110,9 @@ class Arrived(Event):
     dup: bool = False
     retain: bool = False
     again: bool = False
+    # The broker treats each repetition of a QoS 1 PUBLISH as a new message. This says which one it
+    # forwarded: 0 for the original, or None if the payload does not tell.
+    repetition: int | None = None
 
 
 @dataclass(slots=True)

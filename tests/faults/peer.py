@@ -28,6 +28,7 @@ from tests.faults.history import (
     Unsubscribed,
     Unsubscribing,
     Willed,
+    repetition_of,
 )
 
 WAIT = 15.0  # seconds for an answer, on a machine that does other things as well
@@ -52,6 +53,7 @@ class Outgoing:
     payload: bytes
     released: bool = False  # PUBREC came: PUBREL is what is sent again
     properties: dict[str, int] = field(default_factory=dict)  # 5.0
+    repetitions: int = 0
 
 
 class Peer:
@@ -276,6 +278,9 @@ class Peer:
 
     def _send(self, packet_id: int, outgoing: Outgoing, dup: bool = False) -> None:
         tag, qos, retain = outgoing.tag, outgoing.qos, outgoing.retain
+        if dup and qos == 1 and outgoing.payload:
+            outgoing.repetitions += 1
+            outgoing.payload = tag.payload(len(outgoing.payload), outgoing.repetitions)
         self.history.append(
             Published(self.client_id, tag, qos, packet_id, dup, retain, clears=not outgoing.payload)
         )
@@ -370,7 +375,9 @@ class Peer:
         if packet.payload:  # one without was to delete what is retained, and bears no tag
             tag = Tag.of(packet.topic_name, packet.payload)
             dup, retain = bool(packet.dup), bool(packet.retain)
-            self.history.append(Arrived(self.client_id, tag, packet.qos or 0, packet_id, dup, retain, again))
+            arrived = Arrived(self.client_id, tag, packet.qos or 0, packet_id, dup, retain, again)
+            arrived.repetition = repetition_of(packet.payload)
+            self.history.append(arrived)
         if packet.qos == 2:
             self.taken.add(packet_id)
         if packet.qos and "PUBLISH" not in self.withhold:

@@ -56,7 +56,7 @@ def completed(tag: Tag = ONE) -> list[Event]:
     return [acked(tag, "PUBREC"), acked(tag, "PUBCOMP")]
 
 
-def came(tag: Tag = ONE, qos: int = 1, packet_id: int = 1, client: str = "sub", **fields: bool) -> Arrived:
+def came(tag: Tag = ONE, qos: int = 1, packet_id: int = 1, client: str = "sub", **fields: int) -> Arrived:
     return Arrived(client, tag, qos, packet_id, **fields)
 
 
@@ -118,6 +118,11 @@ BAD: dict[str, dict[str, list[Event]]] = {
         "one was sent again, to who had subscribed before its first sending": [
             *START, sent(), sent(TWO), came(TWO), CRASH, *back("pub"), *back(), sent(ONE, dup=True),
             sent(TWO, dup=True), came(ONE, packet_id=2), acked(), acked(TWO), END,
+        ],
+        "the repetitions arrive in the wrong order": [
+            *START, *UNSUBSCRIBED, sent(), *subscribed(), sent(TWO), CRASH, *back("pub"), sent(dup=True),
+            sent(TWO, dup=True), *back(), came(TWO, repetition=1), came(packet_id=2, repetition=1),
+            acked(), acked(TWO), END,
         ],
         "a gap that comes later": [
             *START, *(sent(tag) for tag in (ONE, TWO, THREE)), *(acked(tag) for tag in (ONE, TWO, THREE)),
@@ -196,6 +201,11 @@ GOOD: dict[str, list[Event]] = {
         *START, *UNSUBSCRIBED, sent(), *subscribed(), sent(TWO), came(TWO), CRASH, *back("pub"), *back(),
         sent(dup=True), sent(TWO, dup=True), came(packet_id=2), came(TWO, packet_id=3), acked(), acked(TWO),
         END,
+    ],
+    "the original of the later one waits in the session until both have been repeated": [
+        *START, *UNSUBSCRIBED, sent(), *subscribed(), sent(TWO), CRASH, *back("pub"), sent(dup=True),
+        sent(TWO, dup=True), *back(), came(TWO, repetition=0), came(packet_id=2, repetition=1),
+        came(TWO, packet_id=3, repetition=1), acked(), acked(TWO), END,
     ],
     "an identifier of a session that a CONNECT without an answer has ended": [
         *START, sent(qos=2), *completed(), came(qos=2), gone(), Connecting("sub", True, HOUR, 0.0), gone(),
