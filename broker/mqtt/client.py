@@ -106,7 +106,7 @@ class Client:
     __slots__ = (
         "_client_id", "_user_name", "cached_info", "close_reason", "connection", "context", "last_packet_at",
         "optional", "options", "output", "parked_in", "phase", "quota_user_name", "read_state", "reader",
-        "session", "task", "version",
+        "reads_without_lane", "session", "task", "version",
     )  # fmt: skip
 
     origin: Final = "client"  # for the publish pipeline
@@ -127,6 +127,7 @@ class Client:
         self.close_reason: MqttError | None = None  # the first reason wins
         self.read_state = ReadState.IDLE
         self.reader: PacketReader | None = None  # borrowed for CONNECT or for an incomplete packet
+        self.reads_without_lane = 0  # this many reads use the fast lane only if they hold several packets
         self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
         self.last_packet_at = 0.0  # before CONNECT, the time at which the connection was accepted
         self.parked_in: list[Client] | None = None  # owned by the server's SweepSchedule

@@ -29,6 +29,8 @@ log = logging.getLogger("broker.client")
 TIME_SLICE_SECONDS = 0.01  # how long all busy clients together run before they yield to the event loop
 # The handlers take this much input before the replies are checked, and before the fast lane is tried again.
 STEP_BYTES: Final = 4096
+# A device keeps sending the same kind of message, so one whose packet the lane declined stays away from it.
+SKIPPED_READS_AFTER_DECLINE: Final = 32
 
 
 def handle_input(client: Client, data: bytes) -> Pause | None:
@@ -42,7 +44,9 @@ def handle_input(client: Client, data: bytes) -> Pause | None:
         if client.reader is not None or client.close_reason is not None or client.phase is NEW:
             return _handle_packets(client, _add_to_partial(client, data), 0, 0)
         step_end = 0
-        if data[0] in context.lane_first_bytes or (size >= 2 * ACK_BYTES and data[0] == PUBACK):
+        if client.reads_without_lane:
+            client.reads_without_lane -= 1
+        elif data[0] in context.lane_first_bytes or (size >= 2 * ACK_BYTES and data[0] == PUBACK):
             data = context.fast_lane(client, data)
             if not data:
                 client.record_activity()
@@ -53,6 +57,8 @@ def handle_input(client: Client, data: bytes) -> Pause | None:
         packet, end = context.shared_readers[client.version].decode(data, 0)
         if packet is None or end < size:
             return _handle_packets(client, data, 0, step_end)
+        if step_end:
+            client.reads_without_lane = SKIPPED_READS_AFTER_DECLINE
         context.stats.messages_received += 1  # most reads hold exactly one packet
         pending = context.dispatch(client, packet)
         if pending is not None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, Final
 
+from broker.bounded import BoundedCache
 from broker.packet import raw as raw_packets
 from broker.packet.enums import Version
 from broker.packet.packets import NO_PROPERTIES, Properties, PropertyBlock
@@ -55,6 +56,16 @@ class _Heads(dict[int, bytes]):
 
 _HEADS = _Heads()
 _RETAINED_HEADS: Final = tuple(bytes((0x31, length)) for length in range(128))
+
+
+class _IdentifierBlocks(BoundedCache[tuple[int, ...], bytes]):
+    """The encoded properties of a PUBLISH that has only these Subscription Identifiers, if any."""
+
+    def __missing__(self, identifiers: tuple[int, ...]) -> bytes:
+        return self.store(identifiers, _properties(Message(""), None, 0, identifiers))
+
+
+_IDENTIFIER_BLOCKS: Final = _IdentifierBlocks(max_entries=1024, max_key_length=8)
 
 
 class _EncodedTopics(dict[str, bytes]):
@@ -256,10 +267,10 @@ class Message:
         left = self._left
         if version is not MQTT_5:
             properties = b""
+        elif left is None and not self.properties:
+            properties = _IDENTIFIER_BLOCKS[identifiers]
         elif identifiers:
             properties = _properties(self, left, 0, identifiers)
-        elif not self.properties and left is None:
-            properties = b"\0"
         elif block is not None and (block.expiry is None) == (left is None):
             properties = block.head if left is None else block.head + left.to_bytes(4, "big")
         elif self._preset is not None and left is None:
@@ -361,7 +372,13 @@ def as_plain(message: Message) -> Plain | None:
     topic_name = message.topic_name
     if not topic_name.isascii() or 2 + len(topic_name) + len(message.payload) >= MAX_PLAIN_BODY_BYTES:
         return None
-    return message.encode(Version.MQTT_3_1_1, 0, True), topic_name, message.client_id
+    topic = len(topic_name).to_bytes(2, "big") + topic_name.encode()
+    return encode_retained_packet(topic, message.payload), topic_name, message.client_id
+
+
+def encode_retained_packet(topic: bytes, payload: bytes) -> bytes:
+    """Return a retained QoS 0 PUBLISH in MQTT 3 format, given its encoded topic."""
+    return _HEADS[(len(topic) + len(payload)) << 4 | 1] + topic + payload
 
 
 def as_message(retained: Retained) -> Message:

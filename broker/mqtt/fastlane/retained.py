@@ -14,9 +14,8 @@ from broker.mqtt.fastlane.qos0 import Qos0Path, collect_slice
 from broker.mqtt.fastlane.recipients import Qos0Recipients, Recipient
 from broker.mqtt.fastlane.route_cache import MAX_CACHED_TOPIC_BYTES, RouteCache
 from broker.mqtt.fastlane.runs import MQTT_5, PUBLISH_RETAINED
-from broker.packet.message import Plain
+from broker.packet.message import Plain, encode_retained_packet
 from broker.packet.raw import packet_bounds
-from broker.packet.wire import varint_bytes
 
 WORK_PER_RETAINED_MESSAGE: Final = 10
 
@@ -92,8 +91,3 @@ class RetainedPath:
         if len(name) > self._max_slashes and name.count("/") > self._max_slashes:
             return ""
         return name
-
-
-def encode_retained_packet(topic: bytes, payload: bytes) -> bytes:
-    """Return a retained QoS 0 PUBLISH in MQTT 3 format, given its encoded topic."""
-    return b"".join((b"\x31", varint_bytes(len(topic) + len(payload)), topic, payload))
