@@ -37,6 +37,7 @@ from broker.hook.inspection import check_hooks
 from broker.hook.payload_limit import PayloadLimit
 from broker.listeners import Listeners
 from broker.mqtt.client import Client
+from broker.mqtt.handlers.connect import limit_properties
 from broker.mqtt.server import MqttServer
 from broker.mqtt.state import MqttState
 from broker.packet.message import Message
@@ -202,6 +203,7 @@ def build_core(
         flush_pending=flush_pending,
     )
     return MqttState(
+        limit_properties=limit_properties(config.limits),
         config=config,
         clock=clock,
         wall=wall,

@@ -1,4 +1,4 @@
-"""Rate limiting for log lines that peers can trigger."""
+"""Helpers for log lines that peers can trigger."""
 
 from __future__ import annotations
 
@@ -16,6 +16,11 @@ def quote(text: str | None) -> str:
     if text is None or len(text) <= MAX_QUOTED_CHARACTERS:
         return repr(text)
     return f"{text[:MAX_QUOTED_CHARACTERS]!r}... ({len(text)} characters)"
+
+
+def log_event(logger: logging.Logger, template: str, *args: object) -> None:
+    """Log a frequent line at INFO, which must be enabled, without searching the stack for the caller."""
+    logger.handle(logger.makeRecord(logger.name, logging.INFO, "", 0, template, args, None))
 
 
 class _Interval:

@@ -16,7 +16,7 @@ from broker.core.absent_members import has_connected_member
 from broker.core.revocation import mark_restored_session
 from broker.core.source import Sender
 from broker.core.will_permissions import restore_will_permissions, save_will_permission
-from broker.diagnostics import quote
+from broker.diagnostics import log_event, quote
 from broker.errors import (
     DisconnectedByClient,
     MqttError,
@@ -89,7 +89,9 @@ def _report_end(core: MqttState, client: Client) -> MqttError:
     elif log.isEnabledFor(logging.INFO):
         client_id = quote(client.client_id)
         address = client.peer.address
-        log.info("disconnected %s from %s: %s (0x%02X)", client_id, address, describe(cause), cause.reason)
+        log_event(
+            log, "disconnected %s from %s: %s (0x%02X)", client_id, address, describe(cause), cause.reason
+        )
     if core.hooks.has_hooks:
         client.info.ended_by = _ended_by(cause)
         if client.session is None and (client.info.ended_by != "network" or client.client_id):

@@ -9,6 +9,7 @@ from broker.core.rate_limits import TakeoverLimiter
 from broker.core.state import Core
 from broker.locks import KeyedLocks
 from broker.mqtt.client import Client
+from broker.packet.packets import Properties
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
@@ -17,6 +18,7 @@ class MqttState(Core):
 
     clients: dict[str, Client]  # connected clients by ClientID
     takeovers: TakeoverLimiter
+    limit_properties: Properties  # the part of CONNACK that is the same for all clients
     turns: KeyedLocks = field(default_factory=KeyedLocks)  # held while a session changes hands or ends
     leaving: set[asyncio.Task[None]] = field(default_factory=set)  # tasks that detach closed connections
     # By ClientID, the connections that have left their session but not finished `on_disconnect`.

@@ -11,7 +11,7 @@ from broker.packet.codec import check_header, decode_body, read_publish
 from broker.packet.connect import read_protocol
 from broker.packet.dialect import MQTT_5, dialect_of
 from broker.packet.enums import PacketType, Version
-from broker.packet.packets import Packet, Puback, Pubcomp, Pubrec, Pubrel
+from broker.packet.packets import Connect, Packet, Puback, Pubcomp, Pubrec, Pubrel
 from broker.packet.wire import TopicNames
 
 __all__ = ["MAXIMUM_PACKET_SIZE", "PacketReader", "Readers", "TopicNames"]
@@ -179,11 +179,17 @@ class PacketReader:
         return decode_body(first >> 4, first & 0x0F, data[start:end], self._dialect), end
 
     def _read_connect(self, first: int, body: bytes) -> Packet:
-        if self._dialect.from_client:
-            if self._version is not None:
-                raise ProtocolError("second CONNECT")
-            self.version = read_protocol(body)[0]
-        return decode_body(PacketType.CONNECT, first & 0x0F, body, self._dialect)
+        if self._dialect.from_client and self._version is not None:
+            raise ProtocolError("second CONNECT")
+        try:
+            packet = decode_body(PacketType.CONNECT, first & 0x0F, body, self._dialect)
+        except MqttError:
+            if self._dialect.from_client:
+                self.version = read_protocol(body)[0]  # the refusal needs it
+            raise
+        assert isinstance(packet, Connect)
+        self.version = packet.version
+        return packet
 
     def _refuse_size(self, beginning: bytes, length: int) -> None:
         """Raise PacketTooLarge. For CONNECT, wait for the version, so that MQTT 5 gets a Reason Code."""

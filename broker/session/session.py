@@ -817,14 +817,16 @@ class Session:
         """Replace the will, update the budget and return the previous will. Call `save` to store it."""
         if will is None and self.optional is EMPTY_SESSION_STATE:
             return None
-        previous = self.will
-        self.will = will
-        if previous is not None:
-            self.reserve_fixed_bytes(-previous.message.size)
+        optional = self.ensure_optional()
+        previous = optional.will
+        optional.will = will
+        growth = 0 if previous is None else -previous.message.size
         if will is None:
-            self.will_client_info = None
+            optional.will_client_info = None
         else:
-            self.reserve_fixed_bytes(will.message.size)
+            growth += will.message.size
+        self.reserve_fixed_bytes(growth)
+        self._watch_client()
         return previous
 
     # ---- ending the session

@@ -225,6 +225,8 @@ class SubscriptionTree(Generic[S]):
             return
         if topic_filter in self._common_filters:
             self._forget_common()
+        if not self.routes:
+            return
         prefix = topic_filter.partition("#")[0].partition("+")[0]
         if not prefix:
             self._forget_all()

@@ -12,7 +12,7 @@ from broker.core.access import check_assigned_client_id
 from broker.core.revocation import check_resumed_session, update_rights
 from broker.core.source import Sender
 from broker.core.will_permissions import save_will_permission
-from broker.diagnostics import quote
+from broker.diagnostics import log_event, quote
 from broker.errors import (
     ClientIdentifierNotValid,
     ImplementationSpecificError,
@@ -125,7 +125,8 @@ def _check_will(core: MqttState, will: Will) -> None:
 
 def _set_identity(core: MqttState, client: Client, packet: Connect) -> None:
     """Copy the client's identity from the packet. Create its ClientInfo only if something will read it."""
-    core.access.apply_certificate_name(client.peer, packet)
+    if core.access.verifies_names:
+        core.access.apply_certificate_name(client.peer, packet)
     client.client_id = packet.client_id
     client.user_name = packet.user_name
     method = packet.properties.get("authentication_method")
@@ -366,7 +367,7 @@ def log_connected(client: Client, present: bool) -> None:
         kind = "resumed" if present else "new session"
         client_id = quote(client.client_id)
         user = "" if client.user_name is None else f" as user {quote(client.user_name)}"
-        log.info("connected %s from %s (%s, %s)%s", client_id, address, client.version.name, kind, user)
+        log_event(log, "connected %s from %s (%s, %s)%s", client_id, address, client.version.name, kind, user)
 
 
 def _enable_outbound_aliases(core: MqttState, client: Client, properties: Properties) -> None:
@@ -405,7 +406,7 @@ def _granted_keep_alive(core: MqttState, packet: Connect) -> int:
     return packet.keep_alive
 
 
-def _limit_properties(limits: Limits) -> dict[str, Any]:
+def limit_properties(limits: Limits) -> dict[str, Any]:
     """Return the CONNACK properties for the limits that differ from the defaults [MQTT5 3.2.2.3]."""
     properties: dict[str, Any] = {}
     if limits.receive_maximum < 65535:
@@ -429,7 +430,7 @@ def _limit_properties(limits: Limits) -> dict[str, Any]:
 
 def _server_properties(core: MqttState, client: Client, packet: Connect, session: Session) -> dict[str, Any]:
     """Return the CONNACK properties for this client."""
-    properties = _limit_properties(core.config.limits)
+    properties = dict(core.limit_properties)
     if core.sessions.directory.is_shared:
         storable = core.sessions.directory.maximum_packet_size
         properties["maximum_packet_size"] = min(storable, properties.get("maximum_packet_size", storable))
