@@ -21,7 +21,6 @@ subscriber may already have had messages whose position was not yet stored.
 from __future__ import annotations
 
 import json
-import os
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -43,6 +42,7 @@ from pyspark.sql.types import (
     StructType,
 )
 
+from broker.packet.packets import Publish
 from spark.compat import (
     DataSource,
     DataSourceArrowWriter,
@@ -54,6 +54,7 @@ from spark.mqtt.line import Line, Window
 from spark.mqtt.options import Address, between, read_options
 from spark.mqtt.source import COLUMNS, MqttBatchReader, MqttStreamReader
 from spark.schema import MESSAGES, ORIGIN, PLACE, ddl
+from spark.storage import write_whole
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -231,9 +232,7 @@ class Tries:
 
     def note(self, batch: int, partitions: int) -> None:
         if self._file is not None and partitions:
-            part = self._file.with_suffix(".part")
-            part.write_text(json.dumps({"batch": batch, "partitions": partitions}))
-            os.replace(part, self._file)
+            write_whole(self._file, json.dumps({"batch": batch, "partitions": partitions}))
 
     def finish(self, batch: int, partitions: int) -> None:
         """Raises RuntimeError if an earlier try of *batch* had another number."""
@@ -275,24 +274,13 @@ def send(settings: Settings, producer: str, batch: int, batches: Iterable[pa.Rec
             if following is None:
                 pairs.append((END, "1"))
             message.properties["user_property"] = [*pairs, (PRODUCER, mark)]
-            window.publish(message.topic, message.payload, message.qos, message.retain, message.properties)
+            window.send(message)
             n += 1
         window.settle()
     return Sent(partition, n)
 
 
-@dataclass(slots=True)
-class Outgoing:
-    """One row as a message."""
-
-    topic: str
-    payload: bytes
-    qos: int = 1
-    retain: bool = False
-    properties: dict[str, Any] = field(default_factory=dict)
-
-
-def messages_of(batches: Iterable[pa.RecordBatch]) -> Iterator[Outgoing]:
+def messages_of(batches: Iterable[pa.RecordBatch]) -> Iterator[Publish]:
     """In a fixed order, if the rows have a place in the log. Then all of them are held in memory once.
 
     Raises ValueError for a row that is no message.
@@ -310,22 +298,22 @@ def ordered(batches: Iterable[pa.RecordBatch]) -> Iterable[pa.RecordBatch]:
     if first is None:
         return []
     if not set(ORDER) <= set(first.schema.names):
-        return (batch for part in ([first], iterator) for batch in part)
+        return chain([first], iterator)
     table = pa.Table.from_batches([first, *iterator])
     return table.sort_by([(name, "ascending") for name in ORDER]).to_batches(max_chunksize=10_000)
 
 
-def message_of(row: dict[str, Any]) -> Outgoing:
+def message_of(row: dict[str, Any]) -> Publish:
     topic, payload = row["topic"], row["payload"]
     if not topic or "+" in topic or "#" in topic or "\0" in topic:
         gap = "; a gap marker of the log is no message: filter by topic IS NOT NULL" if topic is None else ""
         raise ValueError(f"a row has the topic {topic!r:.200}, which nobody can publish to{gap}")
     data = payload.encode() if isinstance(payload, str) else payload or b""
-    qos = row.get("qos")
+    qos = 1 if row.get("qos") is None else min(row["qos"], 1)
     properties = {PROPERTIES[name]: row[name] for name in PROPERTIES if row.get(name) is not None}
     if pairs := pairs_of(row.get("user_properties")):
         properties["user_property"] = pairs
-    return Outgoing(topic, data, 1 if qos is None else min(qos, 1), bool(row.get("retain")), properties)
+    return Publish(topic, data, qos, bool(row.get("retain")), properties=properties)
 
 
 def pairs_of(value: Any) -> list[tuple[str, str]]:

@@ -10,12 +10,14 @@
         await connection.close()
 
 An `OutgoingConnection` lasts as long as its socket. The caller reconnects, and keeps any session state.
+The rules of the protocol are in `protocol.ClientProtocol`, which does no I/O and so serves blocking code too.
 """
 
-from broker.mqtt_client.connection import OutgoingConnection, ServerLimits
+from broker.mqtt_client.connection import OutgoingConnection
 from broker.mqtt_client.decoder import InvalidPublish
 from broker.mqtt_client.errors import ConnectionEnded, ConnectRefused, describe_reason
 from broker.mqtt_client.opening import connect, tls_context
+from broker.mqtt_client.protocol import ServerLimits
 
 __all__ = [
     "ConnectRefused",

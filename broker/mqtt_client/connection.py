@@ -1,4 +1,4 @@
-"""One connection to an MQTT server: requests and their answers, incoming messages and Keep Alive."""
+"""The asyncio shell of `ClientProtocol`: the socket, waiting for answers and messages, and Keep Alive."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
-from broker.errors import MqttError, PacketTooLarge, ProtocolError, ReasonCode
+from broker.errors import ReasonCode
 from broker.futures import fail, resolve
-from broker.mqtt_client.decoder import Decoder, InvalidPublish
-from broker.mqtt_client.errors import ConnectionEnded, ConnectRefused, describe_reason
-from broker.packet.codec import encode, fit
+from broker.mqtt_client.decoder import InvalidPublish
+from broker.mqtt_client.errors import ConnectionEnded
+from broker.mqtt_client.protocol import FIRST_FAILURE_CODE as FIRST_FAILURE_CODE
+from broker.mqtt_client.protocol import Acknowledgement as Acknowledgement
+from broker.mqtt_client.protocol import Answer, ClientProtocol, Event, ServerLimits
+from broker.packet.codec import fit
 from broker.packet.enums import Version
 from broker.packet.packets import (
     NO_PROPERTIES,
@@ -34,8 +37,6 @@ from broker.packet.packets import (
     Unsuback,
     Unsubscribe,
 )
-from broker.packet.raw import MAX_PACKET_ID
-from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.transport.frames import Opcode
 from broker.transport.websocket_protocol import WebSocketProtocol
 
@@ -44,26 +45,8 @@ READ_BYTES: Final = 64 << 10
 MESSAGE_OVERHEAD_BYTES: Final = 300
 MAX_RECEIVED_BATCH: Final = 200
 CLOSE_TIMEOUT_SECONDS: Final = 1.0
-FIRST_FAILURE_CODE: Final = 0x80
-REASON_BY_RETURN_CODE: Final = {
-    1: ReasonCode.UNSUPPORTED_PROTOCOL_VERSION,
-    2: ReasonCode.CLIENT_IDENTIFIER_NOT_VALID,
-    3: ReasonCode.SERVER_UNAVAILABLE,
-    4: ReasonCode.BAD_USER_NAME_OR_PASSWORD,
-    5: ReasonCode.NOT_AUTHORIZED,
-}
 
-Acknowledgement = Puback | Pubrec | Pubcomp
 Incoming = Publish | InvalidPublish
-
-
-class ServerLimits(NamedTuple):
-    """The limits in CONNACK. An MQTT 3 server announces none."""
-
-    receive_maximum: int = 65535
-    maximum_packet_size: int = MAXIMUM_PACKET_SIZE
-    maximum_qos: int = 2
-    retain_available: bool = True
 
 
 class OutgoingConnection(asyncio.BufferedProtocol):
@@ -77,7 +60,6 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         connack: The server's CONNACK.
         limits: The limits that it announces.
         ended: A future whose result is the ConnectionEnded. Wait for it with `wait_ended`.
-        request_ids: The Packet Identifiers of `publish`, `subscribe` and `unsubscribe`.
         on_acknowledgements: Receives the acknowledgements in one read that `publish` does not wait for.
         on_release: Receives the identifier in each PUBREL, and must `send` the PUBCOMP. The default does so.
         on_writable: Called when a socket that was full takes more.
@@ -89,27 +71,21 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         self.connack = Connack()
         self.limits = ServerLimits()
         self.ended: asyncio.Future[ConnectionEnded] = self._loop.create_future()
-        self.request_ids = range(1, MAX_PACKET_ID + 1)
         self.on_acknowledgements: Callable[[list[Acknowledgement]], None] = lambda packets: None
         self.on_release: Callable[[int], None] = lambda packet_id: self.send(Pubcomp(packet_id))
         self.on_writable: Callable[[], None] = lambda: None
         self.owner: object = None  # kept alive, because it would close the socket when it is collected
 
-        self._connect_packet = encode(packet, packet.version)
-        self._keep_alive = packet.keep_alive
-        self._decoder = Decoder(packet.version, strict)
+        self._protocol = ClientProtocol(packet, strict, self.write)
         self._read_buffer = memoryview(bytearray(READ_BYTES))  # asyncio would allocate one for each read
         self._websocket = websocket
         self._transport: asyncio.Transport | None = None
         self._accepted: asyncio.Future[None] = self._loop.create_future()
         self._socket_closed: asyncio.Future[None] = self._loop.create_future()
-        self._early_packets: list[Packet | InvalidPublish] | None = None  # see `_dispatch`
+        self._early_events: list[Event] | None = None  # see `_dispatch`
         self._output: list[bytes] = []
         self._is_writable = asyncio.Event()
         self._is_writable.set()
-        self._requests: dict[int, asyncio.Future[Any]] = {}  # by Packet Identifier
-        self._request_count = 0
-        self._publishing_ids: set[int] = set()
         self._send_quota = asyncio.Semaphore(0)  # set at CONNACK
         self._pings: deque[asyncio.Future[None] | None] = deque()
         self._inbox: deque[tuple[Incoming, int]] = deque()  # each packet with its size
@@ -119,6 +95,15 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None
         self._has_heard = True  # since the last check of Keep Alive
         self._unsent_bytes = 0  # at that check
+
+    @property
+    def request_ids(self) -> range:
+        """The Packet Identifiers of `publish`, `subscribe` and `unsubscribe`."""
+        return self._protocol.request_ids
+
+    @request_ids.setter
+    def request_ids(self, packet_ids: range) -> None:
+        self._protocol.request_ids = packet_ids
 
     # ---- requests
 
@@ -134,32 +119,26 @@ class OutgoingConnection(asyncio.BufferedProtocol):
             return None
         await self._send_quota.acquire()
         try:
-            packet_id = self._new_request_id()
-            numbered = Publish(
+            copy = Publish(
                 packet.topic_name, packet.payload, packet.qos, packet.retain, properties=packet.properties
             )
-            numbered.packet_id = packet_id
-            answer = self._request(packet_id, numbered)
+            answer = self._request(copy)
         except BaseException:
             self._send_quota.release()
             raise
-        self._publishing_ids.add(packet_id)
         return cast(Acknowledgement, await answer)
 
     async def subscribe(
         self, requests: Iterable[SubscribeRequest], properties: Properties = NO_PROPERTIES
     ) -> Suback:
         """Send SUBSCRIBE and return the SUBACK, whose Reason Codes may be refusals."""
-        packet_id = self._new_request_id()
-        return cast(Suback, await self._request(packet_id, Subscribe(packet_id, list(requests), properties)))
+        return cast(Suback, await self._request(Subscribe(0, list(requests), properties)))
 
     async def unsubscribe(
         self, topic_filters: Iterable[str], properties: Properties = NO_PROPERTIES
     ) -> Unsuback:
         """Send UNSUBSCRIBE and return the UNSUBACK."""
-        packet_id = self._new_request_id()
-        packet = Unsubscribe(packet_id, list(topic_filters), properties)
-        return cast(Unsuback, await self._request(packet_id, packet))
+        return cast(Unsuback, await self._request(Unsubscribe(0, list(topic_filters), properties)))
 
     def ping(self) -> asyncio.Future[None]:
         """Send PINGREQ. The future succeeds when the server has answered it, and fails if it cannot."""
@@ -171,18 +150,10 @@ class OutgoingConnection(asyncio.BufferedProtocol):
             self.send(Pingreq())
         return answer
 
-    def _new_request_id(self) -> int:
-        for _ in self.request_ids:
-            packet_id = self.request_ids[self._request_count % len(self.request_ids)]
-            self._request_count += 1
-            if packet_id not in self._requests:
-                return packet_id
-        raise ValueError(f"all {len(self.request_ids)} packet identifiers are in use")
-
-    def _request(self, packet_id: int, packet: Packet) -> asyncio.Future[Any]:
+    def _request(self, packet: Publish | Subscribe | Unsubscribe) -> asyncio.Future[Any]:
         self._check_open()
-        self.send(packet)
-        answer = self._requests[packet_id] = self._loop.create_future()
+        answer = self._loop.create_future()
+        self._protocol.request(packet, answer)
         return answer
 
     # ---- incoming messages
@@ -219,11 +190,7 @@ class OutgoingConnection(asyncio.BufferedProtocol):
 
     def send(self, packet: Packet) -> None:
         """Encode and write *packet*. Raise PacketTooLarge or ValueError."""
-        data = encode(packet, self.version)
-        limit = self.limits.maximum_packet_size
-        if len(data) > limit:
-            raise PacketTooLarge(f"the packet has {len(data)} bytes, but the server accepts only {limit}")
-        self.write(data)
+        self._protocol.send(packet)
 
     def write(self, data: bytes) -> None:
         """Queue encoded packets for the next `flush`, which is scheduled. Do nothing after the end."""
@@ -300,7 +267,7 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         if self.ended.done():
             return
         self.ended.set_result(error)
-        for waiter in (self._accepted, *self._requests.values(), *self._pings):
+        for waiter in (self._accepted, *self._protocol.waiters.values(), *self._pings):
             if waiter is not None:
                 fail(waiter, error)
         if self._timer is not None:
@@ -320,19 +287,19 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         unsent_bytes = self._transport.get_write_buffer_size()
         is_alive = self._has_heard or self._is_reading_paused or unsent_bytes < self._unsent_bytes
         if not is_alive:
-            self.abort(f"the server has not answered for {self._keep_alive} s (Keep Alive)")
+            self.abort(f"the server has not answered for {self._protocol.keep_alive} s (Keep Alive)")
             return
         self._has_heard = False
         self._unsent_bytes = unsent_bytes
         self._pings.append(None)
         self.send(Pingreq())
-        self._timer = self._loop.call_later(self._keep_alive, self._check_keep_alive)
+        self._timer = self._loop.call_later(self._protocol.keep_alive, self._check_keep_alive)
 
     # ---- called by the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.flush(self._connect_packet)
+        self.flush(self._protocol.connect_packet)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end(ConnectionEnded("the server closed the connection" if exc is None else str(exc)))
@@ -358,14 +325,7 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         websocket = self._websocket
         if websocket is not None:
             data = self._unwrap(websocket, data)
-        packets: list[Packet | InvalidPublish] = []
-        try:
-            try:
-                self._decoder.feed(data, packets)
-            finally:
-                self._dispatch(packets)
-        except MqttError as error:
-            self._reject(error)
+        self._dispatch(self._protocol.receive(data))
         if websocket is not None and websocket.ending is not None:
             ending = websocket.ending
             self._fail(ConnectionEnded(f"the WebSocket closed with {ending.code} {ending.reason!r}"))
@@ -380,83 +340,51 @@ class OutgoingConnection(asyncio.BufferedProtocol):
                 self._transport.write(websocket.receive_event(event))
         return b"".join(pieces)
 
-    def _dispatch(self, packets: list[Packet | InvalidPublish]) -> None:
-        if packets and not self._accepted.done():
-            self._handle_connack(packets.pop(0))
+    def _dispatch(self, events: list[Event]) -> None:
+        if events and isinstance(events[0], Connack):
+            del events[0]
+            self._handle_connack()
             # The caller of `connect` resumes first, so that it can set its callbacks.
-            self._early_packets = []
+            self._early_events = []
             self._loop.call_soon(self._dispatch_early)
-        if self._early_packets is not None:
-            self._early_packets += packets
+        if self._early_events is not None:
+            self._early_events += events
             return
         acknowledgements: list[Acknowledgement] = []
-        disconnect = None
-        for packet in packets:
-            if isinstance(packet, (Puback, Pubrec, Pubcomp)):
-                if packet.packet_id in self._publishing_ids:
-                    self._continue_publish(packet)
-                else:
-                    acknowledgements.append(packet)
-            elif isinstance(packet, Disconnect):
-                disconnect = packet
-                break
+        for event in events:
+            if isinstance(event, (Puback, Pubrec, Pubcomp)):
+                acknowledgements.append(event)
+            elif isinstance(event, Answer):
+                if isinstance(event.packet, (Puback, Pubrec, Pubcomp)):
+                    self._send_quota.release()
+                resolve(event.waiter, event.packet)
             elif not self.ended.done():
-                self._handle(packet)
+                self._handle(event)
         if acknowledgements:
             self.on_acknowledgements(acknowledgements)
-        if disconnect is not None:
-            code = disconnect.reason_code
-            text = f"the server disconnected: {describe_reason(code, disconnect.properties)}"
-            self._fail(ConnectionEnded(text, code, disconnect.properties))
+        if self._protocol.ending is not None:
+            self._fail(self._protocol.ending)
 
     def _dispatch_early(self) -> None:
-        packets = self._early_packets
-        self._early_packets = None
-        try:
-            self._dispatch(packets or [])
-        except MqttError as error:
-            self._reject(error)
-
-    def _reject(self, error: MqttError) -> None:
-        self.abort(f"the server sent an invalid MQTT packet: {error}")
+        events = self._early_events
+        self._early_events = None
+        self._dispatch(events or [])
 
     def _handle(self, packet: Packet | InvalidPublish) -> None:
         if isinstance(packet, (Publish, InvalidPublish)):
             self._add_to_inbox(packet)
         elif isinstance(packet, Pubrel):
             self.on_release(packet.packet_id)
-        elif isinstance(packet, (Suback, Unsuback)) and packet.packet_id not in self._publishing_ids:
-            resolve(self._requests.pop(packet.packet_id, None), packet)
         elif isinstance(packet, Pingresp):
             resolve(self._pings.popleft() if self._pings else None)
-        else:
-            raise ProtocolError(f"unexpected {type(packet).__name__.upper()}")
 
-    def _handle_connack(self, packet: Packet | InvalidPublish) -> None:
-        if not isinstance(packet, Connack | Disconnect):
-            raise ProtocolError("the first packet is not CONNACK")
-        properties = packet.properties
-        if packet.reason_code or isinstance(packet, Disconnect):
-            code = REASON_BY_RETURN_CODE.get(packet.reason_code, packet.reason_code)
-            text = f"the server refused the connection: {describe_reason(code, properties)}"
-            self._fail(ConnectRefused(text, code, properties))
-            return
-        self.connack = packet
-        limits = ServerLimits(*(properties.get(*item) for item in ServerLimits()._asdict().items()))
-        self.limits = limits._replace(retain_available=bool(limits.retain_available))
+    def _handle_connack(self) -> None:
+        self.connack = self._protocol.connack
+        self.limits = self._protocol.limits
         self._send_quota = asyncio.Semaphore(self.limits.receive_maximum)
-        self._keep_alive = properties.get("server_keep_alive") or self._keep_alive
-        if self._keep_alive:
-            self._timer = self._loop.call_later(self._keep_alive, self._check_keep_alive)
-        self._accepted.set_result(None)
-
-    def _continue_publish(self, packet: Acknowledgement) -> None:
-        if isinstance(packet, Pubrec) and packet.reason_code < FIRST_FAILURE_CODE:
-            self.send(Pubrel(packet.packet_id))
-            return
-        self._publishing_ids.remove(packet.packet_id)
-        self._send_quota.release()
-        resolve(self._requests.pop(packet.packet_id), packet)
+        if self._protocol.keep_alive:
+            self._timer = self._loop.call_later(self._protocol.keep_alive, self._check_keep_alive)
+        resolve(self._accepted)
 
     def _add_to_inbox(self, packet: Incoming) -> None:
         size = len(packet.topic_name) + MESSAGE_OVERHEAD_BYTES

@@ -9,6 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from broker.errors import ConfigError
+from broker.mqtt_client import tls_context
+
 SWITCH = {"true": True, "false": False}
 
 
@@ -37,18 +40,10 @@ class Address:
         """None without TLS. Raises OSError, which names the file, for one that cannot be used."""
         if not self.tls:
             return None
-        for path in filter(None, (self.ca, self.cert, self.key)):
-            Path(path).open("rb").close()  # the error of ssl has no name in it
         try:
-            context = ssl.create_default_context(cafile=self.ca)
-        except ssl.SSLError as error:
-            raise OSError(f"{self.ca} is no PEM file of authorities: {error}") from None
-        if self.cert is not None:
-            try:
-                context.load_cert_chain(self.cert, self.key)
-            except ssl.SSLError as error:
-                raise OSError(f"{self.cert} has no certificate and key that fit: {error}") from None
-        return context
+            return tls_context(self.ca or "", self.cert or "", self.key or "")
+        except ConfigError as error:
+            raise OSError(str(error)) from None
 
     @property
     def actual_port(self) -> int:

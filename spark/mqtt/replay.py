@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from broker.mqtt_client import describe_reason
 from broker.packet.packets import Publish, Suback, Subscribe, SubscribeRequest, Unsubscribe
 from spark.mqtt.line import Gone, Line, Refused
 from spark.mqtt.options import Address
@@ -196,10 +197,8 @@ def _subscribe(line: Line, topic_filter: str, options: dict[str, str]) -> None:
         packet = line.recv()
     code = packet.reason_codes[0]
     if code >= 0x80:
-        reason = f"0x{code:02X} {packet.properties.get('reason_string', '')}".strip()
-        raise Refused(
-            f"the broker at {line.address} refused a subscription to {topic_filter}: {reason}", code
-        )
+        reason = describe_reason(code, packet.properties)
+        raise Refused(f"{line.address} refused a subscription to {topic_filter}: {reason}", code)
 
 
 def _parse(packet: Publish) -> tuple[str, Entry]:

@@ -28,6 +28,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from broker.backoff import Backoff
 from broker.errors import ConfigError
 from broker.hook.log.line import NOBODY, MessageRecord, format_message
 from broker.hook.log.names import NODE
@@ -35,11 +36,11 @@ from broker.hook.log.recorder import Recorder, RecorderTerms
 from broker.hook.log.recover import lock, prepare, recover, take_epoch
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Publish, Suback, Subscribe, SubscribeRequest
-from spark.mqtt.line import Gone, Line, Refused
+from spark.errors import UNREADABLE, USAGE
+from spark.mqtt.line import Line, Refused
 from spark.mqtt.options import Address, between
 from spark.storage import write_whole
 
-USAGE, UNREADABLE = 2, 3  # exit codes, as in the jobs
 RECEIVE_MAXIMUM = 1000  # messages that the broker sends ahead of our PUBACK
 OVERHEAD = 200  # bytes that a record takes besides its payload, about
 KEEP_ALIVE = 30  # seconds
@@ -47,7 +48,7 @@ TELL = 10.0  # seconds between two lines on stdout
 SLOWEST = 30.0  # seconds between two tries to connect
 VERSIONS = {"5": Version.MQTT_5, "3.1.1": Version.MQTT_3_1_1}
 # CONNACK and DISCONNECT: no use trying again. 0x8E is another client under our ClientID, and would be again.
-NEVER_BETTER = (0x81, 0x82, 0x84, 0x85, 0x86, 0x87, 0x8A, 0x8C, 0x8E, 1, 2, 4, 5)
+NEVER_BETTER = (0x81, 0x82, 0x84, 0x85, 0x86, 0x87, 0x8A, 0x8C, 0x8E)
 
 
 class Tape:
@@ -132,21 +133,20 @@ class Client:
 
     def run(self) -> int:
         """Until it is asked to end; connects as often as needed. The exit code."""
-        pause = 1.0
+        backoff = Backoff(1.0, SLOWEST)
         while not self.ending:
             try:
                 self._connect()
-                pause = 1.0
+                backoff.reset()
                 self._read()
-            except (Gone, OSError) as error:
+            except OSError as error:
                 print(f"spark.tools.record: {error}", file=sys.stderr, flush=True)
                 self.line.abort()
                 if isinstance(error, Refused) and error.code in NEVER_BETTER:
                     return UNREADABLE
-                until = time.monotonic() + pause
+                until = time.monotonic() + backoff.next_delay()
                 while not self.ending and time.monotonic() < until:
                     time.sleep(0.1)
-                pause = min(2 * pause, SLOWEST)
         self.line.close()
         return 0
 
@@ -156,14 +156,14 @@ class Client:
         if self.line.version is Version.MQTT_5:
             properties = {"session_expiry_interval": chosen.session, "receive_maximum": RECEIVE_MAXIMUM}
         name = chosen.client_id or f"recorder-{chosen.node}"
-        self.line.connect(name, clean_start=False, keep_alive=KEEP_ALIVE, **properties)
-        if self._was_here and not self.line.session_present:
+        connack = self.line.connect(name, clean_start=False, keep_alive=KEEP_ALIVE, **properties)
+        if self._was_here and not connack.session_present:
             text = "the broker has forgotten the session: messages of the time between may be missing"
             print(f"spark.tools.record: {text}", file=sys.stderr, flush=True)
         self._was_here = True
         five = {"retain_as_published": True, "retain_handling": 1} if properties else {}
         # MQTT 3.1.1 has no Retain Handling: every SUBSCRIBE brings the retained messages again.
-        self._subscribed = self._saved_filters() if self.line.session_present and not five else []
+        self._subscribed = self._saved_filters() if connack.session_present and not five else []
         self._requested = [each for each in chosen.filter if each not in self._subscribed]
         if self._requested:
             self._save_filters()

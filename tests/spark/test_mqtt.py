@@ -122,8 +122,11 @@ def test_nobody_is_there() -> None:
 @pytest.mark.parametrize(
     ("connack", "says"),
     [
-        (Connack(False, 0x87, {"reason_string": "not you"}), "refused the connection with 0x87: not you"),
-        (Connack(False, 0x84), "with 0x84; it has to speak MQTT 5.0"),
+        (
+            Connack(False, 0x87, {"reason_string": "not you"}),
+            "refused the connection: Not authorized (0x87): 'not you'",
+        ),
+        (Connack(False, 0x84), "(0x84); it has to speak MQTT 5.0"),
     ],
 )
 def test_a_refused_connection(connack: Connack, says: str) -> None:
@@ -136,7 +139,7 @@ def test_a_refused_connection(connack: Connack, says: str) -> None:
 def test_bytes_that_are_no_mqtt() -> None:
     with (
         server(lambda packet: [Suback(1, [0])]) as address,
-        pytest.raises(Gone, match="Suback in place of Connack"),
+        pytest.raises(Gone, match="the first packet is not CONNACK"),
     ):
         Line(address).connect("c")
 
@@ -178,7 +181,7 @@ def test_a_negative_puback(code: int) -> None:
         line.connect("c")
         window = Window(line, 512)
         publish(window)
-        with pytest.raises(Refused, match=f"refused a message to 't' with 0x{code:02X}: no"):
+        with pytest.raises(Refused, match=rf"refused a message to 't': .* \(0x{code:02X}\): 'no'"):
             window.settle()
 
 
@@ -205,8 +208,17 @@ def test_the_broker_says_why_it_goes() -> None:
         line.connect("c")
         window = Window(line, 512)
         publish(window)
-        with pytest.raises(Refused, match="ended the connection with 0x8B: maintenance"):
+        with pytest.raises(Refused, match=r"disconnected: Server shutting down \(0x8B\): 'maintenance'"):
             window.settle()
+
+
+def test_a_refusal_explains_a_failed_write() -> None:
+    with server(welcome(), puback(0x97)) as address, Line(address) as line:
+        line.connect("c")
+        publish(Window(line, 512))
+        with pytest.raises(Refused, match="refused a message to 't': Quota exceeded"):
+            for _ in range(1000):
+                line.send(Publish("t", bytes(1 << 16)))
 
 
 def test_a_connection_that_breaks() -> None:
@@ -221,7 +233,7 @@ def test_a_connection_that_breaks() -> None:
 def test_a_message_that_is_too_large() -> None:
     with server(welcome(maximum_packet_size=30), lambda packet: None) as address, Line(address) as line:
         line.connect("c")
-        with pytest.raises(ValueError, match=r"a message to 't' has \d+ bytes, the broker takes 30"):
+        with pytest.raises(ValueError, match=r"to 't' cannot be sent: .* \d+ bytes, but .* accepts only 30"):
             publish(Window(line, 512), "x" * 40)
 
 

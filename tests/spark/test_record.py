@@ -199,8 +199,8 @@ def test_addresses(broker: str, host: str, port: int) -> None:
         (["--segment-seconds", "0"], 2, "--segment-seconds 0: more than 0"),
         (["--password-file", "p"], 2, "--password-file needs --username"),
         (["--username", "u", "--password-file", "/nowhere/p"], 3, "No such file or directory: '/nowhere/p'"),
-        (["--ca", "/nowhere/ca.pem"], 3, "No such file or directory: '/nowhere/ca.pem'"),
-        (["--ca", __file__], 3, "test_record.py is no PEM file of authorities"),
+        (["--ca", "/nowhere/ca.pem"], 3, "cannot load ca /nowhere/ca.pem: No such file or directory"),
+        (["--ca", __file__], 3, "test_record.py: [X509: NO_CERTIFICATE_OR_CRL_FOUND]"),
     ],
 )
 def test_what_cannot_work_is_said_at_once(
@@ -218,7 +218,7 @@ def test_another_client_of_the_same_name_ends_it(tmp_path: Path) -> None:
         with Line(Address(port=broker.port)) as line:
             line.connect("recorder-edge")
             _, err = recorder.communicate(timeout=WAIT)
-    assert recorder.returncode == 3 and "ended the connection with 0x8E" in err
+    assert recorder.returncode == 3 and "disconnected: Session taken over (0x8E)" in err
 
 
 def test_secrets_come_from_a_file_or_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
