@@ -27,7 +27,7 @@ from spark.compat import (
     require_spark,
 )
 from spark.log.options import Options
-from spark.log.plan import Hole, Step, as_offset, of_offset
+from spark.log.plan import Hole, as_offset, of_offset
 from spark.log.planner import Planner
 from spark.log.pruning import may_match
 from spark.log.rows import columns_of
@@ -66,25 +66,16 @@ class MqttLog(DataSource):
         return StreamReader(self.chosen, schema)
 
 
-class Part(InputPartition):
-    """What one task reads."""
-
-    def __init__(self, step: Step) -> None:
-        super().__init__(step)
-        self.step = step
-
-
 class Reading:
     """What both readers do: rows from parts of the log."""
 
     def __init__(self, chosen: Options, schema: StructType | None = None) -> None:
-        self.chosen = chosen
         self.columns = selected_columns(schema, columns_of(chosen.kind, chosen.decode))
         self.planner = Planner(chosen)
 
-    def read(self, partition: Part) -> Iterator[pa.RecordBatch]:
+    def read(self, partition: InputPartition | None) -> Iterator[pa.RecordBatch]:
         settle_in()
-        step = getattr(partition, "step", None)  # Spark makes a part of its own where there is none
+        step = getattr(partition, "value", None)  # Spark makes a part of its own where there is none
         if step is not None:
             yield from (batch.select(self.columns) for batch in self.planner.rows.read(step))
 
@@ -94,10 +85,10 @@ class BatchReader(Reading, DataSourceReader):
 
     filters: Sequence[Any] = ()
 
-    def partitions(self) -> Sequence[Part]:
+    def partitions(self) -> Sequence[InputPartition]:
         found = self.planner.all_steps()
         wanted = (step for step in found if not isinstance(step, Hole) or may_match(step, self.filters))
-        return [Part(step) for step in self.planner.checked(wanted)]
+        return [InputPartition(step) for step in self.planner.checked(wanted)]
 
 
 class FilteringReader(BatchReader):
@@ -115,7 +106,8 @@ class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow)
         return as_offset(self.planner.beginning())
 
     def getDefaultReadLimit(self) -> ReadLimit:
-        return ReadMaxRows(self.chosen.max_records) if self.chosen.max_records else ReadAllAvailable()
+        limit = self.planner.options.max_records
+        return ReadMaxRows(limit) if limit else ReadAllAvailable()
 
     def prepareForTriggerAvailableNow(self) -> None:
         self.planner.stop_at_current_end()
@@ -124,8 +116,8 @@ class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow)
         max_rows = limit.max_rows if isinstance(limit, ReadMaxRows) else None
         return as_offset(self.planner.next_end(of_offset(start), max_rows))
 
-    def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[Part]:
-        return [Part(step) for step in self.planner.steps_between(of_offset(start), of_offset(end))]
+    def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
+        return [InputPartition(step) for step in self.planner.steps_between(of_offset(start), of_offset(end))]
 
     def commit(self, end: dict[str, Any]) -> None:
         self.planner.commit(of_offset(end))

@@ -10,8 +10,7 @@ from collections.abc import Mapping
 
 from spark.log.listing import VERSION, Position, Positions
 from spark.log.plan import as_offset, of_offset
-from spark.storage import Location
-from spark.storage import write_whole as write_whole
+from spark.storage import Location, write_whole
 
 
 def tell(root: Location, name: str, kind: str, at: Mapping[str, Position]) -> None:

@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import datetime as dt
 from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
-import pyarrow.compute as pc
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from spark.hadoop import HadoopPath
-from spark.log.lines import Bad
 from spark.log.listing import VERSION
-from spark.log.plan import PART, Hole, Piece, Step
-from spark.log.rows import Rows, arrow_schema, blocks
+from spark.log.plan import PART, Piece, Step
+from spark.log.rows import LINES, Rows
 from spark.log.workers import settle_in
-from spark.schema import KINDS, ORIGIN, PLACE, Column, bronze_columns, ddl, log_columns
+from spark.schema import KINDS, PLACE, bronze_columns, ddl, log_columns
 from spark.session import parallelism
 from spark.storage import Download, Location, hadoop_pattern
 
 MIN_TASK_ROWS = 20_000
 JSON_TYPES = {"boolean": "tinyint", "timestamp": "bigint"}
 JSON_OPTIONS = {"columnNameOfCorruptRecord": "broken", "maxStringLen": str(2**31 - 1)}
-# A row has either a line, or `bad` with the first offset and the number of offsets that it stands for.
-LINES = (Column("", "line", "binary"), *PLACE[:3], Column("", "lost", "bigint"), *ORIGIN)
 
 
 def read_steps(session: SparkSession, reader: Rows, steps: Sequence[Step]) -> DataFrame:
@@ -102,14 +97,14 @@ def _verified_lines(session: SparkSession, reader: Rows, steps: Sequence[Step]) 
         settle_in()
         for batch in batches:
             for index in batch["id"].to_pylist():
-                yield from _line_batches(reader, direct[index])
+                yield from reader.read_lines(direct[index])
 
     def read_downloaded(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in batches:
             for url, content in zip(batch["path"].to_pylist(), batch["content"], strict=True):
                 for piece in remote[url.rpartition("/")[2]]:
                     segment = piece.segment._replace(path=Download(url, content.as_py()))
-                    yield from _line_batches(reader, piece._replace(segment=segment))
+                    yield from reader.read_lines(piece._replace(segment=segment))
 
     lines = session.range(0, len(direct), 1, tasks).mapInArrow(read_direct, ddl(LINES))
     if not remote:
@@ -117,34 +112,3 @@ def _verified_lines(session: SparkSession, reader: Rows, steps: Sequence[Step]) 
     paths = [hadoop_pattern(HadoopPath(str(pieces[0].segment.path))) for pieces in remote.values()]
     files = session.read.format("binaryFile").load(paths).select("path", "content")
     return lines.union(files.mapInArrow(read_downloaded, ddl(LINES)))
-
-
-def _line_batches(reader: Rows, step: Step) -> Iterator[pa.RecordBatch]:
-    for part, data, damaged in reader.lines(step):
-        if isinstance(part, Hole):
-            lost = 0 if part.high is None else part.high - part.low
-            yield _batch(
-                {"node": part.node, "epoch": part.epoch}, _columns_of([Bad(part.low, lost, part.why)])
-            )
-            continue
-        segment = part.segment
-        origin = {"node": segment.node, "epoch": segment.epoch, "segment": segment.name}
-        origin |= {"date": dt.date.fromisoformat(segment.hour[0]), "hour": segment.hour[1]}
-        for block in blocks(data):
-            lines = pc.split_pattern(pa.array([block[:-1]], pa.binary()), b"\n").flatten()
-            yield _batch(origin, {"line": lines})
-        if damaged:
-            yield _batch(origin, _columns_of(damaged))
-
-
-def _columns_of(damaged: Sequence[Bad]) -> dict[str, pa.Array]:
-    return dict(zip(("offset", "lost", "bad"), map(pa.array, zip(*damaged, strict=True)), strict=True))
-
-
-def _batch(constants: dict[str, object], columns: dict[str, pa.Array]) -> pa.RecordBatch:
-    schema = arrow_schema(LINES)
-    count = len(next(iter(columns.values())))
-    for field in schema:
-        if field.name not in columns:
-            columns[field.name] = pa.repeat(pa.scalar(constants.get(field.name), field.type), count)
-    return pa.RecordBatch.from_pydict(columns, schema=schema)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # imported on first use, so that planning a query does not load it
-    import pyarrow as pa
+import pyarrow as pa
+from pyarrow.json import ParseOptions, ReadOptions, read_json
 
 # pyarrow 27 rejects a JSON document over 1,000,000 bytes, whatever its block_size option says.
 MAX_ARROW_BYTES = 990_000
@@ -18,11 +17,6 @@ def parse_lines(block: bytes, schema: pa.Schema) -> pa.Table:
     Blocks over MAX_ARROW_BYTES use the slower parser of the standard library.
     Raise ValueError or ArrowException if a line is not JSON or does not match *schema*.
     """
-    import pyarrow as pa
-    from pyarrow.json import ParseOptions, ReadOptions, read_json
-
-    if not block:
-        return schema.empty_table()
     if len(block) <= MAX_ARROW_BYTES:
         return read_json(
             pa.BufferReader(block),

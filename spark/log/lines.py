@@ -46,12 +46,12 @@ def last_offset(path: str) -> int | None:
     What comes after the last newline is being written. None as well if the file is not there.
     """
     try:
-        with open(path, "rb", buffering=0) as file:
+        with open(path, "rb") as file:
             size = file.seek(0, os.SEEK_END)
             span = BLOCK
             while True:
-                start = max(0, size - span)
-                lines = read_at(file, start, size - start).split(b"\n")[:-1]
+                start = file.seek(max(0, size - span))
+                lines = file.read(size - start).split(b"\n")[:-1]
                 if start:
                     del lines[:1]  # its beginning is not here
                 for line in reversed(lines):
@@ -64,25 +64,16 @@ def last_offset(path: str) -> int | None:
         return None
 
 
-def read_at(file: object, start: int, size: int) -> bytes:
-    """*size* bytes from *start*, or as many as there are."""
-    parts = []
-    while size > 0 and (part := os.pread(file.fileno(), size, start)):  # type: ignore[attr-defined]
-        parts.append(part)
-        start, size = start + len(part), size - len(part)
-    return b"".join(parts)
-
-
 def lines_from(path: str, offset: int) -> Iterator[bytes]:
     """Lines of a plain file from somewhere at or before *offset*, without their newlines.
 
     The place is found by halving: sound lines have growing offsets. A torn line at the end is given too.
     """
-    with open(path, "rb", buffering=1 << 20) as file:
+    with open(path, "rb", buffering=BLOCK) as file:
         low, high = 0, file.seek(0, os.SEEK_END)
         while high - low > BLOCK:
-            middle = (low + high) // 2
-            found = first_sound(read_at(file, middle, BLOCK))
+            middle = file.seek((low + high) // 2)
+            found = first_sound(file.read(BLOCK))
             if found is None:  # lines longer than a block, or rotten ones: read on from `low`
                 break
             if found[1] > offset:

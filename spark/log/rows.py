@@ -5,9 +5,10 @@ from __future__ import annotations
 import datetime as dt
 import zlib
 from binascii import a2b_base64
-from collections.abc import Iterable, Iterator
-from functools import cache
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator
+
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from spark.log.json_lines import MAX_ARROW_BYTES, parse_lines
 from spark.log.lines import Bad, inflate, lines_from, shown, sift
@@ -16,11 +17,28 @@ from spark.log.plan import Hole, Piece, Step, steps
 from spark.schema import BINARY, DATA_LOSS, KINDS, ORIGIN, PLACE, Column
 from spark.storage import open_binary
 
-if TYPE_CHECKING:  # workers import it where they read, so that planning needs no 30 MB of it
-    import pyarrow as pa
-
 BLOCK = MAX_ARROW_BYTES  # bytes parsed at once
 ROWS = 8_192  # in a batch at most
+# A row has either a line, or `bad` with the first offset and the number of offsets that it stands for.
+LINES = (Column("", "line", "binary"), *PLACE[:3], Column("", "lost", "bigint"), *ORIGIN)
+ARROW_TYPES = {
+    "string": pa.string(),
+    "bigint": pa.int64(),
+    "int": pa.int32(),
+    "smallint": pa.int16(),
+    "tinyint": pa.int8(),
+    "boolean": pa.bool_(),
+    "binary": pa.binary(),
+    "date": pa.date32(),
+    "timestamp": pa.timestamp("us", "UTC"),
+    "array<string>": pa.list_(pa.string()),
+    "array<struct<key:string,value:string>>": pa.list_(pa.struct({"key": pa.string(), "value": pa.string()})),
+}
+# The types that a line has in place of these.
+PARSED = {"binary": "string", "boolean": "tinyint", "timestamp": "bigint"}
+
+# Turns a block of verified lines into tables, and adds the lines that it cannot read to the list.
+Parser = Callable[[bytes, list[Bad]], Iterable[pa.Table]]
 
 
 class Lost(Exception):
@@ -35,16 +53,34 @@ class Rows:
 
     def read(self, step: Step) -> Iterator[pa.RecordBatch]:
         """Every record of *step*, and a row for what is bad; raises Lost where the file is gone."""
-        for part, data, bad in self.lines(step):
-            if isinstance(part, Hole):
-                yield self.hole(part)
-            else:
-                yield from self._rows(part, data, bad)
+        return self._batches(step, arrow_schema(columns_of(self.log.kind, self.decode)), self._parse)
 
-    def lines(self, step: Step) -> list[tuple[Step, bytes, list[Bad]]]:
+    def read_lines(self, step: Step) -> Iterator[pa.RecordBatch]:
+        """Like `read`, but with the columns of LINES, for Spark to parse."""
+        return self._batches(step, arrow_schema(LINES), split_lines)
+
+    def _batches(self, step: Step, schema: pa.Schema, parse: Parser) -> Iterator[pa.RecordBatch]:
+        for part, data, bad in self._parts(step):
+            origin = origin_of(part)
+            rows = 0
+            for block in blocks(data):
+                for table in parse(block, bad):
+                    rows += table.num_rows
+                    yield from completed(table, origin, schema)
+            if isinstance(part, Piece) and rows + sum(each.lost for each in bad) != part.count:
+                raise Lost(
+                    f"{DATA_LOSS}{part.segment.path}: offsets {part.low} to {part.high - 1} asked for, "
+                    f"{rows} rows and {len(bad)} bad lines found"
+                )
+            if bad:
+                damaged = pa.table(list(zip(*bad, strict=True)), names=["offset", "lost", "bad"])
+                yield from completed(damaged, origin, schema)
+
+    def _parts(self, step: Step) -> list[tuple[Step, bytes, list[Bad]]]:
         """Return the parts of *step*, each with its verified lines and its damaged ones. Raise Lost."""
         if isinstance(step, Hole):
-            return [(step, b"", [])]
+            lost = 0 if step.high is None else step.high - step.low
+            return [(step, b"", [Bad(step.low, lost, step.why)])]
         try:
             return [(step, *self._load(step))]
         except FileNotFoundError:
@@ -60,29 +96,8 @@ class Rows:
         except FileNotFoundError:
             loaded = []
         if sum(part.count for part, _, _ in loaded) != piece.count:
-            return [(self._lost(piece), b"", [])]
+            return self._parts(self._lost(piece))
         return loaded
-
-    def _rows(self, piece: Piece, data: bytes, bad: list[Bad]) -> Iterator[pa.RecordBatch]:
-        segment = piece.segment
-        rows = 0
-        for table, more in self._parse(data, piece):
-            bad += more
-            rows += table.num_rows
-            for batch in table.to_batches(max_chunksize=ROWS):
-                yield self._finish(batch, segment)
-        if rows + sum(each.lost for each in bad) != piece.count:
-            raise Lost(
-                f"{DATA_LOSS}{segment.path}: offsets {piece.low} to {piece.high - 1} asked for, "
-                f"{rows} rows and {len(bad)} bad lines found"
-            )
-        if bad:
-            yield self.bad_rows(segment, segment.hour, bad)
-
-    def hole(self, hole: Hole) -> pa.RecordBatch:
-        segment = Segment(hole.node, hole.epoch, hole.low, hole.low, "", ("", 0))
-        lost = 0 if hole.high is None else hole.high - hole.low
-        return self.bad_rows(segment, None, [Bad(hole.low, lost, hole.why)])
 
     def _load(self, piece: Piece) -> tuple[bytes, list[Bad]]:
         """The lines of *piece*, all sound, and what stands for those that are not."""
@@ -105,78 +120,28 @@ class Rows:
             bad = [each._replace(why=f"{trouble}; {each.why}") for each in bad]
         return joined(good), bad
 
-    def _parse(self, data: bytes, piece: Piece) -> Iterator[tuple[pa.Table, list[Bad]]]:
-        """Tables of what JSON says, by the keys of the log; and the lines that it cannot say it with."""
-        import pyarrow as pa
-
-        for block in blocks(data):
-            try:
-                yield self._json(block), []
-            except (pa.ArrowException, ValueError):
-                yield from self._one_by_one(block.split(b"\n")[:-1])
-
-    def _one_by_one(self, lines: list[bytes]) -> Iterator[tuple[pa.Table, list[Bad]]]:
+    def _parse(self, block: bytes, bad: list[Bad]) -> Iterator[pa.Table]:
         """Halves what Arrow refuses until the lines to blame are found."""
-        import pyarrow as pa
-
         try:
-            yield self._json(joined(lines)), []
+            yield self._json(block)
         except (pa.ArrowException, ValueError) as error:
+            lines = block.removesuffix(b"\n").split(b"\n")
             if len(lines) == 1:
-                offset = int(lines[0][5 : lines[0].index(b",")])
-                bad = Bad(offset, 1, shown(f"not a record ({str(error)[:80]})", lines[0]))
-                yield self._json(b""), [bad]
+                offset = int(block[5 : block.index(b",")])
+                bad.append(Bad(offset, 1, shown(f"not a record ({str(error)[:80]})", lines[0])))
                 return
             middle = len(lines) // 2
-            yield from self._one_by_one(lines[:middle])
-            yield from self._one_by_one(lines[middle:])
+            yield from self._parse(joined(lines[:middle]), bad)
+            yield from self._parse(joined(lines[middle:]), bad)
 
     def _json(self, block: bytes) -> pa.Table:
-        table = parse_lines(block, parsed(self.log.kind))
-        if self.decode:
-            for column in KINDS[self.log.kind]:
-                if column.name in BINARY:
-                    place = table.schema.get_field_index(column.key)
-                    table = table.set_column(place, column.key, unbase64(table.column(place)))
+        columns = (*PLACE[2:], *KINDS[self.log.kind])
+        schema = pa.schema((each.key, ARROW_TYPES[PARSED.get(each.type, each.type)]) for each in columns)
+        table = parse_lines(block, schema).rename_columns([column.name for column in columns])
+        for place, column in enumerate(columns):
+            if self.decode and column.name in BINARY:
+                table = table.set_column(place, column.name, unbase64(table.column(place)))
         return table
-
-    def _finish(self, batch: pa.RecordBatch, segment: Segment) -> pa.RecordBatch:
-        """*batch* with the columns and types of the source."""
-        import pyarrow as pa
-
-        schema, count = arrow_schema(columns_of(self.log.kind, self.decode)), batch.num_rows
-        columns = self._constants(segment, segment.hour, count)
-        for column in (*PLACE[2:], *KINDS[self.log.kind]):
-            value, kind = batch.column(column.key), schema.field(column.name).type
-            columns[column.name] = value if value.type == kind else value.cast(kind)
-        columns["bad"] = pa.nulls(count, pa.string())
-        return pa.RecordBatch.from_arrays([columns[name] for name in schema.names], schema=schema)
-
-    def _constants(self, segment: Segment, hour: tuple[str, int] | None, count: int) -> dict[str, pa.Array]:
-        import pyarrow as pa
-
-        def constant(value: object, kind: pa.DataType) -> pa.Array:
-            return pa.repeat(pa.scalar(value, kind), count)
-
-        date = dt.date.fromisoformat(hour[0]) if hour else None
-        return {
-            "node": constant(segment.node, pa.string()),
-            "epoch": constant(segment.epoch, pa.int64()),
-            "segment": constant(segment.name if segment.path else None, pa.string()),
-            "date": constant(date, pa.date32()),
-            "hour": constant(hour[1] if hour else None, pa.int32()),
-        }
-
-    def bad_rows(self, segment: Segment, hour: tuple[str, int] | None, bad: list[Bad]) -> pa.RecordBatch:
-        import pyarrow as pa
-
-        schema = arrow_schema(columns_of(self.log.kind, self.decode))
-        columns = self._constants(segment, hour, len(bad))
-        columns["offset"] = pa.array([each.offset for each in bad], pa.int64())
-        columns["lost"] = pa.array([each.lost for each in bad], pa.int64())
-        columns["bad"] = pa.array([each.why for each in bad], pa.string())
-        none = {field.name: pa.nulls(len(bad), field.type) for field in schema}
-        return pa.RecordBatch.from_arrays([{**none, **columns}[n] for n in schema.names], schema=schema)
 
     def _lost(self, piece: Piece) -> Hole:
         segment = piece.segment
@@ -187,6 +152,31 @@ class Rows:
         if self.fail_on_data_loss:
             raise Lost(why)
         return Hole(segment.node, segment.epoch, piece.low, piece.high, why)
+
+
+def split_lines(block: bytes, bad: list[Bad]) -> list[pa.Table]:
+    return [pa.table({"line": pc.split_pattern(pa.array([block[:-1]], pa.binary()), b"\n").flatten()})]
+
+
+def origin_of(step: Step) -> dict[str, object]:
+    """Return the columns that all rows of *step* share."""
+    if isinstance(step, Hole):
+        return {"node": step.node, "epoch": step.epoch}
+    segment = step.segment
+    origin = {"node": segment.node, "epoch": segment.epoch, "segment": segment.name}
+    return origin | {"date": dt.date.fromisoformat(segment.hour[0]), "hour": segment.hour[1]}
+
+
+def completed(table: pa.Table, origin: dict[str, object], schema: pa.Schema) -> list[pa.RecordBatch]:
+    """Return *table* with *schema*. Columns that it lacks come from *origin*, or are null."""
+    present = set(table.column_names)
+    columns = [
+        table[field.name].cast(field.type)
+        if field.name in present
+        else pa.repeat(pa.scalar(origin.get(field.name), field.type), len(table))
+        for field in schema
+    ]
+    return pa.Table.from_arrays(columns, schema=schema).to_batches(ROWS)
 
 
 def joined(lines: list[bytes]) -> bytes:
@@ -209,57 +199,14 @@ def blocks(data: bytes) -> Iterator[bytes]:
 
 
 def unbase64(values: pa.Array) -> pa.Array:
-    import pyarrow as pa
-
     return pa.array([None if text is None else a2b_base64(text) for text in values.to_pylist()], pa.binary())
 
 
-# Types in SQL -> as a line has them -> as a batch has them. Spark has no unsigned ones.
-PARSED = {"binary": "string", "boolean": "int8", "timestamp": "int64", "tinyint": "int8"}
-
-
-def parsed(kind: str) -> pa.Schema:
-    """What a line of *kind* says, by its keys."""
-    import pyarrow as pa
-
-    return pa.schema(
-        [
-            (column.key, arrow_type(PARSED.get(column.type, column.type)))
-            for column in (*PLACE[2:], *KINDS[kind])
-        ]
-    )
-
-
 def arrow_schema(columns: Iterable[Column]) -> pa.Schema:
-    import pyarrow as pa
-
-    return pa.schema([(column.name, arrow_type(column.type)) for column in columns])
+    return pa.schema([(column.name, ARROW_TYPES[column.type]) for column in columns])
 
 
 def columns_of(kind: str, decode: bool) -> Iterable[Column]:
     """The columns of the source. Without *decode* what is binary stays base64 text."""
     for column in (*PLACE, *KINDS[kind], *ORIGIN):
         yield column if decode or column.name not in BINARY else column._replace(type="string")
-
-
-@cache
-def arrow_type(name: str) -> pa.DataType:
-    import pyarrow as pa
-
-    return {
-        "string": pa.string(),
-        "bigint": pa.int64(),
-        "int64": pa.int64(),
-        "int": pa.int32(),
-        "smallint": pa.int16(),
-        "tinyint": pa.int8(),
-        "int8": pa.int8(),
-        "boolean": pa.bool_(),
-        "binary": pa.binary(),
-        "date": pa.date32(),
-        "timestamp": pa.timestamp("us", "UTC"),
-        "array<string>": pa.list_(pa.string()),
-        "array<struct<key:string,value:string>>": pa.list_(
-            pa.struct([("key", pa.string()), ("value", pa.string())])
-        ),
-    }[name]

@@ -276,7 +276,7 @@ def test_the_parser_for_long_lines_returns_the_same_rows(monkeypatch, kind: str,
 
 
 def test_a_hole_is_a_row() -> None:
-    (row,) = reader(GOLDEN).hole(Hole("n", 1, 5, 9, "gap: ...")).to_pylist()
+    (row,) = rows_of(reader(GOLDEN).read(Hole("n", 1, 5, 9, "gap: ...")))
     assert {name: value for name, value in row.items() if value is not None} == {
         "node": "n",
         "epoch": 1,
@@ -284,7 +284,7 @@ def test_a_hole_is_a_row() -> None:
         "lost": 4,
         "bad": "gap: ...",
     }
-    assert reader(GOLDEN).hole(Hole("n", 1, 5, None, "data loss: ...")).to_pylist()[0]["lost"] == 0
+    assert rows_of(reader(GOLDEN).read(Hole("n", 1, 5, None, "data loss: ...")))[0]["lost"] == 0
 
 
 def test_what_reads_can_be_sent_to_a_worker() -> None:
