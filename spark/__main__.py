@@ -17,8 +17,7 @@ from spark import command, report
 from spark.errors import DONE, LOSS, UNREADABLE, Refused
 from spark.hours import time_ago
 from spark.interval import trigger_seconds
-from spark.pipeline import IDLE_SECONDS, Pipeline
-from spark.pipeline import SUFFIXES as SUFFIXES
+from spark.pipeline import IDLE_SECONDS, SUFFIXES, Pipeline
 from spark.session import carried_out
 
 FOLLOWED_PERIOD = "7d"  # of the report, so that its cost does not grow for ever

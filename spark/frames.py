@@ -12,15 +12,16 @@ from spark.gold import values
 from spark.log.frame import read_steps, to_bronze
 from spark.log.options import Options
 from spark.log.planner import Planner
-from spark.schema import DATA_LOSS
+from spark.schema import DATA_LOSS, quoted
 from spark.silver.frame import Decoded, declared_kinds
-from spark.silver.messages import RESULTS
+from spark.silver.messages import POINT, RESULTS
 from spark.silver.rules import DEFAULT, load_rules
-from spark.tables.base import quoted
 
 __all__ = ["Decoded", "decode", "read_log", "summarize"]
 
 KEPT_COLUMNS = ("node", "epoch", "offset", "client_id", "date", "hour")
+MESSAGE_COLUMNS = ("topic", "payload", "received_at", "retain", "size")
+RESERVED_COLUMNS = {*MESSAGE_COLUMNS, *RESULTS, *POINT.names, "value"}
 
 
 def read_log(session: SparkSession, log: str | Path, kind: str = "messages", **options: object) -> DataFrame:
@@ -62,19 +63,7 @@ def decode(
     names = messages.columns
     if missing := [name for name in (topic, payload, time, *keep) if name not in names]:
         raise ValueError(f"there is no column {missing[0]!r}; the DataFrame has {', '.join(names)}")
-    reserved = {
-        *RESULTS,
-        "topic",
-        "payload",
-        "received_at",
-        "retain",
-        "size",
-        "field",
-        "number",
-        "text",
-        "value",
-    }
-    if taken := reserved.intersection(keep):
+    if taken := RESERVED_COLUMNS.intersection(keep):
         raise ValueError(f"cannot keep the column {min(taken)!r}, because the results have one: rename it")
     loaded = load_rules(DEFAULT if rules is None else Path(rules), zone)
     data = f"cast({quoted(payload)} AS binary)"

@@ -30,12 +30,6 @@ class HadoopPath:
     def parent(self) -> HadoopPath:
         return HadoopPath(self.url.rpartition("/")[0])
 
-    def with_name(self, name: str) -> HadoopPath:
-        return self.parent / name
-
-    def absolute(self) -> HadoopPath:
-        return self
-
     def exists(self) -> bool:
         system, path = self._resolve()
         return bool(system.exists(path))
@@ -76,7 +70,7 @@ class HadoopPath:
 
     def write_bytes(self, data: bytes) -> None:
         """Write a whole file. A file that is replaced may be missing after a crash."""
-        part = self.with_name(f".{self.name}.part")
+        part = self.parent / f".{self.name}.part"
         system, path = part._resolve()
         stream = system.create(path, True)
         stream.write(data)

@@ -37,10 +37,9 @@ def _tables_of_ingest(lake: Lake) -> list[Table]:
 
 def compact(lake: Lake, since: str | None, until: str, dry_run: bool, as_json: bool) -> None:
     """Merge the files of each hour in the period. Without *since*, also delete replaced files."""
-    for table in (*_tables_of_ingest(lake), *Silver(lake).all_tables()):
-        locks = (
-            [DERIVED, BRONZE] if table.name in [each.name for each in _tables_of_ingest(lake)] else [DERIVED]
-        )
+    of_ingest = _tables_of_ingest(lake)
+    for table in (*of_ingest, *Silver(lake).all_tables()):
+        locks = [DERIVED, BRONZE] if table in of_ingest else [DERIVED]
         for hour, partition in sorted(table.partitions(since, until).items()):
             if partition.files <= partition.wanted_files:
                 continue
@@ -66,7 +65,7 @@ def compact(lake: Lake, since: str | None, until: str, dry_run: bool, as_json: b
                 print(json.dumps(line), flush=True)
     if since is None and not dry_run:
         gold = (lake.table(definition) for definition in GOLD_TABLES.values())
-        for table in (*_tables_of_ingest(lake), *Silver(lake).all_tables(), *gold):
+        for table in (*of_ingest, *Silver(lake).all_tables(), *gold):
             if table.exists():
                 table.vacuum()
 

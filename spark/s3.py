@@ -75,10 +75,6 @@ class S3Path:
     key: PurePosixPath  # starts with the bucket
     settings: S3Settings = field(compare=False, repr=False)
 
-    @classmethod
-    def parse(cls, key: str, settings: S3Settings) -> S3Path:
-        return cls(PurePosixPath(key), settings)
-
     def __str__(self) -> str:
         return f"s3://{self.key}"
 
@@ -97,12 +93,6 @@ class S3Path:
     @property
     def parent(self) -> S3Path:
         return S3Path(self.key.parent, self.settings)
-
-    def with_name(self, name: str) -> S3Path:
-        return self.parent / name
-
-    def absolute(self) -> S3Path:
-        return self
 
     def exists(self) -> bool:
         return bool(self._info().type.name != "NotFound")

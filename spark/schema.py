@@ -104,6 +104,11 @@ def ddl(columns: Iterable[Column]) -> str:
     return ", ".join(f"{column.name} {column.type}" for column in columns)
 
 
+def quoted(name: str) -> str:
+    """Return *name* as an identifier of Spark SQL."""
+    return "`" + name.replace("`", "``") + "`"
+
+
 def log_columns(kind: str) -> tuple[Column, ...]:
     """What `mqttlog` yields, and the file source after renaming."""
     return (*PLACE, *KINDS[kind], *ORIGIN)

@@ -12,7 +12,7 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO, NamedTuple
 from urllib.parse import unquote
 
@@ -49,14 +49,14 @@ class Download(NamedTuple):
 def locate(where: str | Location) -> Location:
     """Return the absolute location of a path or URL, without accessing it. Raise UnsupportedLocation."""
     if not isinstance(where, str):
-        return where.absolute()
+        return where.absolute() if isinstance(where, Path) else where
     if not ANY_URL.match(where):
         return Path(where).absolute()
     if match := FILE_URL.fullmatch(where):
         return Path(unquote(match[1]))
     if ".." not in where.split("/"):
         if match := S3_URL.fullmatch(where):
-            return S3Path.parse(match[1], _s3_settings())
+            return S3Path(PurePosixPath(match[1]), _s3_settings())
         if HADOOP_URL.fullmatch(where):
             return HadoopPath(where.rstrip("/"))
     shown = re.sub(r"(?<=//).*(?=@)|(?<=\?).*", "...", where)  # these parts may hold credentials

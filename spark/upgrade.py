@@ -117,12 +117,12 @@ def _finish_compaction(table: Location) -> None:
     """Finish the swap that `_swap.json` records: one folder of an hour replaces several."""
     if swap := _read_json(table / "_swap.json"):
         new = table / swap["new"]
-        stage = table / swap["stage"] if "stage" in swap else new.with_name(f".{new.name}")
+        stage = table / swap["stage"] if "stage" in swap else new.parent / f".{new.name}"
         if not stage.exists() and not new.exists():
             raise Refused(f"{table} is incomplete: a compaction left its rows in {stage}, which is missing")
         for folder in (table / name for name in swap["old"]):
             remove_tree(folder)
-            remove_tree(stage.with_name(f".{folder.name}"))
+            remove_tree(stage.parent / f".{folder.name}")
         if stage.exists():
             move(stage, new)
         sync(new.parent)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import reduce
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -66,9 +67,7 @@ def drops(events: DataFrame, bronze: DataFrame) -> DataFrame:
 def overflow(*kinds: DataFrame) -> DataFrame:
     """The gap markers of bronze as rows of `drops`."""
     made = [each.filter(F.col("lost").isNotNull()).select(*HOUR, "lost") for each in kinds]
-    both = made[0]
-    for each in made[1:]:
-        both = both.unionByName(each)
+    both = reduce(DataFrame.unionByName, made)
     zero = F.lit(0).cast("bigint")
     counts = both.groupBy(*HOUR).agg(F.sum("lost").alias("count"))
     reason, root = F.lit(OVERFLOW).alias("reason"), F.lit(UNKNOWN).alias("root")

@@ -8,6 +8,8 @@ These queries work on any DataFrame of bronze rows.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
@@ -60,19 +62,21 @@ def topic_hours(bronze: DataFrame) -> DataFrame:
         F.min("received_at").alias("first"),
         F.max("received_at").alias("last"),
     )
-    before = F.lag("last").over(Window.partitionBy(*keys).orderBy("second"))
-    hours = (
-        seconds.withColumn("gap", gap_seconds(before, F.col("first")))
-        .groupBy(*keys)
-        .agg(
-            F.sum("messages").alias("messages"),
-            F.sum("bytes").alias("bytes"),
-            F.min("first").alias("first"),
-            F.max("last").alias("last"),
-            F.max("gap").alias("largest_gap"),
-        )
-    )
+    hours = merged_spans(seconds, keys, "second")
     return hours.join(sketches(chosen, keys, F.col("size"), "size_sketch"), [*keys])
+
+
+def merged_spans(spans: DataFrame, keys: Sequence[str], order: str, inner_gap: str = "gap") -> DataFrame:
+    """Add up consecutive *spans*. `largest_gap` is the longest pause between them, or in *inner_gap*."""
+    before = F.lag("last").over(Window.partitionBy(*keys).orderBy(order))
+    grouped = spans.withColumn("gap", gap_seconds(before, F.col("first"))).groupBy(*keys)
+    return grouped.agg(
+        F.sum("messages").alias("messages"),
+        F.sum("bytes").alias("bytes"),
+        F.min("first").alias("first"),
+        F.max("last").alias("last"),
+        F.max(F.greatest("gap", inner_gap)).alias("largest_gap"),
+    )
 
 
 def gap_seconds(start: Column, end: Column) -> Column:
@@ -86,18 +90,7 @@ def topics(hours: DataFrame) -> DataFrame:
     and MIN_SILENCE_SECONDS.
     """
     keys = ("date", "topic")
-    before = F.lag("last").over(Window.partitionBy(*keys).orderBy("hour"))
-    days = (
-        hours.withColumn("between", gap_seconds(before, F.col("first")))
-        .groupBy(*keys)
-        .agg(
-            F.sum("messages").alias("messages"),
-            F.sum("bytes").alias("bytes"),
-            F.min("first").alias("first"),
-            F.max("last").alias("last"),
-            F.max(F.greatest("largest_gap", "between")).alias("largest_gap"),
-        )
-    )
+    days = merged_spans(hours, keys, "hour", "largest_gap")
     span = gap_seconds(F.col("first"), F.col("last"))
     days = days.withColumn("mean_gap", F.when(F.col("messages") > 1, span / (F.col("messages") - 1)))
     days = days.join(merged(hours, keys, "size_sketch"), [*keys])

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 
+from spark.schema import quoted
 from spark.storage import Location, list_names
 
 Type = str | dict[str, "Type"] | list["Type"]
@@ -137,10 +138,6 @@ def write_type(kind: Type) -> str:
         inner = ", ".join(f"{quoted(name)}: {write_type(each)}" for name, each in kind.items())
         return f"STRUCT<{inner}>"
     return kind
-
-
-def quoted(name: str) -> str:
-    return "`" + name.replace("`", "``") + "`"
 
 
 def leaves(kind: Type, path: tuple[str, ...] = ()) -> list[tuple[tuple[str, ...], Type]]:

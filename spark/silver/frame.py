@@ -14,6 +14,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import ArrayType, DataType, MapType, StructField, StructType
 
 from spark.log.workers import settle_in
+from spark.schema import quoted
 from spark.session import parallelism
 from spark.silver.ddl import VOID, Type, read_ddl, write_type
 from spark.silver.messages import MessageDecoder, check_rules, result_schema
@@ -28,7 +29,7 @@ from spark.silver.values import (
     to_column,
     to_text,
 )
-from spark.tables.base import IDENTITY, quoted, struct_type
+from spark.tables.base import IDENTITY, struct_type
 
 
 def type_of(data: DataType) -> Type:
@@ -53,12 +54,10 @@ def declared_kinds(session: SparkSession, rules: Sequence[Rule]) -> dict[str, Ty
     """Check *rules*, and let Spark parse their schemas. See `check_rules`."""
 
     def parse(schema: str) -> Type:
-        is_whole_type = schema.strip().upper().startswith(("STRUCT<", "ARRAY<", "MAP<"))
         try:
-            parsed = struct_type(session, f"value {schema}" if is_whole_type else schema)
+            return type_of(struct_type(session, f"value {schema}")[0].dataType)
         except PySparkException as error:
             raise ValueError(str(error)) from error
-        return type_of(parsed[0].dataType if is_whole_type else parsed)
 
     return check_rules(rules, parse)
 
@@ -71,12 +70,11 @@ def matches(filters: Iterable[str]) -> Column:
 
 def rule_of_topic(rules: Sequence[Rule]) -> Column:
     """Return the name of the first rule that matches `topic`, or null."""
-    return F.coalesce(*(F.when(matches([r.topic_filter, *r.other_filters]), r.name) for r in rules))
+    return F.coalesce(*(F.when(matches(rule.filters), rule.name) for rule in rules))
 
 
 def is_sparkplug(rules: Sequence[Rule]) -> Column:
-    chosen = (rule for rule in rules if rule.format == "sparkplug")
-    return matches(each for rule in chosen for each in (rule.topic_filter, *rule.other_filters))
+    return matches(each for rule in rules if rule.format == "sparkplug" for each in rule.filters)
 
 
 @dataclass(frozen=True)

@@ -53,12 +53,7 @@ RESULTS = {
 }
 
 
-def read_schema(schema: str) -> Type:
-    is_whole_type = schema.strip().upper().startswith(("STRUCT<", "ARRAY<", "MAP<"))
-    return read_ddl(schema if is_whole_type else f"STRUCT<{schema}>")
-
-
-def check_rules(rules: Sequence[Rule], parse: Callable[[str], Type] = read_schema) -> dict[str, Type]:
+def check_rules(rules: Sequence[Rule], parse: Callable[[str], Type] = read_ddl) -> dict[str, Type]:
     """Return the type of each rule's values, or VOID if it is inferred. Raise Refused for a bad rule."""
     kinds = {}
     for rule in rules:
@@ -67,7 +62,8 @@ def check_rules(rules: Sequence[Rule], parse: Callable[[str], Type] = read_schem
             if rule.event_time is not None:
                 configured_zone(rule.event_time.zone)
             if rule.schema is not None:
-                kinds[rule.name] = parse(rule.schema)
+                is_whole_type = rule.schema.strip().upper().startswith(("STRUCT<", "ARRAY<", "MAP<"))
+                kinds[rule.name] = parse(rule.schema if is_whole_type else f"STRUCT<{rule.schema}>")
                 arrow_type(column_type(kinds[rule.name]))
             else:
                 kinds[rule.name] = VOID if rule.is_inferred else SCALAR_TYPES.get(rule.format, SPARKPLUG_TYPE)

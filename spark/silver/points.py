@@ -8,7 +8,7 @@ from collections.abc import Collection
 from decimal import Decimal
 from typing import Any
 
-from spark.silver.ddl import quoted
+from spark.schema import quoted
 from spark.silver.values import MAX_EXACT_INTEGER, to_text
 
 MAX_POINTS = 200_000  # of one message

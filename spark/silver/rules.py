@@ -104,8 +104,8 @@ class Rule:
         return tags
 
     @property
-    def levels(self) -> list[str]:
-        return self.topic_filter.split("/")
+    def filters(self) -> tuple[str, ...]:
+        return (self.topic_filter, *self.other_filters)
 
 
 def read_rules(path: Path) -> list[Rule]:
@@ -331,16 +331,12 @@ def filter_pattern(topic_filter: str) -> str:
     return rf"(?!\$){pattern}" if levels[0] in ("+", "#") else pattern
 
 
-def matches(topic_filter: str, topic_name: str) -> bool:
-    return re.fullmatch(filter_pattern(topic_filter), topic_name) is not None
-
-
 class Router:
     """Finds the first rule that matches a topic."""
 
     def __init__(self, rules: Sequence[Rule]) -> None:
         self.rules = rules
-        patterns = ("|".join(map(filter_pattern, (rule.topic_filter, *rule.other_filters))) for rule in rules)
+        patterns = ("|".join(map(filter_pattern, rule.filters)) for rule in rules)
         self.pattern = re.compile("|".join(f"({pattern})" for pattern in patterns))
 
     def match(self, topic_name: str) -> Rule | None:

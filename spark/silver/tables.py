@@ -12,7 +12,6 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from spark.progress import Progress
-from spark.schema import Column, ddl
 from spark.silver.ddl import Type, Versions, write_type
 from spark.silver.frame import converted, spark_type, type_of
 from spark.silver.values import column_type, only_adds_fields
@@ -20,18 +19,13 @@ from spark.storage import Location, list_names, write_durably
 from spark.tables.base import Definition, Table
 from spark.tables.lake import Lake, open_lake
 
-
-def _columns(text: str) -> tuple[Column, ...]:
-    return tuple(Column("", *each.split()) for each in text.split(", "))
-
-
 PLACE = "node string, epoch bigint, offset bigint, received_at timestamp"
 HOUR = "date date, hour int"
-POINTS = _columns(
+POINTS_TABLE = Definition(
+    "silver/points",
     "received_at timestamp, event_time timestamp, topic string, tags map<string,string>, field string, "
-    f"number double, text string, rule string, node string, epoch bigint, offset bigint, {HOUR}"
+    f"number double, text string, rule string, node string, epoch bigint, offset bigint, {HOUR}",
 )
-POINTS_TABLE = Definition("silver/points", ddl(POINTS))
 QUARANTINE_TABLE = Definition(
     "quarantine/payloads",
     f"{PLACE}, topic string, client_id string, rule string, reason string, size int, head binary, {HOUR}",

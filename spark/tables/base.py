@@ -15,8 +15,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DataType, MapType, StructField, StructType
 
 from spark.errors import Refused
-from spark.hours import condition
-from spark.schema import PARTITIONS
+from spark.schema import PARTITIONS, quoted
 
 IDENTITY = ["node", "epoch", "offset"]
 TARGET_FILE_BYTES = 128 << 20
@@ -122,8 +121,11 @@ class Table(ABC):
             rows = rows.join(stored.select(*identity), list(identity), "left_anti")
         self.append(rows, label)
 
-    def _within(self, rows: DataFrame, keys: Collection[str] | None) -> DataFrame:
-        return rows if keys is None else rows.where(condition(keys))
+    def _layout_clause(self, schema: StructType) -> str:
+        """Return the columns, the format and the partitions, as CREATE TABLE takes them."""
+        clause = f"({', '.join(map(column_ddl, schema))}) USING {self.format}"
+        partitions = ", ".join(self.definition.partitions)
+        return f"{clause} PARTITIONED BY ({partitions})" if partitions else clause
 
     def _conformed(self, rows: DataFrame, keeps_others: bool = False) -> DataFrame:
         """Return *rows* with the table's columns and types. Columns that users have added are null."""
@@ -146,10 +148,6 @@ class Table(ABC):
             return value.cast(field.dataType).alias(field.name)
 
         return rows.select(*map(column, fields))
-
-
-def quoted(name: str) -> str:
-    return "`" + name.replace("`", "``") + "`"
 
 
 def literal(text: str) -> str:

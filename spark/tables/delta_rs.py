@@ -6,7 +6,6 @@ through delta-rs, which enforces the table's constraints and keeps its statistic
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Callable, Collection
 from typing import Any
@@ -18,17 +17,17 @@ from pyspark.sql.types import StructField, StructType
 
 from spark.errors import Refused
 from spark.hadoop import HadoopPath
-from spark.hours import condition, is_within, key_of, values_of
+from spark.hours import condition, key_of, values_of
 from spark.s3 import S3Path
 from spark.session import crash_point
 from spark.storage import ANY_URL, Location, list_names, locate
-from spark.tables.base import TARGET_FILE_BYTES, Definition, Partition, Table, struct_type
-from spark.tables.files import arrow_schema, in_one_task_if_small, read_batches, read_files, write_files
+from spark.tables.base import TARGET_FILE_BYTES, Definition, Partition, struct_type
+from spark.tables.files import Files, FileTable, arrow_schema, read_batches, read_files, write_files
 from spark.tables.staging import Staging
 
 # With any other feature, the rows of a table are more than its Parquet files say.
-READABLE_FEATURES = {"timestampNtz", "v2Checkpoint", "vacuumProtocolCheck"}
-WRITABLE_FEATURES = READABLE_FEATURES | {
+SUPPORTED_FEATURES = {
+    *("timestampNtz", "v2Checkpoint", "vacuumProtocolCheck"),
     *("appendOnly", "invariants", "checkConstraints", "changeDataFeed", "generatedColumns"),
 }
 USE_THE_JAR = "run the pipeline in a session that has Delta's jar"
@@ -42,7 +41,7 @@ def deltalake() -> Any:
     return deltalake
 
 
-class DeltaRsTable(Table):
+class DeltaRsTable(FileTable):
     format = "delta"
 
     def __init__(
@@ -53,12 +52,10 @@ class DeltaRsTable(Table):
         if set(str(path)) & set("[]|"):
             raise Refused(f"delta-rs cannot write to a path with [, ] or |: rename {path}, or {USE_THE_JAR}")
         deltalake()
-        super().__init__(session, definition)
-        self.path = path
-        self._staging = staging
+        super().__init__(session, definition, path, staging)
         self._options = path.settings.delta_options() if isinstance(path, S3Path) else None
         self._opened: Any = None
-        self._listing: tuple[int, dict[str, dict[str, int]]] = (-1, {})  # of one version
+        self._listing: tuple[int, Files] = (-1, {})  # of one version
 
     def open(self) -> Any:
         """Return the current `deltalake.DeltaTable`, or None. Raise Refused if it cannot be honoured."""
@@ -72,7 +69,7 @@ class DeltaRsTable(Table):
         features = {*(protocol.reader_features or ()), *(protocol.writer_features or ())}
         if self._opened.metadata().configuration.get("delta.columnMapping.mode", "none") != "none":
             features.add("columnMapping")
-        if unknown := ", ".join(sorted(features - WRITABLE_FEATURES)):
+        if unknown := ", ".join(sorted(features - SUPPORTED_FEATURES)):
             raise Refused(f"{self.path} uses the Delta feature {unknown}: {USE_THE_JAR}")
         return self._opened
 
@@ -98,18 +95,6 @@ class DeltaRsTable(Table):
             return struct_type(self.session, self.definition.columns)
         return StructType.fromJson(json.loads(table.schema().to_json()))
 
-    def partitions(self, since: str | None = None, until: str | None = None) -> dict[str, Partition]:
-        found = {}
-        for key, sizes in self._files(lambda key: is_within(key, since, until)).items():
-            digest = hashlib.sha256(" ".join(sorted(sizes)).encode()).hexdigest()
-            found[key] = Partition(len(sizes), sum(sizes.values()), digest)
-        return found
-
-    def find(self, keys: Collection[str] | None = None) -> DataFrame | None:
-        listed = self._files(lambda key: keys is None or key in keys)
-        files = {self._locate(name): key for key, sizes in listed.items() for name in sizes}
-        return in_one_task_if_small(read_files(self.session, files, self.schema()), listed) if files else None
-
     def append(self, rows: DataFrame, label: str) -> None:
         self.create()
         self._write(self._conformed(rows), mode="append")
@@ -118,7 +103,7 @@ class DeltaRsTable(Table):
         if rows is not None:
             self.create()
             self._write(self._conformed(rows), mode="overwrite", predicate=condition(keys))
-        elif self._files(keys.__contains__):
+        elif self._files(keys):
             self.open().delete(condition(keys))
 
     def add_fields(self, column: StructField) -> None:
@@ -144,21 +129,25 @@ class DeltaRsTable(Table):
         table = self.open()
         return table is not None and table.metadata().configuration.get("delta.appendOnly") == "true"
 
-    def _files(self, is_wanted: Callable[[str], bool]) -> dict[str, dict[str, int]]:
-        """Return the size of each file, by partition. Only the log says which partition a file is in."""
+    def _list(self, is_wanted: Callable[[str], bool]) -> Files:
+        """Only the log says which partition a file is in."""
         if (table := self.open()) is None:
             return {}
         if self._listing[0] != table.version():
-            self._listing = (table.version(), self._list(table))
+            self._listing = (table.version(), self._all_files(table))
         return {key: sizes for key, sizes in self._listing[1].items() if is_wanted(key)}
 
-    def _list(self, table: Any) -> dict[str, dict[str, int]]:
+    def _all_files(self, table: Any) -> Files:
         actions = pa.table(table.get_add_actions(flatten=True))
         names = ["path", "size_bytes", *(f"partition.{name}" for name in self.definition.partitions)]
-        files: dict[str, dict[str, int]] = {}
+        files: Files = {}
         for path, size, *place in zip(*(actions[name].to_pylist() for name in names if actions), strict=True):
             files.setdefault(key_of(*place), {})[path] = size
         return files
+
+    def _read(self, files: Files, schema: StructType) -> DataFrame:
+        places = {self._locate(name): key for key, names in files.items() for name in names}
+        return read_files(self.session, places, schema)
 
     def _locate(self, name: str) -> Location:
         return locate(name) if ANY_URL.match(name) else self.path / unquote(name)

@@ -1,12 +1,15 @@
-"""Read and write Parquet files through Spark.
+"""Read and write Parquet files through Spark, for the tables that list their own files.
 
 A session without a connector for `s3://` cannot open those files, so its tasks use pyarrow instead.
 """
 
 from __future__ import annotations
 
+import hashlib
+import json
 import uuid
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from inspect import signature
 from itertools import groupby
@@ -19,11 +22,13 @@ from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructField, StructType
 
 from spark.hadoop import HadoopPath
-from spark.hours import folder_of, key_of, values_of
+from spark.hours import days_of, folder_of, is_within, key_of, values_of
 from spark.s3 import S3Path
+from spark.schema import quoted
 from spark.session import parallelism
 from spark.storage import Location, hadoop_path, hadoop_pattern, list_files
-from spark.tables.base import quoted
+from spark.tables.base import Definition, Partition, Table
+from spark.tables.staging import Staging
 
 BATCH_BYTES = 8 << 20
 MAX_BATCH_ROWS = 8192
@@ -41,22 +46,51 @@ WRITE_OPTIONS = {
     "fs.file.impl.disable.cache": "true",
 }
 
+Files = dict[str, dict[str, int]]  # by partition, the size of each file by its name
+
+
+class FileTable(Table):
+    """A table in the folder *path*, whose writes pass through the staging folder of the caller's lock."""
+
+    def __init__(
+        self, session: SparkSession, definition: Definition, path: Location, staging: Callable[[], Staging]
+    ) -> None:
+        super().__init__(session, definition)
+        self.path = path
+        self._staging = staging
+
+    def partitions(self, since: str | None = None, until: str | None = None) -> dict[str, Partition]:
+        found = {}
+        for key, sizes in self._list(lambda key: is_within(key, since, until)).items():
+            digest = hashlib.sha256(json.dumps(sorted(sizes.items())).encode()).hexdigest()
+            found[key] = Partition(len(sizes), sum(sizes.values()), digest)
+        return found
+
+    def find(self, keys: Collection[str] | None = None) -> DataFrame | None:
+        if not (files := self._files(keys)):
+            return None
+        rows = self._read(files, self.schema())
+        cost = sum(size + FILE_COST_BYTES for sizes in files.values() for size in sizes.values())
+        # Spark groups, joins and sorts a single partition without a shuffle.
+        return rows.coalesce(1) if cost <= SMALL_BYTES else rows
+
+    def _files(self, keys: Collection[str] | None) -> Files:
+        if keys is None:
+            return self._list(lambda key: True)
+        return self._list({*keys, *days_of(keys)}.__contains__)
+
+    @abstractmethod
+    def _list(self, is_wanted: Callable[[str], bool]) -> Files:
+        """Return the files of the wanted partitions. *is_wanted* may also be asked about whole days."""
+
+    @abstractmethod
+    def _read(self, files: Files, schema: StructType) -> DataFrame: ...
+
 
 def arrow_schema(schema: StructType) -> pa.Schema:
     # Newer PySpark versions require the zone. Older ones assume UTC and lack the parameter.
     zone: dict[str, Any] = {"timezone": "UTC"} if "timezone" in signature(to_arrow_schema).parameters else {}
     return to_arrow_schema(schema, **zone)
-
-
-def is_small(size: int, files: int) -> bool:
-    """Return True if sharing these files among tasks would cost more than it saves."""
-    return size + files * FILE_COST_BYTES <= SMALL_BYTES
-
-
-def in_one_task_if_small(rows: DataFrame, files: Mapping[str, Mapping[str, int]]) -> DataFrame:
-    """Spark groups, joins and sorts a single partition without a shuffle. *files* has sizes by partition."""
-    sizes = [size for some in files.values() for size in some.values()]
-    return rows.coalesce(1) if is_small(sum(sizes), len(sizes)) else rows
 
 
 def read_files(

@@ -13,8 +13,9 @@ from pyspark.sql import SparkSession
 from spark.errors import Refused
 from spark.hadoop import HadoopPath
 from spark.s3 import S3Path
+from spark.schema import quoted
 from spark.storage import Location, exclusive, hadoop_path, list_names, locate
-from spark.tables.base import Definition, Table, literal, quoted
+from spark.tables.base import Definition, Table, literal
 from spark.tables.delta_rs import DeltaRsTable
 from spark.tables.native import DeltaTable, IcebergTable
 from spark.tables.parquet import ParquetTable, RegisteredParquetTable
@@ -66,7 +67,7 @@ class Lake:
     def job(self, name: str) -> AbstractContextManager[None]:
         """Raise Refused if the same job is already running."""
         checkpoint = self.root / "_checkpoints" / name
-        return exclusive(checkpoint.with_name(f"{name}.lock"), f"another job is at work on {checkpoint}")
+        return exclusive(checkpoint.parent / f"{name}.lock", f"another job is at work on {checkpoint}")
 
     @contextmanager
     def locked(self, *names: str) -> Iterator[None]:
@@ -123,8 +124,7 @@ class FolderLake(Lake):
     def _open(self, definition: Definition, format: str, exists: bool) -> Table:
         path = self.root / definition.name
         if format == "parquet":
-            has_batches = not definition.name.startswith("gold/")
-            return ParquetTable(self.session, definition, path, self.staging, has_batches)
+            return ParquetTable(self.session, definition, path, self.staging)
         if format == "iceberg":
             catalog = self._iceberg_catalog()
             identifier = ".".join([catalog, *map(quoted, definition.name.split("/"))])

@@ -10,8 +10,9 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import DataType, StructField, StructType
 
 from spark.hours import condition, is_within, key_of
+from spark.schema import quoted
 from spark.session import crash_point
-from spark.tables.base import Definition, Partition, Table, column_ddl, literal, quoted, struct_type, type_ddl
+from spark.tables.base import Definition, Partition, Table, column_ddl, literal, struct_type, type_ddl
 
 NEEDS_COLUMN_MAPPING = re.compile(r"[ ,;{}()\n\t=]")
 
@@ -32,12 +33,9 @@ class NativeTable(Table):
     def create(self) -> None:
         if not self.exists():
             schema = self.schema()
-            partitions = ", ".join(self.definition.partitions)
             properties = self._properties(schema)
             self.session.sql(
-                f"CREATE TABLE IF NOT EXISTS {self.identifier} ({', '.join(map(column_ddl, schema))}) "
-                + f"USING {self.format}"
-                + (f" PARTITIONED BY ({partitions})" if partitions else "")
+                f"CREATE TABLE IF NOT EXISTS {self.identifier} {self._layout_clause(schema)}"
                 + (f" TBLPROPERTIES ({properties})" if properties else "")
             )
             self._exists = True
@@ -63,7 +61,10 @@ class NativeTable(Table):
         return found
 
     def find(self, keys: Collection[str] | None = None) -> DataFrame | None:
-        return self._within(self.session.table(self.identifier), keys) if self.exists() else None
+        if not self.exists():
+            return None
+        rows = self.session.table(self.identifier)
+        return rows if keys is None else rows.where(condition(keys))
 
     def append(self, rows: DataFrame, label: str) -> None:
         self.create()

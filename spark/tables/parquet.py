@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import uuid
 from collections.abc import Callable, Collection, Iterable
@@ -11,36 +10,24 @@ from contextlib import suppress
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
-from spark.hours import days_of, folder_of, is_within, key_in, values_of
+from spark.hours import days_of, folder_of, key_in, values_of
 from spark.storage import Location, hadoop_path, list_files, list_names, make_folder, write_durably
-from spark.tables.base import Definition, Partition, Table, column_ddl, literal, struct_type
-from spark.tables.files import columns_in, in_one_task_if_small, is_data_file, read_files, write_files
+from spark.tables.base import Definition, Partition, literal, struct_type
+from spark.tables.files import Files, FileTable, columns_in, is_data_file, read_files, write_files
 from spark.tables.staging import Staging
 
 SCHEMA_FILE = "_schema.json"  # exists once the schema has changed
 SORT_ORDER = ("date", "hour", "topic", "client_id", "node", "epoch", "offset")
 
-Files = dict[str, dict[str, int]]  # by partition, the size of each file by its relative name
 
-
-class ParquetTable(Table):
-    """With *has_batches*, each write has a folder `batch=...` in its partitions."""
-
+class ParquetTable(FileTable):
     format = "parquet"
     can_add_fields = False  # pandas and DuckDB expect the same columns in all files
 
-    def __init__(
-        self,
-        session: SparkSession,
-        definition: Definition,
-        path: Location,
-        staging: Callable[[], Staging],
-        has_batches: bool = False,
-    ) -> None:
-        super().__init__(session, definition)
-        self.path = path
-        self._staging = staging
-        self._has_batches = has_batches
+    @property
+    def _has_batches(self) -> bool:
+        """True if each write has a folder `batch=...` in its partitions."""
+        return not self.name.startswith("gold/")
 
     def exists(self) -> bool:
         return self.path.is_dir()
@@ -53,28 +40,14 @@ class ParquetTable(Table):
             return StructType.fromJson(json.loads((self.path / SCHEMA_FILE).read_bytes()))
         return struct_type(self.session, self.definition.columns)
 
-    def partitions(self, since: str | None = None, until: str | None = None) -> dict[str, Partition]:
-        found = {}
-        for key, sizes in self._list(lambda key: is_within(key, since, until)).items():
-            digest = hashlib.sha256(json.dumps(sorted(sizes.items())).encode()).hexdigest()
-            found[key] = Partition(len(sizes), sum(sizes.values()), digest)
-        return found
-
-    def find(self, keys: Collection[str] | None = None) -> DataFrame | None:
-        listed = self._files(keys)
-        files = {self.path / name: key for key, sizes in listed.items() for name in sizes}
-        if not files:
-            return None
-        return in_one_task_if_small(read_files(self.session, files, self.schema(), self.path), listed)
-
     def find_whole(self, keys: Collection[str] | None = None) -> DataFrame | None:
         """Include the columns that other programs have added to some files."""
-        files = {self.path / name: key for key, sizes in self._files(keys).items() for name in sizes}
-        if not files:
+        if not (files := self._files(keys)):
             return None
         schema = self.schema()
-        added = [field for field in columns_in(self.session, files) if field.name not in schema.names]
-        return read_files(self.session, files, StructType([*schema, *added]), self.path)
+        stored = columns_in(self.session, [self.path / name for names in files.values() for name in names])
+        added = [field for field in stored if field.name not in schema.names]
+        return self._read(files, StructType([*schema, *added]))
 
     def append(self, rows: DataFrame, label: str) -> None:
         self._write(self._conformed(rows), label, {})
@@ -99,11 +72,9 @@ class ParquetTable(Table):
         rows = rows.repartition(1) if count == 1 else rows.repartitionByRange(count, *order)
         self.overwrite([key], rows.sortWithinPartitions(*order))
 
-    def _files(self, keys: Collection[str] | None) -> Files:
-        if keys is None:
-            return self._list(lambda key: True)
-        wanted = {*keys, *days_of(keys)}
-        return self._list(wanted.__contains__)
+    def _read(self, files: Files, schema: StructType) -> DataFrame:
+        places = {self.path / name: key for key, names in files.items() for name in names}
+        return read_files(self.session, places, schema, self.path)
 
     def _list(self, is_wanted: Callable[[str], bool]) -> Files:
         """Enter only the folders of wanted days and hours."""
@@ -156,6 +127,7 @@ class RegisteredParquetTable(ParquetTable):
     """A folder that a catalog knows as an external table. A catalog that has forgotten it is told again."""
 
     can_add_fields = True  # readers take the schema from the catalog
+    _has_batches = False
 
     def __init__(
         self,
@@ -202,13 +174,9 @@ class RegisteredParquetTable(ParquetTable):
             if schema.simpleString() == listed.simpleString():
                 return listed
             self.session.sql(f"DROP TABLE {self.identifier}")  # Spark cannot alter the type of a column
-        partitions = self.definition.partitions
-        self.session.sql(
-            f"CREATE TABLE {self.identifier} ({', '.join(map(column_ddl, schema))}) USING parquet "
-            + (f"PARTITIONED BY ({', '.join(partitions)}) " if partitions else "")
-            + f"LOCATION {literal(hadoop_path(self.path))}"
-        )
-        if partitions:
+        location = literal(hadoop_path(self.path))
+        self.session.sql(f"CREATE TABLE {self.identifier} {self._layout_clause(schema)} LOCATION {location}")
+        if self.definition.partitions:
             self.session.catalog.recoverPartitions(self.identifier)
         return schema
 

@@ -13,9 +13,10 @@ from broker.topic.match import match
 from spark.silver.rules import (
     DEFAULT,
     EventTime,
+    Router,
+    Rule,
     RulesError,
     check_filter,
-    matches,
     read_rules,
     rules_of,
 )
@@ -108,7 +109,8 @@ def test_filters_match_as_in_the_broker(wanted: list[str], open_ended: bool, lev
     topic_filter, topic_name = "/".join([*wanted, *(["#"] if open_ended else [])]), "/".join(levels)
     if topic_filter and topic_name:
         check_filter(topic_filter)
-        assert matches(topic_filter, topic_name) == match(topic_filter, topic_name)
+        router = Router([Rule(name="r", topic_filter=topic_filter, format="text")])
+        assert bool(router.match(topic_name)) == match(topic_filter, topic_name)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
@@ -127,7 +129,7 @@ def test_other_encodings_are_refused_with_advice(tmp_path: Path, encoding: str) 
 def test_our_rules_know_every_sample() -> None:
     rules = read_rules(DEFAULT)
     for record in messages(Options(messages=2_000, devices=40)):
-        assert any(matches(rule.topic_filter, record.topic_name) for rule in rules), record.topic_name
+        assert any(match(rule.topic_filter, record.topic_name) for rule in rules), record.topic_name
 
 
 def test_repr_of_a_released_rule_is_unchanged() -> None:

@@ -55,7 +55,7 @@ def test_file_operations(root):
     file = root / "a=1" / "b" / "x.gz"
     write_durably(file, "one")
     assert pickle.loads(pickle.dumps(file)).read_bytes() == b"one" and PASSWORD not in repr(file)
-    move(file, file.with_name("y.gz"))
+    move(file, file.parent / "y.gz")
     assert (list_names(root), list_files(root)) == (["a=1"], {"a=1/b/y.gz": 3})
     for operation in (file.read_bytes, file.unlink):
         with pytest.raises(FileNotFoundError):
