@@ -175,6 +175,7 @@ def build_core(
         maximum_qos2_3x=maximum_qos2_3x(limits),
         maximum_outbound_bytes=limits.maximum_outbound_bytes,
         queue_full=limits.queue_full,
+        may_postpone=journal.may_postpone,
         queue_qos_0=limits.queue_qos_0,
     )
     pager = None
@@ -292,7 +293,7 @@ def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
         from broker.store.sqlite import SqliteStore
 
         store = SqliteStore(config.store.path, fsync_policy.lowest, f"pybroker {VERSION}")
-    return Journal(store, fsync_policy, clock)
+    return Journal(store, fsync_policy, clock, may_postpone=config.limits.queue_full != "refuse")
 
 
 async def open_store(core: Core) -> list[Session]:

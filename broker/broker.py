@@ -352,10 +352,16 @@ class Broker:
         async with contextlib.AsyncExitStack() as steps:
             steps.callback(self._mark_stopped)
             steps.push_async_callback(self._core.journal.stop)
+            steps.push_async_callback(self._write_unsynced)
             steps.push_async_callback(self._core.hooks.stop)
             steps.callback(self._locals.close_all)
             steps.callback(self._core.flow.release_all)
             await self._stop_services(self._core.services)
+
+    async def _write_unsynced(self) -> None:
+        if self._core.retained.rows is not None:
+            self._core.retained.rows.end_delays()
+        await self._core.journal.write_postponed()
 
     async def _stop_services(self, services: list[Service]) -> None:
         self._mqtt_server.accepting = False

@@ -49,6 +49,11 @@ METRICS = {
     "store/commits": ("store_commits_total", "Transactions committed to the store."),
     "store/rows": ("store_rows_total", "Rows written to the store."),
     "store/failures": ("store_failures_total", "Failed writes to the store."),
+    "store/unsynced/messages": ("store_unsynced_messages", "Messages that wait in memory for the disk."),
+    "store/unsynced/bytes": (
+        "store_unsynced_bytes",
+        "Size of the messages that wait in memory for the disk.",
+    ),
     "store/waiting": ("store_waiting", "Callers that wait for a commit."),
     "logs/count": ("logs", "Queues and streams."),
     "logs/bytes": ("logs_stored_bytes", "Size of all queues and streams."),

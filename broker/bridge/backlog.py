@@ -226,6 +226,9 @@ class BridgeBacklog(TopicSink):
         self.on_append()
         return message, MATCHED
 
+    def promises_storage(self, topic_name: str) -> bool:
+        return self._may_refuse
+
     def write_run(self, source: Source, messages: list[Message]) -> tuple[int, list[bytes]] | None:
         context = self._context
         settings = context.settings

@@ -155,9 +155,9 @@ class Capacity(Section):
     maximum_sessions: Positive = 1_000_000
     """Maximum number of sessions, including offline ones. Further ones are refused with 0x97."""
     maximum_retained_messages: Positive = 500_000
-    """Number of retained messages. Further ones are refused with 0x97."""
+    """Number of retained messages. Further ones get 0x97, or at QoS 0 are only delivered."""
     maximum_retained_bytes: Size = 256 * MIB
-    """Total size of retained messages. Further ones are refused with 0x97."""
+    """Total size of retained messages. Further ones get 0x97, or at QoS 0 are only delivered."""
     maximum_bytes: Size = 1024 * MIB
     """Memory budget for connections, sessions, queues and retained messages. See
     [overload.md](overload.md#the-order-of-giving-way)."""

@@ -20,7 +20,7 @@ SESSIONS_PER_STEP = 512
 
 
 class FanOut:
-    """The remaining deliveries of one message. Implements CommitWaiter."""
+    """The remaining deliveries of one message. Implements CommitWaiter and StallWaiter."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class FanOut:
         if not self._remaining:
             self._unlist()
         batch = journal.require_commit(changes, self._message.topic_name)
-        if batch:
+        if batch and not journal.answers_from_memory:
             self._batches.append(batch)
             journal.add_waiter(self)
 
@@ -79,6 +79,9 @@ class FanOut:
         if not self._batches:
             self._loop.call_soon(self._step)
         return bool(self._batches)
+
+    def on_stall(self) -> bool:
+        return self.on_commit(self._batches[-1])
 
     def on_commit_failed(self, number: int, failure: Exception) -> bool:
         """Give up, and have the message refused. Sessions whose step has committed keep it."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
 
-from broker.core.service import Service
+from broker.core.service import Problem, Service
 from broker.core.state import Core
 from broker.futures import cancel_and_wait
+from broker.store.retained_rows import MAX_DELAY_SECONDS
 from broker.timing import sleep
 
 log = logging.getLogger("broker")
@@ -25,8 +27,20 @@ class Housekeeping(Service):
     async def start(self) -> None:
         if self._core.pager is not None:
             self._core.pager.start()
-        if self._core.config.capacity.sweep_interval:
+        interval = self._core.config.capacity.sweep_interval
+        if interval:
             self._task = asyncio.create_task(self._run())
+        if interval and self._core.retained.rows is not None:
+            # One sweep notices a delayed message, and another ends its delay.
+            self._core.retained.rows.delay_seconds = max(0.0, MAX_DELAY_SECONDS - 2 * interval)
+
+    def problems(self) -> Iterator[Problem]:
+        count, size = self._core.journal.unsynced()
+        if count:
+            text = (
+                f"{count} messages ({size} bytes) are only in memory until the disk of store.path takes them"
+            )
+            yield Problem(f"{text}, and a restart would lose them", "capacity")
 
     async def stop(self) -> None:
         if self._task is not None:
@@ -58,7 +72,9 @@ def begin_sweep(core: Core) -> list[asyncio.Task[None]]:
     core.shortage.sweep()
     core.retained.clean_expired(now)
     core.sessions.drop_expired_messages(now)
-    core.journal.record_clock_jump()
+    if core.retained.rows is not None:
+        core.retained.rows.sweep(now)
+    core.journal.sweep(now)
     if core.pager is not None:
         core.pager.sweep()
     tasks = []

@@ -107,7 +107,9 @@ class PublishPipeline:
         hold = receipt.hold or Hold()
         if qos:
             try:
-                await self._journal.wait_committed(receipt.batch, receipt.message)
+                message = receipt.message
+                is_patient = message is not None and not self._sinks.promise_storage(message.topic_name)
+                await self._journal.wait_committed(receipt.batch, message, is_patient=is_patient)
                 if hold.acknowledgement is not None:
                     await asyncio.shield(hold.acknowledgement)
             except Exception:
@@ -162,7 +164,7 @@ class PublishPipeline:
                 if acknowledged:
                     self._check_recipients(source, message, False)
                 if sinks or message.retain:
-                    self._check_quotas(source, message, sinks)
+                    self._check_quotas(source, message, sinks, acknowledged)
             if message.retain and self._hook_retains:
                 take = partial(self._take, source, message, sinks, changes, dup, acknowledged, append_id)
                 return self._retain_by_hook(source, message, take, is_new=True)
@@ -178,11 +180,14 @@ class PublishPipeline:
         try:
             await self._hooks.store_retained(message)
             if is_new and source.origin in REFUSABLE_ORIGINS:  # the answer may have changed meanwhile
-                self._check_quotas(source, message, self._sinks.find(message.topic_name))
+                self._check_quotas(source, message, self._sinks.find(message.topic_name), True)
             return take()
         except MqttError as error:
-            if source.origin not in REFUSABLE_ORIGINS:
-                reason = "retained_full" if error.reason == ReasonCode.QUOTA_EXCEEDED else "retained_failed"
+            is_full = error.reason == ReasonCode.QUOTA_EXCEEDED
+            if source.origin not in REFUSABLE_ORIGINS or (
+                is_full and _is_unanswered(source, message.qos > 0)
+            ):
+                reason = "retained_full" if is_full else "retained_failed"
                 self._context.dropped(source.client_id, message, reason)
                 return take()
             if is_new:
@@ -217,23 +222,30 @@ class PublishPipeline:
             release()
         if routed is not None:
             retain = routed.retain and not self._hook_retains
-            if retain and not is_refusable:
+            if retain and not acknowledged and source.origin != "program":  # `commit` has not checked it
                 retain = self._has_retained_room(source, routed)
             may_defer = is_refusable and not sinks and release is None
             distributed = self.distributor.distribute(source, routed, retain, may_defer, append_id)
             receipt = combine_receipts(receipt, distributed) if sinks else distributed
+            if retain and not routed.qos and (acknowledged or not is_refusable):
+                self._router.retained.hasten(routed.topic_name)  # a PUBACK or the end of a will relies on it
         if not is_refusable:
             return receipt
         batch = receipt.batch if release is not None else 0
         # In a cluster, the batch with a release waits for the sink, so the sink must not wait for it.
         if acknowledged and (self._has_store or (sinks and release is None)):
             batch = self._journal.require_commit(changes, message.topic_name) or receipt.batch
+            if self._journal.failure is not None and release is None and self._may_skip_commit(message):
+                batch = 0
         if batch or sinks or hold is not None:
             hold = receipt.hold if hold is None else combine_holds(hold, receipt.hold)
             receipt = Receipt(receipt.matched, batch, hold, receipt.properties, routed or message)
         if self._overflowed and routed is not None:
             return self._slow_down(source, message, receipt)
         return receipt
+
+    def _may_skip_commit(self, message: Message) -> bool:
+        return self._journal.answers_from_memory and not self._sinks.promise_storage(message.topic_name)
 
     def _tell_hooks(self, source: Source, message: Message, dup: bool) -> Hold | None:
         if not self._hooks.on_taken.is_handled:
@@ -290,7 +302,7 @@ class PublishPipeline:
         """Give a message to one session without routing it. Pass the receipt to `wait_for`."""
         self._journal.check_open()
         self._admission.start_expiry(message)
-        if message.qos and session.state_recorder is not None:
+        if message.qos and session.state_recorder is not None and not self._may_postpone(message):
             self._journal.check_writable()
             if not self._journal.has_room(message.size):
                 raise self._journal.full_error()
@@ -330,21 +342,30 @@ class PublishPipeline:
 
     def _must_refuse(self, message: Message, is_stored: bool, cannot_store: bool) -> bool:
         """Return True if a message must not be acknowledged, given that the disk is full or failing."""
-        if cannot_store and (is_stored or (message.retain and not self._hook_retains)):
+        may_postpone = self._may_postpone(message)
+        is_retained = message.retain and not self._hook_retains
+        if cannot_store and (is_stored or (is_retained and not self._journal.may_postpone)):
             return True
         route = self._router.recipients(message.topic_name)
         subscribers = [subscription.subscriber for subscription in route.direct]
         subscribers += [member for group in route.groups for member, _ in group]
         stored = [each for each in subscribers if isinstance(each, Session) and each.state_recorder]
         if any(session.connected for session in stored):
-            return cannot_store
-        if 0 < len(stored) == len(subscribers):
-            return True  # all recipients are offline, so a refusal does not stop live traffic
+            return cannot_store and not may_postpone
         # Offline sessions without room drop the message, so they do not need the store.
-        return cannot_store and any(session.has_room(message) for session in stored)
+        is_wanted = any(session.has_room(message) for session in stored)
+        if (
+            0 < len(stored) == len(subscribers)
+        ):  # all recipients are offline, so a refusal stops no live traffic
+            return not (may_postpone and is_wanted)
+        return cannot_store and is_wanted and not may_postpone
 
-    def _check_quotas(self, source: Source, message: Message, sinks: Sinks) -> None:
-        if message.retain:
+    def _may_postpone(self, message: Message) -> bool:
+        """Return True if the message can wait in memory for the disk."""
+        return self._journal.may_postpone and message.size < self._context.shortage.live_room(on_disk=False)
+
+    def _check_quotas(self, source: Source, message: Message, sinks: Sinks, acknowledged: bool) -> None:
+        if message.retain and not _is_unanswered(source, acknowledged):
             self._router.check_retained_quota(message)
         for sink in sinks:
             sink.check(source, message)
@@ -387,7 +408,7 @@ class PublishPipeline:
         try:
             self.distributor.check(source, message)
             self._check_recipients(source, message, is_stored=session.state_recorder is not None)
-            self._check_quotas(source, message, sinks)
+            self._check_quotas(source, message, sinks, True)
             _hold_in_session(session, packet_id, message)
             hold = self._tell_hooks(source, message, dup)
         except MqttError:
@@ -507,6 +528,11 @@ class PublishPipeline:
         if message is not None:
             self._take_back(source, message)
         self._context.dropped(source.client_id, message, "store_failed")
+
+
+def _is_unanswered(source: Source, acknowledged: bool) -> bool:
+    """Return True for a client's QoS 0 message. Nobody repeats it, so retaining it is optional."""
+    return not acknowledged and source.origin == "client"
 
 
 def _hold_in_session(session: Session, packet_id: int, message: Message) -> None:

@@ -44,6 +44,10 @@ class TopicSink:
         """Return False to ignore the RETAIN flag on this topic."""
         return True
 
+    def promises_storage(self, topic_name: str) -> bool:
+        """Return True if the acknowledgement must wait for the commit, however long the disk takes."""
+        return False
+
     def check(self, source: Source, message: Message) -> None:
         """Raise MqttError to refuse the message before it is recorded. At QoS 2 this decides the PUBREC."""
 
@@ -106,6 +110,10 @@ class SinkRegistry:
                     sinks += (sink,)
             self._by_topic.store(topic_name, sinks)
         return sinks
+
+    def promise_storage(self, topic_name: str) -> bool:
+        """Return True if a message on this topic must not be acknowledged from memory."""
+        return any(sink.promises_storage(topic_name) for sink in self.find(topic_name))
 
     def permission_topics(self, topic_name: str) -> Sequence[str]:
         """Return the topics of the first sink that replaces *topic_name*, or else that name."""

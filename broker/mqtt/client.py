@@ -91,6 +91,7 @@ class ClientContext(OutputContext):
     lane_first_bytes: tuple[int, ...] = ()  # of the packets that it is offered even if they arrive alone
     # Revokes a message that could not be stored, and returns the negative acknowledgement.
     reject_unstored: Callable[[Client, bytes, Message | None, Exception], bytes | None]
+    promise_storage: Callable[[str], bool] = lambda topic_name: False  # see `SinkRegistry.promise_storage`
     on_delivered: Callable[[str, Message, int], None] | None = None
     coarse_time: float = -inf  # see `Client.record_activity`
 
@@ -537,6 +538,9 @@ class Client:
 
     def on_write_error(self, error: Exception) -> None:
         self.abort_on_internal_error(error, "write loop")
+
+    def promises_storage(self, message: Message) -> bool:
+        return self.context.promise_storage(message.topic_name)
 
     def build_negative_ack(self, ack: bytes, message: Message | None, failure: Exception) -> bytes | None:
         return self.context.reject_unstored(self, ack, message, failure)

@@ -30,7 +30,7 @@ from broker.packet.message import Message
 from broker.session.context import ignore
 from broker.session.record import StoredRun
 from broker.stats import Stats
-from broker.store.budget import ByteBudget
+from broker.store.budget import CLIENT_RESERVE_BYTES, ByteBudget
 from broker.store.journal import Journal
 from broker.store.order import Action
 from broker.timing import sleep
@@ -43,7 +43,8 @@ FLUSH_THRESHOLD_BYTES: Final = 256 * 1024  # a larger burst is written before th
 MAX_UNREAD_CONTROL_BYTES: Final = 64 * 1024
 LOW_MEMORY_UNREAD_CONTROL_BYTES: Final = 1024
 MAX_GATED_ACKS: Final = 4096
-MAX_UNWRITTEN_BYTES: Final = 8 << 20  # of all publishers, while this client waits for the disk
+MAX_UNWRITTEN_BYTES: Final = 8 << 20  # of all publishers; a client with only a few of them is still read
+MIN_GATED_MESSAGE_BYTES: Final = 1024  # limits the number of entries that `_is_heavy` visits
 
 MAX_HELD_RUN_LENGTH: Final = 256  # a run is copied whenever it grows
 MAX_WITHHELD_BYTES: Final = 5 * 65535  # one acknowledgement for every Packet Identifier
@@ -58,6 +59,7 @@ TYPE_MASK: Final = 0xF0
 TYPE_AND_QOS_MASK: Final = 0xF6
 PUBLISH: Final = 0x30
 PUBLISH_QOS_1: Final = 0x32
+PUBACK: Final = 0x40
 REFUSABLE_ACKS: Final = (0x40, 0x50)  # PUBACK and PUBREC
 FINAL_ACKS: Final = (0x40, 0x70)  # PUBACK and PUBCOMP
 
@@ -89,6 +91,24 @@ class GateEntry:
         self.data = data
         self.subject = subject
         self.run_length = run_length  # 0 for a packet that is not part of a run
+
+
+def _is_heavy(gate: deque[GateEntry]) -> bool:
+    """Return True if the client has published more than a few small messages that wait for the disk."""
+    size = 0
+    for entry in reversed(gate):
+        if entry.data[0] & TYPE_MASK == PUBLISH:
+            continue
+        subject = entry.subject.message if isinstance(entry.subject, HeldAck) else entry.subject
+        if isinstance(subject, StoredRun):
+            size += len(subject.packets)
+        elif isinstance(subject, Message) and not entry.run_length:
+            size += subject.size + MIN_GATED_MESSAGE_BYTES
+        else:  # its size is unknown
+            return True
+        if size > CLIENT_RESERVE_BYTES:
+            return True
+    return False
 
 
 class Backpressure:
@@ -185,6 +205,9 @@ class OutputOwner(Protocol):
 
     def on_write_error(self, error: Exception) -> None:
         """Abort the connection after an unexpected exception."""
+
+    def promises_storage(self, message: Message) -> bool:
+        """Return True if the message must not be acknowledged from memory."""
 
     def build_negative_ack(self, ack: bytes, message: Message | None, failure: Exception) -> bytes | None:
         """Return the packet to send instead of *ack*, if any. This may close the connection."""
@@ -352,8 +375,8 @@ class OutputQueue:
         if not gate:
             return False
         journal = self._context.journal
-        if journal.disk.unwritten_bytes > MAX_UNWRITTEN_BYTES and journal.failure is None:
-            return gate[-1].data[0] & TYPE_MASK != PUBLISH
+        if journal.disk.unwritten_bytes > MAX_UNWRITTEN_BYTES and journal.failure is None and _is_heavy(gate):
+            return True
         if self._gated_bytes <= MAX_GATED_ACKS:  # too few bytes to be worth counting
             return False
         acks_in_runs = sum(entry.run_length for entry in gate if entry.data[0] in REFUSABLE_ACKS)
@@ -384,10 +407,12 @@ class OutputQueue:
         gate.append(GateEntry(batch, data, subject, run_length))
         self._adjust_gated_bytes(len(data))
         if batch > 0:
-            self._context.journal.add_waiter(self, batch)
+            self._context.journal.add_waiter(self, batch, data[0] == PUBACK)
         elif len(gate) == 1:
             self._watch()
             self._open_gate(self._context.journal.committed_batch)
+        elif data[0] != PUBACK:
+            self._context.journal.hurry()
 
     def put_qos_0_after_commit(self, batch: int, data: bytes) -> None:
         """Like `put_after_commit`, for a QoS 0 message that later ones must not overtake."""
@@ -421,7 +446,7 @@ class OutputQueue:
 
     def cork(self, batch: int) -> None:
         """Hold back all further output until *batch* commits. If it fails, the connection is aborted."""
-        if batch > self.backpressure.cork_batch:
+        if batch > self.backpressure.cork_batch and not self._context.journal.answers_from_memory:
             self.flush()
             self._ensure_backpressure().cork_batch = batch
             self._context.journal.add_waiter(self, batch)
@@ -437,6 +462,23 @@ class OutputQueue:
             return True
         self.release_idle_state()
         return False
+
+    def on_stall(self) -> bool:
+        """Send the output that need not wait for a disk that does not answer. QoS 2 and jobs keep waiting."""
+        owner = self.owner
+        if owner is None:
+            return False
+        for entry in self.gate or ():
+            is_qos_1 = entry.data[0] & TYPE_AND_QOS_MASK == PUBLISH_QOS_1
+            subject = entry.subject.message if isinstance(entry.subject, HeldAck) else entry.subject
+            is_job = isinstance(subject, list) or (
+                isinstance(subject, Message) and owner.promises_storage(subject)
+            )
+            if is_qos_1 or (entry.data[0] == PUBACK and not is_job):
+                entry.batch = 0
+        if self.corked:
+            self._uncork()
+        return self.on_commit(self._context.journal.committed_batch)
 
     def on_commit_failed(self, number: int, failure: Exception) -> bool:
         """Handle a failed disk write. Return True if output is still waiting.

@@ -350,5 +350,6 @@ def build_client_context(
         fast_lane=lane.consume if lane.enabled and use_fast_lane else no_fast_lane,
         lane_first_bytes=lane.uniform_first_bytes if lane.enabled and use_fast_lane else (),
         on_delivered=core.hooks.on_delivered if core.hooks.on_delivered.is_handled else None,
+        promise_storage=core.sinks.promise_storage,
         reject_unstored=partial(reject_unstored_publish, core),
     )

@@ -135,6 +135,9 @@ class LogSink(TopicSink):
             return True
         return False
 
+    def promises_storage(self, topic_name: str) -> bool:
+        return topic_name[0] == "$" or any(name.startswith(QUEUE) for name in self._log_names(topic_name))
+
     def check(self, source: Source, message: Message) -> None:
         if source is PROGRAM and self._is_invalid_queue(message.topic_name):
             return

@@ -70,9 +70,11 @@ class Backlog:
             return False
         if not self._make_room(delivery, cost):
             return False
-        if context.pager is not None and self._must_page(cost):
-            context.pager.append_delivery(session, delivery)
-            return True
+        if context.pager is not None and session.uses_disk:
+            is_postponed = queue_limits.should_postpone(session, message)
+            if is_postponed or self._must_page(cost):
+                context.pager.append_delivery(session, delivery, is_postponed)
+                return True
         if not session.fits_budget(delivery, cost, is_next=False):
             return self.append_without_memory(delivery)
         if not message.qos:
@@ -85,8 +87,9 @@ class Backlog:
         """Keep a delivery for which the budget has no room on disk. Without one, drop it and return False."""
         session = self.session
         context = session.context
-        if context.pager is not None and session.uses_disk:
-            context.pager.append_delivery(session, delivery)
+        pager = context.pager
+        if pager is not None and session.uses_disk and not pager.must_postpone(delivery.message):
+            pager.append_delivery(session, delivery)
             return True
         context.dropped(session.client_id, delivery.message, "memory")
         return False

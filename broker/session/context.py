@@ -124,7 +124,9 @@ class SessionRecorder(Protocol):
 class SessionPager(Protocol):
     """Keeps the end of a long queue on disk. `Pager` documents the methods."""
 
-    def append_delivery(self, session: Any, delivery: Delivery) -> None: ...
+    def append_delivery(self, session: Any, delivery: Delivery, is_postponed: bool = False) -> None: ...
+
+    def must_postpone(self, message: Message) -> bool: ...
 
     def append_run(self, session: Any, run: QueuedRun, stored: Any) -> Any: ...
 
@@ -157,6 +159,7 @@ class SessionContext:
     maximum_queued_bytes: int = 1 << 26  # for one session's queued, in-flight and held messages
     maximum_stored_bytes: int = 1 << 26  # the same, for a session whose queue continues on disk
     pager: SessionPager | None = None  # None without a store
+    may_postpone: bool = False  # as in the journal
     # In a cluster: called with a session's recorder, whether it is connected, and a new message or None.
     # Returns the largest backlog that the cluster's store allows.
     cluster_limit: Callable[[object, bool, Message | None], int] | None = None

@@ -23,11 +23,12 @@ class DiskQueue:
     """Follows the entries that a session has in memory. It exists only while it has messages.
 
     Its older messages are the session's `backlog` rows with an ID above `read_to_id` and up to `last_id`.
-    The newer ones have rows too, but are also in `recent` until those are committed.
+    The newer ones are in `recent` until their rows are committed.
     """
 
     __slots__ = (
         "compaction_batch", "cost", "count", "expires_at", "filters_to_move", "last_id", "moved_to_id",
+        "postponed", "postponed_cost",
         "qos_0_cost", "qos_0_count", "qos_0_searched_to_id", "read_to_id", "recent", "recheck", "removed_ids",
         "session_row_id", "trim_to_bytes",
     )  # fmt: skip
@@ -37,6 +38,8 @@ class DiskQueue:
         self.read_to_id = read_to_id
         self.last_id = read_to_id
         self.recent: deque[Any] = NO_DELIVERIES  # of RecentEntry, oldest first
+        self.postponed: Any = None  # the PostponedEntries, if any recent entries have no rows yet
+        self.postponed_cost = 0
         self.compaction_batch = 0  # the rows must not be read before this journal batch is committed
         self.removed_ids: set[int] | None = None  # rows whose deletion may not be committed yet
 

@@ -21,6 +21,7 @@ from typing import Final, TypeVar
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import StoreUnavailable
 from broker.futures import cancel_and_wait
+from broker.packet.message import Message
 from broker.session import queue_limits
 from broker.session.context import NEVER, SessionContext
 from broker.session.delivery import Delivery
@@ -61,8 +62,7 @@ class Pager:
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._is_running = False
         self._tasks: dict[Session, asyncio.Task[None]] = {}
-        self._postponed: set[Session] = set()  # their work is tried again at the next sweep
-        self._uncommitted: set[Session] = set()  # those with recent entries that wait for a commit
+        self._waiting_for_sweep: set[Session] = set()
         self._ended: set[Session] = set()  # those whose rows are being deleted
         # The core sets these two. The first drops the queued messages that a session may no longer read.
         self.check_permissions: Callable[[Session, int], None] = lambda session, recheck: None
@@ -124,30 +124,32 @@ class Pager:
 
     def sweep(self) -> None:
         """Resume the work that had to wait."""
-        postponed = self._postponed
-        self._postponed = set()
-        for session in postponed:
+        sessions = self._waiting_for_sweep
+        self._waiting_for_sweep = set()
+        for session in sessions:
             self.wake(session)
 
     # ---- appending
 
-    def append_delivery(self, session: Session, delivery: Delivery) -> None:
-        """Store a delivery at the end of the session's queue."""
-        self._recent.append_delivery(session, delivery)
-        self._uncommitted.add(session)
+    def append_delivery(self, session: Session, delivery: Delivery, is_postponed: bool = False) -> None:
+        """Store a delivery at the end of the session's queue. With *is_postponed*, write its row later."""
+        self._recent.append_delivery(session, delivery, is_postponed or self.must_postpone(delivery.message))
         self.refill(session)
 
     def append_run(self, session: Session, run: QueuedRun, stored: StoredRun | None) -> StoredRun:
         """Store a run at the end of the session's queue. See `SessionRecord.add_run` for *stored*."""
         stored = self._recent.append_run(session, run, stored)
-        self._uncommitted.add(session)
         self.refill(session)
         return stored
 
+    def must_postpone(self, message: Message) -> bool:
+        """See `Journal.must_postpone`."""
+        return self._journal.must_postpone(message)
+
     def _on_commit(self) -> None:
-        if self._uncommitted:
-            sessions = self._uncommitted
-            self._uncommitted = set()
+        if self._recent.uncommitted:
+            sessions = self._recent.uncommitted
+            self._recent.uncommitted = set()
             for session in sessions:
                 self._release_committed(session)
 
@@ -167,8 +169,6 @@ class Pager:
             return
         may_compact = not session.connected and session not in self._tasks
         self._recent.release_committed(session, disk_queue, may_compact)
-        if disk_queue.recent:
-            self._uncommitted.add(session)
         if has_work:
             self.wake(session)
 
@@ -187,7 +187,7 @@ class Pager:
     def wake(self, session: Session) -> None:
         """Have the session's task look for work."""
         if not self._is_running:
-            self._postponed.add(session)
+            self._waiting_for_sweep.add(session)
         elif session not in self._tasks:
             self._tasks[session] = asyncio.create_task(self._work(session))
 
@@ -197,7 +197,7 @@ class Pager:
                 if not await self._step(session, disk_queue):
                     break
         except StoreUnavailable as error:
-            self._postponed.add(session)
+            self._waiting_for_sweep.add(session)
             self._log.log(
                 logging.ERROR, "read", session.client_id,
                 "cannot read the queued messages of client %s: %s", quote(session.client_id), error,
@@ -213,6 +213,8 @@ class Pager:
             self._close(session, disk_queue)
             return False
         has_ended = session in self._ended
+        if has_ended and disk_queue.postponed is not None:
+            return await self._discard_postponed(session, disk_queue)
         if self._wants_page(session):
             free_bytes = queue_limits.window_bytes(session) - session.message_bytes
             await self._page_in(session, disk_queue, min(REFILL_BYTES, free_bytes))
@@ -316,7 +318,7 @@ class Pager:
                 await self._journal.wait_committed(self._journal.pending_batch)
                 disk_queue.removed_ids = None
                 return True
-        self._postponed.add(session)
+        self._waiting_for_sweep.add(session)
         return False
 
     def _remove(self, session: Session, disk_queue: DiskQueue, row: BacklogRow) -> None:
@@ -411,7 +413,7 @@ class Pager:
         for row in rows:
             handover = self._offer(session, row, page)
             if handover is Handover.LATER:
-                self._postponed.add(session)
+                self._waiting_for_sweep.add(session)
                 return False
             if handover is Handover.GONE:
                 self._remove(session, disk_queue, row)
@@ -434,6 +436,19 @@ class Pager:
         self._journal.remove_reference(delivery.message, keep_row=True)
         return handover
 
+    async def _discard_postponed(self, session: Session, disk_queue: DiskQueue) -> bool:
+        """Free the postponed messages of a session that has ended. This needs no disk."""
+        for _ in range(PAGE_ROWS):
+            if disk_queue.postponed is None:
+                break
+            delivery = disk_queue.postponed.entries[0].entry
+            if delivery.shared_filter and self.offer_shared(session, delivery) is Handover.LATER:
+                self._waiting_for_sweep.add(session)
+                return False
+            self._recent.discard_postponed(disk_queue)
+        await asyncio.sleep(0)
+        return True
+
     async def _delete_page(self, session: Session, disk_queue: DiskQueue) -> bool:
         if not disk_queue.has_older_messages:
             return not disk_queue.recent  # their commit wakes the task
@@ -441,7 +456,7 @@ class Pager:
         page, rows = await self._read(session, disk_queue, read, 0, DELETION_STEP_BYTES)
         for row in rows:
             if row.share and self._offer(session, row, page) is Handover.LATER:
-                self._postponed.add(session)
+                self._waiting_for_sweep.add(session)
                 return False
             self._remove(session, disk_queue, row)
             disk_queue.read_to_id = row.id

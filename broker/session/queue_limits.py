@@ -53,19 +53,49 @@ def current_limit(session: BacklogOwner, message: Message) -> int:
     """Return the size that the backlog may have with *message*. In a shortage it must not grow."""
     context = session.context
     backlog_bytes = session.backlog_bytes
+    if context.cluster_limit is None and context.shortage.is_ample(
+        backlog_bytes + context.overhead + message.size
+    ):
+        return maximum_bytes(session)
+    if not session.uses_disk:
+        fits = _fits_memory(session, message, backlog_bytes)
+    else:
+        fits = (not session.postponed_bytes and fits_disk(session, message)) or should_postpone(
+            session, message
+        )
+    return maximum_bytes(session) if fits else min(backlog_bytes, maximum_bytes(session))
+
+
+def fits_disk(session: BacklogOwner, message: Message) -> bool:
+    """Return True if the session's part of the disk may grow by *message*."""
+    context = session.context
+    if context.pager is not None and context.pager.must_postpone(message):
+        return False
+    stored_bytes = session.backlog_bytes - session.postponed_bytes
+    added = context.overhead
+    if message.record is None or not message.record.references:
+        added += message.size
+    shortage = context.shortage
+    return shortage.is_ample(stored_bytes + added) or stored_bytes <= shortage.backlog_limit(
+        True, session.client is not None, added
+    )
+
+
+def should_postpone(session: BacklogOwner, message: Message) -> bool:
+    """Return True if *message* cannot go to the session's disk queue now, but can wait for it in memory."""
+    postponed_bytes = session.postponed_bytes
+    if not session.context.may_postpone or (not postponed_bytes and fits_disk(session, message)):
+        return False
+    return _fits_memory(session, message, session.message_bytes + postponed_bytes)
+
+
+def _fits_memory(session: BacklogOwner, message: Message, used_bytes: int) -> bool:
+    context = session.context
     added = context.overhead + message.size
-    if context.cluster_limit is None and context.shortage.is_ample(backlog_bytes + added):
-        return maximum_bytes(session)
-    on_disk = session.uses_disk
-    if on_disk:
-        if message.record is not None and message.record.references:
-            added = context.overhead
-    elif context.budget.is_shared(message.payload):
+    if context.budget.is_shared(message.payload):
         added -= len(message.payload)
-    allowed_bytes = context.shortage.backlog_limit(on_disk, session.client is not None, added)
-    if backlog_bytes <= _within_cluster_limit(session, allowed_bytes, message):
-        return maximum_bytes(session)
-    return min(backlog_bytes, maximum_bytes(session))
+    allowed_bytes = context.shortage.backlog_limit(False, session.client is not None, added)
+    return used_bytes <= _within_cluster_limit(session, allowed_bytes, message)
 
 
 def exceeds(session: BacklogOwner, limit_bytes: int, count: int = 0, cost: int = 0) -> bool:
@@ -84,6 +114,8 @@ def excess_bytes(session: BacklogOwner, limit_bytes: int) -> int:
 
 def free_queue_slots(session: BacklogOwner, size: int) -> int:
     """Return how many QoS 1 messages are sure to fit if their packets total *size* bytes."""
+    if session.postponed_bytes:
+        return 0
     context = session.context
     backlog_bytes = session.backlog_bytes
     worst_case_bytes = 4 * size  # non-ASCII topic names count fourfold; see `text_size`

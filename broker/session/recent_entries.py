@@ -2,14 +2,18 @@
 
 An entry stays until its row is committed, so that a failed write can still revoke it. A session that has
 nearly caught up keeps its entries longer, and takes them without a read.
+
+While the disk cannot take an entry, its row is postponed; see store/postponed.py.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 from broker.packet.message import Message
+from broker.session import queue_limits
 from broker.session.compaction import Compactor
 from broker.session.context import SessionContext
 from broker.session.delivery import Delivery
@@ -22,6 +26,8 @@ from broker.session.session import Session
 from broker.store.base import Row
 from broker.store.journal import Journal, MessageRecord
 from broker.store.rows import new_row
+
+NO_BATCH: Final = 1 << 62  # the batch of a postponed entry, which is therefore never committed
 
 
 class RecentEntry:
@@ -45,9 +51,9 @@ class RecentEntry:
         self.entry: Delivery | QueuedRun | None = entry
         self.content: Message | StoredRun | None = content
         self.successor: Delivery | StoredRunPart | None = None  # if it joined the window before the commit
-        self.is_first_holder = _record_of(content).references == 1
+        self.is_first_holder = False
         self.row_id = 0
-        self.batch = 0
+        self.batch = NO_BATCH
         self.message: Message | None = None  # see `Journal.revoke`
         if isinstance(entry, Delivery):
             self.message = entry.message
@@ -84,6 +90,19 @@ class RecentEntry:
             self.owner.revoke(self)
 
 
+class PostponedEntries:
+    """A session's recent entries that have no rows yet, oldest first. Implements `postponed.Holder`."""
+
+    __slots__ = ("_owner", "entries")
+
+    def __init__(self, owner: RecentEntries) -> None:
+        self._owner = owner
+        self.entries: deque[RecentEntry] = deque()
+
+    def write_next(self) -> bool:
+        return self._owner.write_postponed(self.entries[0])
+
+
 class RecentEntries:
     """Writes the `backlog` rows of all sessions, and accounts for their entries in memory."""
 
@@ -95,36 +114,41 @@ class RecentEntries:
         self._loader = loader
         self._wake = wake
         self.compactor = Compactor(journal)
+        self.uncommitted: set[Session] = set()  # those with entries that wait for a commit
 
-    def append_delivery(self, session: Session, delivery: Delivery) -> None:
+    def append_delivery(self, session: Session, delivery: Delivery, is_postponed: bool) -> None:
         journal = self._journal
         message = delivery.message
-        message_id = journal.add_reference(message)
+        journal.identify(message)
         if not message.qos:  # the router clears cached encodings only at QoS 1 and 2
             message = message.bare()
             delivery.message = message
-        journal.referenced.setdefault(message_id, message)
         delivery.batch = 0 if journal.delivery_gate_batch else journal.open_batch  # as in `add_delivery`
         recent = RecentEntry(self, session, delivery, message)
-        self._append(recent)
+        disk_queue = self._append(recent)
         if message.mark is not None or message.original is not None:
             self._loader.keep_unstorable(recent.row_id, delivery)
+        if not is_postponed:
+            self._write(recent)
+            return
+        if disk_queue.postponed is None:
+            disk_queue.postponed = PostponedEntries(self)
+        disk_queue.postponed.entries.append(recent)
+        self._count_postponed(disk_queue, recent, 1)
 
     def append_run(self, session: Session, run: QueuedRun, stored: StoredRun | None) -> StoredRun:
         if stored is None:
             stored = StoredRun(self._journal, run)
-        stored.references += 1
-        self._journal.referenced[stored.id] = stored
         recent = RecentEntry(self, session, run, stored)
         self._append(recent)
+        self._write(recent)
         stored.paged.append(recent)
         return stored
 
-    def _append(self, recent: RecentEntry) -> None:
+    def _append(self, recent: RecentEntry) -> DiskQueue:
         journal = self._journal
         session = recent.session
         recent.row_id = journal.new_id(2)  # the second is for the compactor
-        recent.batch = journal.open_batch
         disk_queue = disk_queue_of(session)
         if disk_queue is None:
             assert isinstance(session.state_recorder, SessionRecord)
@@ -137,7 +161,54 @@ class RecentEntries:
         data = recent.data
         budget = self._context.budget
         budget.used += self._context.overhead + len(data) - budget.share(data, len(data))
+        return disk_queue
+
+    def _write(self, recent: RecentEntry) -> None:
+        journal = self._journal
+        content = recent.content
+        assert content is not None
+        if isinstance(content, StoredRun):
+            content.references += 1
+            journal.referenced[content.id] = content
+        else:
+            journal.referenced.setdefault(journal.add_reference(content), content)
+        recent.is_first_holder = _record_of(content).references == 1
+        recent.batch = journal.open_batch
         journal.put(BACKLOG, recent.row_id, RecentEntry.to_row, recent, new=True)
+        self.uncommitted.add(recent.session)
+
+    def write_postponed(self, recent: RecentEntry) -> bool:
+        """Write the oldest postponed entry of a session. Return False if the disk cannot take it yet."""
+        message = recent.message
+        assert message is not None and isinstance(recent.entry, Delivery)
+        if self._journal.failure is not None or not queue_limits.fits_disk(recent.session, message):
+            return False
+        self._end_postponement(recent)
+        recent.entry.batch = 0  # its publisher has been acknowledged
+        self._write(recent)
+        return True
+
+    def discard_postponed(self, disk_queue: DiskQueue) -> None:
+        """Remove the oldest postponed entry."""
+        recent = disk_queue.postponed.entries[0]
+        disk_queue.recent.remove(recent)  # it is among the oldest
+        recent.session.ensure_backlog().count_on_disk(-1, -recent.cost, recent.qos)
+        self._release(recent, keep_row=False)
+
+    def _end_postponement(self, recent: RecentEntry) -> None:
+        disk_queue = disk_queue_of(recent.session)
+        assert disk_queue is not None
+        disk_queue.postponed.entries.popleft()
+        self._count_postponed(disk_queue, recent, -1)
+        if not disk_queue.postponed.entries:
+            disk_queue.postponed = None
+
+    def _count_postponed(self, disk_queue: DiskQueue, recent: RecentEntry, sign: int) -> None:
+        """Add or remove a postponed entry. It may stay for long, so its topic and properties count too."""
+        size = recent.cost - self._context.overhead
+        disk_queue.postponed_cost += sign * recent.cost
+        self._context.budget.used += sign * (size - len(recent.data) + self._context.overhead)
+        self._journal.postponed.adjust(disk_queue.postponed, sign, sign * size)
 
     def release_committed(self, session: Session, disk_queue: DiskQueue, may_compact: bool) -> None:
         """Free the entries whose rows are committed. From now on they must be read from the store."""
@@ -159,6 +230,8 @@ class RecentEntries:
                 self.compactor.forget(session)
         if not entries:
             disk_queue.recent = NO_DELIVERIES
+        elif entries[0].batch != NO_BATCH:
+            self.uncommitted.add(session)
 
     def move_to_window(self, session: Session, disk_queue: DiskQueue) -> None:
         """Append the oldest entry to the queue in memory. No older message may be on disk."""
@@ -171,9 +244,9 @@ class RecentEntries:
         disk_queue.last_id = recent.row_id
         if isinstance(entry, Delivery):
             session.reserve_delivery(entry)
-            if recorder is not None:
+            if isinstance(recorder, SessionRecord):
                 batch = entry.batch
-                recorder.add_delivery(entry)
+                recorder.add_delivery(entry, is_postponed=recent.batch == NO_BATCH)
                 entry.batch = batch
             recent.successor = entry
             session.ensure_backlog().enqueue(entry)
@@ -209,14 +282,21 @@ class RecentEntries:
         budget = self._context.budget
         budget.used -= self._context.overhead + len(data) - budget.unshare(data)
         if not keep_row:
-            self._journal.delete(BACKLOG, recent.row_id)
             self._loader.forget_unstorable(recent.row_id)
+        if recent.batch == NO_BATCH:
+            self._end_postponement(recent)
+        else:
+            self._release_rows(recent, keep_row)
+        recent.entry = None
+        recent.content = None
+
+    def _release_rows(self, recent: RecentEntry, keep_row: bool) -> None:
+        if not keep_row:
+            self._journal.delete(BACKLOG, recent.row_id)
         if isinstance(recent.content, StoredRun):
             recent.content.remove_reference(keep_row)
         elif recent.content is not None:
             self._journal.remove_reference(recent.content, keep_row)
-        recent.entry = None
-        recent.content = None
 
 
 def disk_queue_of(session: Session) -> DiskQueue | None:

@@ -17,6 +17,7 @@ from typing import Any, Final
 from broker.packet.message import Message
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery
+from broker.session.postponed import PostponedDelivery
 from broker.session.runs import QueuedRun, decode_publishes
 from broker.session.session import Session
 from broker.store.base import Row, Table
@@ -105,21 +106,29 @@ class SessionRecord:
 
     # ---- outgoing messages
 
-    def add_delivery(self, delivery: Delivery) -> None:
-        """Store a delivery that the session has just accepted."""
+    def add_delivery(self, delivery: Delivery, is_postponed: bool = False) -> None:
+        """Store a delivery that the session has just accepted, unless that has to be postponed."""
         journal = self.journal
-        journal.add_reference(delivery.message)
-        delivery.record = self
         delivery.row_id = journal.new_id()
         # A message released by PUBREL is already stored. Even at QoS 1 it must wait for a commit when it
         # leaves the queue, or a crash would route it a second time.
         delivery.batch = 0 if journal.delivery_gate_batch else journal.open_batch
-        journal.put(DELIVERY, delivery.row_id, delivery_row, delivery, new=True)
+        if is_postponed or journal.must_postpone(delivery.message):
+            delivery.record = PostponedDelivery(self, delivery)
+        else:
+            self.write_delivery(delivery)
+
+    def write_delivery(self, delivery: Delivery, is_new: bool = True) -> None:
+        self.journal.add_reference(delivery.message)
+        delivery.record = self
+        self.journal.put(DELIVERY, delivery.row_id, delivery_row, delivery, new=is_new)
 
     def add_sent_delivery(self, delivery: Delivery) -> int:
         """Store a new delivery that is already in flight. Return what `update_delivery` would."""
         self.add_delivery(delivery)
-        return 0 if delivery.qos == 1 and delivery.batch else self.update_delivery(delivery)
+        if delivery.record is None or (delivery.qos == 1 and delivery.batch):
+            return 0
+        return delivery.record.update_delivery(delivery)
 
     def update_delivery(self, delivery: Delivery) -> int:
         """Store a new packet ID or state. Return the batch to commit before the packet is sent, or 0.

@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import heapq
 import logging
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 from operator import itemgetter
+from sys import intern
+from typing import Any
 
 from broker.errors import MqttError
 from broker.packet.enums import Version
-from broker.packet.message import Message
+from broker.packet.message import Message, encode_retained_packet
 from broker.packet.raw import measure_publish
 from broker.session.context import NEVER
 from broker.session.delivery import Delivery, DeliveryState
@@ -26,6 +29,7 @@ from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
 from broker.session.will import PendingWill
 from broker.store.backlog_queries import RESTORED_CONTENTS
 from broker.store.base import DurableStore, Row, Table
+from broker.store.budget import SMALL_MESSAGE_BYTES
 from broker.store.journal import Journal, MessageRecord
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
@@ -36,6 +40,8 @@ from broker.topic.subscription import Subscription
 log = logging.getLogger("broker.store")
 
 ROWS_PER_STEP = 1000
+
+IS_PLAIN_TOPIC = re.compile(r'[ -"$-*,-~]+').fullmatch  # printable ASCII without wildcards
 
 
 class Restore:
@@ -78,20 +84,28 @@ class Restore:
             Table.DELIVERY: self._read_delivery,
             Table.PART: self._read_part,
             Table.HELD: self._read_held,
-            Table.RETAINED: self._read_retained,
             Table.NOTE: self._read_note,
         }
         for count, (table, row_id, row) in enumerate(self._ordered_rows(readers)):
-            try:
-                if problem := find_row_problem(table, row_id, row):
-                    raise ValueError(problem)
-                self._journal.mark_id_used(row_id)
-                readers[table](row_id, row)
-            except (KeyError, ValueError, TypeError, MqttError) as error:
-                log.error("%s: skipped row %d of %s: %r", self._store.path, row_id, table.name, error)
-                self.orphans.append((table, row_id))
+            self._read_row(table, row_id, row, readers[table])
             if count % ROWS_PER_STEP == 0:
                 yield
+        self._journal.mark_id_used(max(map(self._store.last_id, (Table.MESSAGE, Table.RETAINED))))
+        for rows in self._store.read_retained():
+            self._read_retained_messages(rows)
+            yield
+        if self._paged_ids is None:
+            self._find_unreferenced_messages()
+
+    def _read_row(self, table: Table, row_id: int, row: Row, read: Callable[[int, Row], None]) -> None:
+        try:
+            if problem := find_row_problem(table, row_id, row):
+                raise ValueError(problem)
+            self._journal.mark_id_used(row_id)
+            read(row_id, row)
+        except (KeyError, ValueError, TypeError, MqttError) as error:
+            log.error("%s: skipped row %d of %s: %r", self._store.path, row_id, table.name, error)
+            self.orphans.append((table, row_id))
 
     def finish(self) -> None:
         """Open the journal for changes, and delete skipped and unreferenced rows."""
@@ -129,7 +143,8 @@ class Restore:
                 yield from self._rows(table)
 
     def _rows(self, table: Table) -> Iterator[tuple[Table, int, Row]]:
-        condition = "1" if self._paged_ids is None else RESTORED_CONTENTS.get(table, "1")
+        has_unread_rows = self._paged_ids is not None or table is Table.MESSAGE
+        condition = RESTORED_CONTENTS.get(table, "1") if has_unread_rows else "1"
         for row_id, row in self._store.read(table, condition):
             yield table, row_id, row
 
@@ -267,12 +282,59 @@ class Restore:
         session.ensure_inflight().hold(packet_id, message)
         session.reserve_bytes(message.size + session.context.overhead)
 
+    def _read_retained_messages(self, rows: list[Any]) -> None:
+        """Read rows of `read_retained`. Each message takes the form that it had before the restart."""
+        retained = self._retained
+        paged_ids = self._paged_ids or ()
+        for row_id, message_id, is_plain, payload, properties, *values in rows:
+            topic_name = values[0]
+            is_shared = message_id in self._messages or message_id in paged_ids
+            if (
+                is_plain
+                and not is_shared
+                and IS_PLAIN_TOPIC(topic_name)
+                and not retained.has_topic(topic_name)
+            ):
+                topic = len(topic_name).to_bytes(2, "big") + topic_name.encode()
+                packet = encode_retained_packet(topic, payload)
+                retained.restore(row_id, (packet, topic_name, intern(values[3])), message_id)
+                continue
+            is_missing = payload is None and topic_name is None
+            if message_id not in self._messages and not is_missing:
+                content = Row(tuple(values), (payload, properties))
+                self._read_row(Table.MESSAGE, message_id, content, self._read_message)
+            self._read_row(Table.RETAINED, row_id, Row((message_id,)), self._read_retained)
+
     def _read_retained(self, row_id: int, row: Row) -> None:
         message_id = row.values[0]
-        topic_name = self._messages[message_id].topic_name
-        if self._retained.has_topic(topic_name):
-            raise ValueError(f"duplicate retained message on {topic_name!r:.100}")
-        self._retained.restore(row_id, self._reference_message(message_id))
+        message = self._messages[message_id]
+        if self._retained.has_topic(message.topic_name):
+            raise ValueError(f"duplicate retained message on {message.topic_name!r:.100}")
+        if (
+            message.record.references
+            or message_id in (self._paged_ids or ())
+            or message.size > SMALL_MESSAGE_BYTES
+        ):
+            self._retained.restore(row_id, self._reference_message(message_id).bare(), message)
+            return
+        del self._messages[message_id]
+        message.client_id = intern(message.client_id)
+        message.record.id = (
+            0  # the row belongs to the topic, so a session that needs the message writes its own
+        )
+        self._retained.restore(row_id, message, message_id)
+
+    def _find_unreferenced_messages(self) -> None:
+        """Add the messages that nothing refers to, as after a salvage, to `orphans`. Requires no backlogs."""
+        assert self._retained.rows is not None
+        own_ids = [each for each in self._retained.rows.contents.values() if isinstance(each, int)]
+        if self._store.count(Table.MESSAGE) == len(own_ids) + len(self._messages):
+            return
+        skipped_ids = (row_id for table, row_id in self.orphans if table is Table.MESSAGE)
+        known = {*own_ids, *self._messages, *skipped_ids}
+        for row_id, _ in self._store.read(Table.MESSAGE):
+            if row_id not in known:
+                self.orphans.append((Table.MESSAGE, row_id))
 
     def _read_note(self, row_id: int, row: Row) -> None:
         self._notes.restore(row_id, row.values[0], row.blobs[0])

@@ -159,6 +159,12 @@ class Session:
         return self.message_bytes if disk is None else self.message_bytes + disk.cost
 
     @property
+    def postponed_bytes(self) -> int:
+        """The part of `backlog_bytes` that belongs on disk, but waits in memory."""
+        disk = None if self.backlog is None else self.backlog.disk
+        return 0 if disk is None else disk.postponed_cost
+
+    @property
     def limit_bytes(self) -> int:
         return queue_limits.congestion_bytes(self)
 
@@ -880,7 +886,7 @@ class Session:
         for entry in (*self.queue, *self.inflight.entries.values()):
             if isinstance(entry, Delivery):
                 if entry.record is not None:
-                    recorder.delete_delivery(entry)
+                    entry.record.delete_delivery(entry)
             elif entry.stored_part is not None:
                 entry.stored_part.delete()
                 entry.stored_part = None

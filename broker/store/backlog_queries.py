@@ -91,11 +91,14 @@ _SMALL_MESSAGES: Final = f"""
 """
 
 # Conditions that select the contents which are needed at start-up, without scanning their tables.
-_RESTORED_MESSAGE: Final = """id IN (
-    SELECT message FROM delivery UNION SELECT message FROM held UNION SELECT message FROM retained
-    UNION SELECT will FROM session
-)"""
-RESTORED_CONTENTS: Final = {Table.MESSAGE: _RESTORED_MESSAGE, Table.RUN: "id IN (SELECT run FROM part)"}
+_MESSAGES_OF_SESSIONS: Final = (
+    "SELECT message FROM delivery UNION SELECT message FROM held UNION SELECT will FROM session"
+)
+_RESTORED_MESSAGE: Final = f"id IN ({_MESSAGES_OF_SESSIONS} UNION SELECT message FROM retained)"
+RESTORED_CONTENTS: Final = {
+    Table.MESSAGE: f"id IN ({_MESSAGES_OF_SESSIONS})",
+    Table.RUN: "id IN (SELECT run FROM part)",
+}
 _RESTORED_AND_PAGED: Final = f"""
     SELECT id FROM message WHERE {_RESTORED_MESSAGE}
     AND EXISTS (SELECT 1 FROM backlog WHERE content = message.id)

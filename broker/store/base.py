@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from broker.bounded import BoundedCache
 from broker.errors import StoreError
@@ -30,6 +30,9 @@ class RetainedStore(Protocol):
 
     def check_quota(self, message: Message) -> None:
         """Raise QuotaExceeded if `put` would exceed a limit."""
+
+    def hasten(self, topic_name: str) -> None:
+        """Write the topic's message to the durable store now, although it has QoS 0."""
 
     def delete(self, topic_name: str) -> None:
         """Forget the message of *topic_name*, if there is one."""
@@ -154,6 +157,16 @@ class DurableStore(Protocol):
     def read(self, table: Table, condition: str = "1") -> Iterable[tuple[int, Row]]:
         """Return the rows of *table* that meet an SQL *condition*, in ID order."""
 
+    def read_retained(self) -> Iterable[list[Any]]:
+        """Yield short lists of the `retained` rows, in ID order, each joined to its `message` row.
+
+        A row has both IDs, a flag, and the message's columns, which are None if it is missing. The flag is
+        set if all values are valid and `Plain` can represent them, except that the topic is not checked.
+        """
+
+    def count(self, table: Table) -> int:
+        """Return the number of rows of *table*."""
+
     def last_id(self, table: Table) -> int:
         """Return the highest row ID of *table*, or 0, without reading the table."""
 
@@ -220,6 +233,14 @@ class CommitWaiter(Protocol):
 
     def on_commit_failed(self, number: int, failure: Exception) -> bool:
         """Handle the failure of the uncommitted batches up to *number*. Return True to keep waiting."""
+
+
+@runtime_checkable
+class StallWaiter(Protocol):
+    """A CommitWaiter that can go on without a disk that does not answer."""
+
+    def on_stall(self) -> bool:
+        """Release what may be acknowledged from memory. Return True to keep waiting."""
 
 
 class Participant(Protocol):

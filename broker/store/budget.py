@@ -8,6 +8,8 @@ and all of the disk except a reserve. Within that share, `Shortage` applies one 
 3. When no room is left, appends to queues are refused.
 4. Small backlogs, then retained messages and connected clients, may use the first part of the reserve too.
 
+What the disk turns away at steps 2 and 4 continues in memory, by the same order; see postponed.py.
+
 The rest is for connections, live traffic and sessions that keep up. If they fill the memory too, the
 levels in order.py apply. docs/overload.md describes what clients see at each stage.
 """

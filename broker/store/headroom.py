@@ -9,7 +9,7 @@ checkpoint has copied it into the database, which may have to grow for that. Thr
    is for what the broker cannot refuse, such as the state of a session that drains.
 
 When something else takes their room, offline backlogs may grow by at most half of the headroom before they
-drop messages. They stop sooner if less than an eighth of the headroom would be left for connected clients.
+continue in memory. They stop sooner if less than an eighth of the headroom would be left for connected clients.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class Headroom:
             disk.is_full = True
             log.warning(
                 "%s: the volume is full, except for the store's headroom; clients can still receive and "
-                "operators can delete, but new data may be refused until space is freed",
+                "operators can delete, but new data waits in memory or is refused until space is freed",
                 self._path,
             )
         elif disk.is_full and disk.free_bytes > self.size // 4:

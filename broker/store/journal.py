@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from broker.errors import BrokerError, MqttError, ReasonCode, StoreError, StoreUnavailable
 from broker.futures import resolve
 from broker.packet.message import Message
+from broker.store import pacing
 from broker.store.base import (
     REFUSING_ATTEMPTS,
     Batch,
@@ -21,6 +22,7 @@ from broker.store.base import (
     FsyncPolicy,
     Participant,
     RowEncoder,
+    StallWaiter,
     StoreClock,
     Table,
     full_error,
@@ -28,6 +30,7 @@ from broker.store.base import (
 )
 from broker.store.budget import CLIENT_RESERVE_BYTES, DiskSpace
 from broker.store.pacing import DELIVERY_TABLES, FLEET_WINDOW_SECONDS, PACED_TABLES, CommitPacer
+from broker.store.postponed import Postponed
 from broker.store.rows import encode_changes, message_row
 from broker.store.writer import WriterThread
 from broker.timing import monotonic, sleep
@@ -38,6 +41,8 @@ SMALL_ROW_BYTES = 256  # an estimate for a session or a subscription, without it
 RETRY_SECONDS = 1.0  # between attempts while the store cannot be written
 CLOCK_RECORD_SECONDS = 1.0  # the clock is stored at most this often
 STOP_TIMEOUT_SECONDS = 10.0  # how long `stop` waits for the disk
+STALL_SECONDS = 5.0  # a commit that takes longer counts as a failure until it ends
+STALL_CHECK_SECONDS = 0.1
 # How often the event loop yields the GIL to a working writer.
 GIL_YIELD_INTERVAL_SECONDS = 0.001
 GIL_YIELD_SECONDS = 0.0001  # and for how long
@@ -62,7 +67,7 @@ class MessageRecord:
 
     def __init__(self, journal: Journal, number: int) -> None:
         self.journal: Journal | None = journal  # a hook may keep a message longer than the broker lives
-        self.id = number
+        self.id = number  # 0 until the message is first written
         self.references = 0
 
 
@@ -75,12 +80,19 @@ class Journal:
 
     The changes of a failed batch are retried, except those that the `participant` rolls back. Use the
     journal only in the event loop's thread. Without a store, callers make no changes.
+
+    While the disk is full, failing or stalled, callers keep new messages out of the batches if the journal
+    `may_postpone` them. See postponed.py.
     """
 
     def __init__(
-        self, store: DurableStore | None, fsync_policy: FsyncPolicy, clock: Callable[[], float]
-    ) -> None:
+        self, store: DurableStore | None, fsync_policy: FsyncPolicy, clock: Callable[[], float],
+        may_postpone: bool = False,
+    ) -> None:  # fmt: skip
         self.store = store
+        self.may_postpone = may_postpone and store is not None
+        self.postponed = Postponed()
+        self.revoke_retained: Callable[[Message], None] = lambda message: None  # set by the retained store
         self.fsync_policy = fsync_policy
         self._clock = clock
         self._wall: Callable[[], float] = lambda: 0.0
@@ -111,12 +123,12 @@ class Journal:
         self._trims: dict[int, int] = {}  # see `Batch.trims`
         self._queries = 0  # that the writer thread has not answered yet
         self._last_id = 0
-        self._message_row = partial(message_row, clock_offset=0.0)
+        self.message_row = partial(message_row, clock_offset=0.0)
         self._open: Changes = {table: {} for table in TABLES}
         self._unwritten: dict[Table, set[int]] = {table: set() for table in TABLES}  # new in the open batch
         self._fsync = Fsync.NEVER
         self._in_progress: tuple[Changes, Fsync] = ({}, Fsync.NEVER)
-        self._failed_holders: dict[MessageRecord, list[Any]] = {}  # used by `revoke`
+        self._failed_holders: dict[MessageRecord, list[Any]] | None = None  # set while `revoke` may be called
         self._waiting: dict[CommitWaiter, int] = {}  # with the first batch that each waits for
         self._clock_recorded_at = 0.0
         self._clock_record_due = True
@@ -127,8 +139,14 @@ class Journal:
         self._hook_writes: asyncio.Future[None] | None = None
         self._hand_over_scheduled = False
         self._is_yielding_gil = False
+        self._writing_seconds = 0.0  # for which the event loop has seen the writer work on the current batch
+        self._writer_checked_at = 0.0
+        self._is_stalled = False
+        self._stall_error: StoreError | None = None
         self._pacer = CommitPacer()
         self._is_urgent = False  # the open batch changes a table that is not paced
+        self._is_hurried = False  # more than the acknowledgement of a message waits for it
+        self._awaits_subscribers = False  # it is kept open for them, without sustained load
         self._close_at = 0.0  # the `monotonic` time until which the open batch is kept open, or 0
         self._close_timer: asyncio.TimerHandle | None = None
         self._timer_seconds = 0.0  # the delay that `_close_timer` serves
@@ -146,7 +164,7 @@ class Journal:
         now = wall()
         time = now if recorded is None else recorded.time + max(0.0, now - recorded.wall)
         self.clock_offset = time - self._clock()
-        self._message_row = partial(message_row, clock_offset=self.clock_offset)
+        self.message_row = partial(message_row, clock_offset=self.clock_offset)
         self._loop = asyncio.get_running_loop()
         self._writer = WriterThread(self.store, self._loop, self._on_written)
         self._writer.start()
@@ -174,6 +192,17 @@ class Journal:
         except TimeoutError:
             log.error("the disk has not answered for %g s: stopped without it", STOP_TIMEOUT_SECONDS)
 
+    async def write_postponed(self) -> None:
+        """Write as many postponed messages as the disk takes. Call this before `stop`."""
+        while self.ready and self.postponed.count and self.failure is None:
+            self.postponed.write_step()
+            await self.drain(STOP_TIMEOUT_SECONDS)
+            if self.postponed.is_blocked:
+                break
+            await sleep(0)
+        if self.postponed.count:
+            log.error("%s, and are lost because the disk does not take them", self.postponed.describe())
+
     async def _idle(self, writer: WriterThread) -> None:
         while self._hook_writes is not None:
             await asyncio.wait([self._hook_writes])
@@ -194,7 +223,10 @@ class Journal:
         """Return the store's `$SYS` values."""
         if self.store is None:
             return {}
+        count, size = self.unsynced()
         return {
+            "store/unsynced/messages": count,
+            "store/unsynced/bytes": size,
             "store/state": "ok" if self._reported_failure is None else f"failed: {self._reported_failure}",
             "store/commits": self.commits,
             "store/rows": self.rows,
@@ -202,6 +234,24 @@ class Journal:
             "store/waiting": len(self._waiting),
             "store/disk/file_bytes": self.disk.file_bytes,
         }
+
+    def unsynced(self) -> tuple[int, int]:
+        """Return the number and the size of the messages that are waiting for the disk to recover."""
+        postponed = self.postponed
+        if self.failure is None:
+            return (postponed.count, postponed.size) if postponed.is_behind else (0, 0)
+        count = postponed.count
+        for changes in (self._open, self._in_progress[0]):
+            count += sum(1 for _ in filter(None, changes.get(MESSAGE, {}).values()))
+            count += sum(run.count for _, run in filter(None, changes.get(Table.RUN, {}).values()))
+        return count, postponed.size + self.disk.unwritten_bytes
+
+    def sweep(self, now: float) -> None:
+        """Do the journal's periodic work."""
+        self.record_clock_jump()
+        if self.postponed.count and self.ready:
+            self.postponed.write_step()
+        self.postponed.report(now)
 
     # ---- changes
 
@@ -223,7 +273,9 @@ class Journal:
         self.pending_batch = self.open_batch
         if table not in PACED_TABLES:
             self._is_urgent = True
-        if not (self._hand_over_scheduled or self._busy) and (self._is_urgent or not self._close_at):
+        if self._hand_over_scheduled or self._busy:
+            return
+        if self._is_urgent or not (self._close_at and self._pacer.is_sustained):
             self._schedule()
 
     def delete(self, table: Table, number: int) -> None:
@@ -243,25 +295,41 @@ class Journal:
         self._open[table][number] = None
         self.change_count += 1
         self.pending_batch = self.open_batch
-        if not self._busy and (self._is_urgent or not self._close_at):
+        if not self._busy and (self._is_urgent or not (self._close_at and self._pacer.is_sustained)):
             self._schedule()
 
     def trim_log(self, log_id: int, oldest: int) -> None:
         """Delete the chunks that end below offset *oldest*. The caller also puts or deletes the log's row."""
         self._trims[log_id] = oldest
 
+    def identify(self, message: Message) -> None:
+        """Give *message* a record without writing it, so that its later copies share one row."""
+        if message.record is None or message.record.journal is not self:
+            message.record = MessageRecord(self, 0)
+
     def add_reference(self, message: Message) -> int:
         """Count a reference to *message*, storing it if necessary. Return its row ID."""
         record = message.record
         if record is None or record.journal is not self:
-            number = self._last_id = self._last_id + 1
-            record = message.record = MessageRecord(self, number)
-            self.put(MESSAGE, number, self._message_row, message, new=True)
+            record = message.record = MessageRecord(self, 0)
+        if not record.id:
+            record.id = self._last_id = self._last_id + 1
+            self.put(MESSAGE, record.id, self.message_row, message, new=True)
             self.disk.unwritten_bytes += message.size
         elif record.references == 0:  # released and referenced again, as at PUBREL
             self._put_again(record, message)
         record.references += 1
         return record.id  # type: ignore[no-any-return]
+
+    def must_postpone(self, message: Message, spare_bytes: int = 0) -> bool:
+        """Return True if *message* has to stay in memory, unless *spare_bytes* would remain on the disk.
+
+        A message that has been written is never postponed, because that would undo its publisher's guarantee.
+        """
+        if self.failure is None and self.has_room(message.size + spare_bytes):
+            return False
+        record = message.record
+        return self.may_postpone and (record is None or record.journal is not self or not record.id)
 
     def _put_again(self, record: MessageRecord, message: Message) -> None:
         pending = self._open[Table.MESSAGE]
@@ -269,7 +337,8 @@ class Journal:
             del pending[record.id]  # cancel the pending deletion
         else:  # never written, deleted by an earlier batch, or part of one that failed
             new = record.id not in pending
-            self.put(Table.MESSAGE, record.id, self._message_row, message, new=new)
+            self.put(Table.MESSAGE, record.id, self.message_row, message, new=new)
+            self.disk.unwritten_bytes += message.size
 
     def remove_reference(self, message: Message, keep_row: bool = False) -> None:
         """Drop a reference to *message*. The last one deletes its row, unless a `backlog` row refers to it.
@@ -306,15 +375,31 @@ class Journal:
         if level > self._fsync:
             self._fsync = level
 
-    def add_waiter(self, waiter: CommitWaiter, batch: int = 0) -> None:
-        """Notify *waiter* of each failure, and of each commit from *batch* on, until it returns False."""
+    @property
+    def answers_from_memory(self) -> bool:
+        """True while changes to sessions and retained messages are confirmed without waiting for the disk."""
+        return self.failure is not None and self.may_postpone
+
+    def add_waiter(self, waiter: CommitWaiter, batch: int = 0, is_patient: bool = False) -> None:
+        """Notify *waiter* of each failure, and of each commit from *batch* on, until it returns False.
+
+        Set *is_patient* for the acknowledgement of a message, which may wait for the message's subscribers.
+        """
+        if not is_patient:
+            self._is_hurried = True
         if self._waiting.setdefault(waiter, batch) > batch:
             self._waiting[waiter] = batch
         if self._writer is not None:
-            key = 0 if type(waiter) is FutureWaiter else id(waiter)  # all futures may have one caller
+            key = 0 if type(waiter) in FUTURE_WAITERS else id(waiter)  # all futures may have one caller
             waits = self._pacer.waits
             waits[key] = waits.get(key, 0) + 1
         if not (self._busy or (self._close_at and self._pacer.serves_fleet)):
+            self._schedule()
+
+    def hurry(self) -> None:
+        """Stop keeping the open batch open for subscribers, because a delivery waits behind its commit."""
+        self._is_hurried = True
+        if self._close_at and not self._pacer.is_sustained:
             self._schedule()
 
     def record_clock_jump(self) -> None:
@@ -327,13 +412,20 @@ class Journal:
             self._is_urgent = True
             self._schedule()
 
-    async def wait_committed(self, number: int, message: Message | None = None) -> None:
-        """Wait for batch *number*. If it fails, revoke *message* and raise StoreUnavailable."""
+    async def wait_committed(
+        self, number: int, message: Message | None = None, *, is_patient: bool = False
+    ) -> None:
+        """Wait for batch *number*. If it fails, revoke *message* and raise StoreUnavailable.
+
+        With *is_patient*, the wait also ends if the disk stalls and the journal `may_postpone`.
+        """
         if number > self.committed_batch:
             self.check_open()
             future = asyncio.get_running_loop().create_future()
             revoke = None if message is None else partial(self.revoke, message)
-            self.add_waiter(FutureWaiter(number, future, revoke))
+            self.add_waiter(
+                (PatientWaiter if is_patient else FutureWaiter)(number, future, revoke), 0, is_patient
+            )
             await future
 
     async def drain(self, seconds: float) -> None:
@@ -365,7 +457,7 @@ class Journal:
             return
         if not self._may_stay_open():
             self._hand_over_scheduled = True
-            self._loop.call_soon(self._hand_over)
+            self._loop.call_soon(self._close_unless_quiet)
         elif not self._close_at:
             self._close_at = monotonic() + self._pacer.delay_seconds
             self._timer_seconds = self._pacer.delay_seconds
@@ -378,6 +470,43 @@ class Journal:
         if not self._waiting or self._pacer.serves_fleet:
             return True
         return self._pacer.subscribers_are_faster and bool(self._unwritten[PART] or self._unwritten[DELIVERY])
+
+    def _close_unless_quiet(self) -> None:
+        """Close the open batch, unless waiting may save a commit while there is little to do."""
+        self._hand_over_scheduled = False
+        delay_seconds = self._quiet_delay()
+        if not delay_seconds or self._busy or self._writer is None:
+            self._hand_over()
+            return
+        self._awaits_subscribers = delay_seconds == pacing.QUIET_SUBSCRIBER_DELAY_SECONDS
+        close_at = monotonic() + delay_seconds
+        if not self._close_at or close_at < self._close_at:
+            self._close_at = close_at
+            self._timer_seconds = delay_seconds
+            self._cancel_close_timer()
+            self._close_timer = asyncio.get_running_loop().call_later(delay_seconds, self._on_close_timer)
+
+    def _quiet_delay(self) -> float:
+        """Return how long the open batch may stay open without sustained load. See pacing.py."""
+        changes = self._open
+        if (
+            self._is_urgent
+            or self._is_hurried
+            or self._pacer.is_sustained
+            or self.failure
+            or changes[BACKLOG]
+        ):
+            return 0.0
+        new_count = sum(len(self._unwritten[table]) for table in DELIVERY_TABLES)
+        if new_count:
+            if new_count > pacing.MAX_QUIET_DELIVERIES or not self._pacer.waits_for_quiet_subscribers:
+                return 0.0
+            new = (changes[table][number] for table in DELIVERY_TABLES for number in self._unwritten[table])
+            are_sent = all(change is not None and getattr(change[1], "packet_id", 0) for change in new)
+            return pacing.QUIET_SUBSCRIBER_DELAY_SECONDS if are_sent else 0.0
+        if self._waiting or changes[RETAINED] or any(any(rows.values()) for rows in changes.values()):
+            return 0.0
+        return pacing.QUIET_REMOVAL_DELAY_SECONDS if changes[DELIVERY] or changes[PART] else 0.0
 
     def close_if_delivered(self) -> None:
         """Close a fleet's batch if it is nearly due and subscribers have acknowledged all of its messages.
@@ -399,7 +528,11 @@ class Journal:
         if remaining > 0:
             self._close_timer = asyncio.get_running_loop().call_later(remaining, self._on_close_timer)
         elif self._close_at:
+            is_missed = self._awaits_subscribers
+            self._awaits_subscribers = False
             self._hand_over()
+            if is_missed:
+                self._pacer.record_quiet_wait(in_time=False)
 
     def _cancel_close_timer(self) -> None:
         if self._close_timer is not None:
@@ -429,6 +562,10 @@ class Journal:
         if self._busy or self._writer is None:
             return
         self._is_urgent = False
+        self._is_hurried = False
+        if self._awaits_subscribers and not (self._unwritten[DELIVERY] or self._unwritten[PART]):
+            self._pacer.record_quiet_wait(in_time=True)
+        self._awaits_subscribers = False
         self._pacer.batch_closed(monotonic())
         if not (any(self._open.values()) or self._clock_record_due or self.failure):  # nothing to write
             self.open_batch += 1
@@ -451,6 +588,11 @@ class Journal:
             self._hook_writes = hook_writes
             hook_writes.add_done_callback(partial(self._on_hooks_written, writer, batch))
             return
+        self._start_writing(writer, batch)
+
+    def _start_writing(self, writer: WriterThread, batch: Batch) -> None:
+        self._writing_seconds = 0.0
+        self._writer_checked_at = monotonic()
         writer.submit(batch)
         if not self._is_yielding_gil:
             self._yield_gil()
@@ -461,7 +603,7 @@ class Journal:
         self._hook_writes = None
         error = None if hook_writes.cancelled() else hook_writes.exception()
         if error is None:
-            writer.submit(batch)
+            self._start_writing(writer, batch)
             return
         full = isinstance(error, MqttError) and error.reason == ReasonCode.QUOTA_EXCEEDED
         self._on_written(
@@ -506,11 +648,22 @@ class Journal:
         if (self._busy or self._queries) and writer is not None and loop is not None:
             self._is_yielding_gil = True
             writer.let_work(GIL_YIELD_SECONDS)
-            loop.call_later(GIL_YIELD_INTERVAL_SECONDS, self._yield_gil)
+            if self._busy and self._hook_writes is None and not self._is_stalled:
+                self._check_for_stall()
+            loop.call_later(
+                STALL_CHECK_SECONDS if self._is_stalled else GIL_YIELD_INTERVAL_SECONDS, self._yield_gil
+            )
 
     def _on_written(self, batch: Batch, failure: StoreError | None) -> None:
         """Handle the writer's result for *batch*."""
         self._busy = False
+        if self._is_stalled:
+            self._is_stalled = False
+            log.warning(
+                "the commit ended after %.0f s", STALL_SECONDS + monotonic() - self._writer_checked_at
+            )
+            if self.failure is self._stall_error:
+                self.failure = None
         (changes, fsync), self._in_progress = self._in_progress, ({}, Fsync.NEVER)
         if failure is not None:
             self._merge(changes, fsync)
@@ -525,11 +678,14 @@ class Journal:
             self._report_recovery()
         self._update_pacer(changes)
         self.mark_committed(batch.number)
+        if self.postponed.count and not self.postponed.is_blocked and self.ready:
+            self.postponed.write_step()
+            self._is_urgent |= not self.postponed.is_blocked
         if any(self._open.values()) or self._waiting:
             if self._may_stay_open():
                 self._schedule()
             else:
-                self._hand_over()
+                self._close_unless_quiet()
 
     def mark_committed(self, number: int) -> None:
         """Mark batch *number* committed. Every delayed acknowledgement is released from here."""
@@ -558,6 +714,36 @@ class Journal:
 
     # ---- failure
 
+    def _check_for_stall(self) -> None:
+        """Treat the store as failing once a commit has taken too long. The commit itself goes on."""
+        now = monotonic()
+        # A longer gap means that the process was not running, which is not the disk's fault.
+        self._writing_seconds += min(now - self._writer_checked_at, STALL_CHECK_SECONDS)
+        self._writer_checked_at = now
+        if self._writing_seconds < STALL_SECONDS or self.store is None:
+            return
+        self._is_stalled = True
+        if self.failure is None:
+            self._stall_error = StoreError(
+                f"{self.store.path}: the disk has not answered for {STALL_SECONDS:g} s"
+            )
+            self._report_failure(self._stall_error)
+        if self.may_postpone:
+            for waiter in tuple(self._waiting):
+                if isinstance(waiter, StallWaiter) and not waiter.on_stall():
+                    self._waiting.pop(waiter, None)
+
+    def _report_failure(self, failure: StoreError) -> None:
+        is_news = self._reported_failure is None or (self.failure is None and not failure.full)
+        self.failure = failure
+        self._reported_failure = failure
+        if is_news:
+            effect = "requests that need the store are refused"
+            if self.may_postpone:
+                effect = "messages and sessions are kept in memory, and queues refuse jobs"
+            log.error("%s; until it can be written again, %s", failure, effect)
+            self.on_status_change(failure)
+
     def _merge(self, changes: Changes, fsync: Fsync) -> None:
         """Add the changes of a failed batch to the open one, where later changes take precedence.
 
@@ -574,10 +760,7 @@ class Journal:
         self.failures += 1
         first = self.failure is None
         self._failures_in_a_row = 1 if first else self._failures_in_a_row + 1
-        if self._reported_failure is None or (first and not failure.full):
-            log.error("%s; until it can be written again, requests that need the store are refused", failure)
-            self.on_status_change(failure)
-        self.failure = self._reported_failure = failure
+        self._report_failure(failure)
         error = StoreUnavailable(failure)
         if self.participant is not None:
             if self.participant.has_changes_in(self.open_batch):
@@ -587,12 +770,13 @@ class Journal:
                 self.open_batch += 1
                 self.pending_batch = self.open_batch
             self.participant.roll_back(error)
-        for table in (Table.DELIVERY, Table.BACKLOG, Table.RETAINED):
+        self._failed_holders = {}
+        for table in (DELIVERY, BACKLOG):
             for _, source in filter(None, changes[table].values()):
-                if not isinstance(source, int) and source.message is not None:  # see `retained_row`
+                if getattr(source, "message", None) is not None:  # a run is revoked through its StoredRun
                     self._failed_holders.setdefault(source.message.record, []).append(source)
         self._notify_waiters(number, error)
-        self._failed_holders.clear()
+        self._failed_holders = None
         # Retry immediately the first time. A commit whose sync failed stays in the file until the next
         # one replaces it, and a crash would bring the refused changes back.
         # On a full disk, the batch may fit as soon as the refused changes have left it.
@@ -618,8 +802,12 @@ class Journal:
 
     def revoke(self, message: Message) -> None:
         """Withdraw the deliveries and retained copy of a refused message, from `on_commit_failed`."""
+        if self._failed_holders is None:
+            return
         for source in self._failed_holders.pop(message.record, ()):
             source.revoke()
+        if message.retain:
+            self.revoke_retained(message)
 
     def check_open(self) -> None:
         """Raise BrokerError if there is a store and it is not open."""
@@ -630,6 +818,11 @@ class Journal:
         """Raise StoreUnavailable while the store cannot be written."""
         if self.failure is not None:
             raise StoreUnavailable(self.failure)
+
+    def check_session_change(self) -> None:
+        """Raise StoreUnavailable if a change to a session can be neither written nor kept in memory."""
+        if not self.may_postpone:
+            self.check_writable()
 
     def has_room(self, size: int) -> bool:
         """Return True if a payload of *size* bytes can be stored, besides those that wait for a commit."""
@@ -676,3 +869,14 @@ class FutureWaiter:
         if not self.future.done():
             self.future.set_exception(failure)
         return False
+
+
+class PatientWaiter(FutureWaiter):
+    """Also completes its future when the disk stalls. Implements StallWaiter."""
+
+    def on_stall(self) -> bool:
+        resolve(self.future)
+        return False
+
+
+FUTURE_WAITERS = (FutureWaiter, PatientWaiter)

@@ -10,6 +10,12 @@ trickle of messages would keep the writer busy all the time. Under sustained loa
   later PUBACK costs them little. Near the end of this delay, the batch closes as soon as subscribers have
   acknowledged all of its messages. While they keep up, there is then nothing to write.
 
+Without sustained load, a commit for every message would wear out a flash card. A batch then waits if:
+
+- Its deliveries have been sent, so that their subscribers may complete them before they are written. After
+  subscribers have missed that time, more and more batches close without waiting for them.
+- It only removes delivered messages, which can join the next commit.
+
 Pacing changes only when a batch closes. Nothing is acknowledged before its batch has committed.
 """
 
@@ -21,6 +27,10 @@ UNAWAITED_DELAY_SECONDS = 0.025
 SUBSCRIBER_DELAY_SECONDS = 0.002
 FLEET_DELAY_SECONDS = 0.005
 FLEET_WINDOW_SECONDS = 0.002  # the last part of that delay, in which the batch may close early
+QUIET_SUBSCRIBER_DELAY_SECONDS = 0.05
+QUIET_REMOVAL_DELAY_SECONDS = 1.0
+MAX_QUIET_DELIVERIES = 256  # a larger batch is worth its commit
+MAX_BATCHES_AFTER_MISS = 63  # that close without waiting for subscribers
 SUSTAINED_BATCHES = 16  # this many in a row establish a pattern
 IDLE_SECONDS = 2 * UNAWAITED_DELAY_SECONDS  # a writer that rests this long ends the pattern
 
@@ -45,6 +55,19 @@ class CommitPacer:
         self._consecutive_batches = 0
         self._subscriber_lead = 0  # rises with each batch that the subscribers won, and falls otherwise
         self._ended_at = float("-inf")
+        self._batches_after_miss = 0
+        self._batches_to_skip = 0
+
+    @property
+    def waits_for_quiet_subscribers(self) -> bool:
+        return not self._batches_to_skip
+
+    def record_quiet_wait(self, in_time: bool) -> None:
+        """Record whether subscribers completed the deliveries of a batch that waited for them."""
+        self._batches_after_miss = (
+            0 if in_time else min(2 * self._batches_after_miss + 1, MAX_BATCHES_AFTER_MISS)
+        )
+        self._batches_to_skip = self._batches_after_miss
 
     @property
     def delay_seconds(self) -> float:
@@ -59,6 +82,8 @@ class CommitPacer:
         )
         self.is_sustained = self._consecutive_batches >= SUSTAINED_BATCHES
         self._sample_batches += 1
+        if self._batches_to_skip:
+            self._batches_to_skip -= 1
         if now - self._sample_started_at >= SAMPLE_SECONDS:
             self._end_sample(now)
 

@@ -2,7 +2,7 @@
 
 All retained messages are in memory, in an index that is searched by topic filter. Each is a `Message`, or a
 `Plain` tuple with the encoded packet if that can represent it. With a durable store, each change also goes
-to the journal, and is undone if the write fails.
+to `RetainedRows`, and is undone if its commit fails and its publisher is refused.
 
 Every `put` has a sequence number. It lets a search skip messages that are newer than the search, and
 identifies expiry deadlines of messages that have since been replaced.
@@ -16,37 +16,23 @@ from collections.abc import Iterator
 from broker.errors import QuotaExceeded
 from broker.extension import replaceable
 from broker.packet.message import Message, Plain, Retained, as_message, as_plain, plain_size, retained_size
-from broker.store.base import Row, Table
 from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
-from broker.store.rows import encoded_message_row, new_row
+from broker.store.retained_rows import RetainedRows
 from broker.topic.index import TopicIndex
 
-MESSAGE = Table.MESSAGE  # avoids a slow enum lookup on the hot path
-RETAINED = Table.RETAINED
 
+class UncommittedPut:
+    """What is needed to undo a `put` if its batch fails."""
 
-class RetainedRow:
-    """A retained message on its way to the disk."""
+    __slots__ = ("batch", "earlier", "previous", "published", "stored")
 
-    __slots__ = ("batch", "message", "previous", "store")
-
-    def __init__(
-        self, store: MemoryRetainedStore, message: Message, previous: Retained | None, batch: int
-    ) -> None:
-        self.store = store
-        self.message = message
+    def __init__(self, published: Message, stored: Message, previous: Retained | None, batch: int) -> None:
+        self.published = published
+        self.stored = stored  # its copy in the index
         self.previous = previous
         self.batch = batch
-
-    def revoke(self) -> None:
-        """Bring the previous message back, because the write failed."""
-        self.store.revoke(self.message, self.previous)
-
-
-def retained_row(source: RetainedRow | int) -> Row:
-    """Encode a retained row. A message that cannot be revoked is given by its row ID."""
-    return new_row(Row, ((source if isinstance(source, int) else source.message.record.id,), ()))
+        self.earlier: UncommittedPut | None = None  # of the same topic, in the batch that is being written
 
 
 def _is_live(message: Message, now: float) -> bool:
@@ -68,11 +54,7 @@ class MemoryRetainedStore:
         shortage: Shortage | None = None,
     ) -> None:
         self._journal = journal if journal is not None and journal.has_store else None
-        self._row_ids: dict[str, int] = {}  # by topic name
-        self._encoded_row_ids: dict[str, int] = {}  # the message rows of Plain tuples, by topic name
-        self._unstored: dict[str, RetainedRow] = {}  # the latest uncommitted row of each topic
-        self._deleted_row_id = 0  # of the latest deletion
-        self._deletion_batch = 0
+        self._unstored: dict[str, UncommittedPut] = {}  # the latest of each topic
         self._maximum_messages = maximum_messages
         self._maximum_bytes = maximum_bytes
         self._budget = budget
@@ -82,8 +64,11 @@ class MemoryRetainedStore:
         self._deadlines: list[tuple[float, int, str]] = []  # a heap of (expires_at, sequence, topic name)
         self._sequence = 0
         self.size = 0  # total bytes, without overhead
+        self.rows: RetainedRows | None = None
         if self._journal is not None:
+            self.rows = RetainedRows(self._journal, self._shortage)
             self._journal.commit_observers.append(self._forget_committed)
+            self._journal.revoke_retained = self._revoke
 
     @replaceable
     def size_of(self, message: Retained) -> int:
@@ -156,7 +141,8 @@ class MemoryRetainedStore:
             return
         if self.size + growth > self._maximum_bytes:
             raise _store_full_error("maximum_retained_bytes", self._maximum_bytes)
-        for on_disk in (False, True):
+        needs_disk = message.qos > 0 and self._journal is not None and not self._journal.may_postpone
+        for on_disk in (False, True) if needs_disk else (False,):
             if growth + (self._overhead if entry is None else 0) > self._shortage.live_room(on_disk):
                 raise self._shortage.limit_error(on_disk)
 
@@ -165,7 +151,7 @@ class MemoryRetainedStore:
         shortage = self._shortage
         free_bytes = size * (self._overhead or 1)  # each message has at least one byte
         if not shortage.is_ample(size + free_bytes):
-            free_bytes = min(shortage.live_room(on_disk=False), shortage.live_room(on_disk=True)) - size
+            free_bytes = shortage.live_room(on_disk=False) - size
         if self.size + size > self._maximum_bytes or free_bytes < 0:
             return 0
         return min(self._maximum_messages - len(self._index), free_bytes // (self._overhead or 1))
@@ -182,15 +168,24 @@ class MemoryRetainedStore:
             return
         journal = self._journal
         if journal is not None:
-            journal.add_reference(message)
+            journal.identify(message)
         stored = message.bare()
         replaced = self._add_to_index(stored)
-        if journal is not None:
-            self._write_row(journal, stored, replaced)
+        if (
+            journal is not None
+            and self.rows is not None
+            and self.rows.put(stored.topic_name, stored, stored.size)
+        ):
+            self._remember_put(UncommittedPut(message, stored, replaced, journal.open_batch))
+
+    def hasten(self, topic_name: str) -> None:
+        """See RetainedStore."""
+        if self.rows is not None:
+            self.rows.hasten(topic_name)
 
     def put_encoded(self, messages: list[Plain]) -> None:
         """Store encoded messages. The caller checks `free_slots` first."""
-        journal = self._journal
+        rows = self.rows
         index = self._index
         sequence = self._sequence
         added = 0
@@ -199,46 +194,32 @@ class MemoryRetainedStore:
             packet, topic_name, _ = message
             sequence += 1
             replaced = index.set(topic_name, (sequence, message))
-            growth += plain_size(packet)
+            size = plain_size(packet)
+            growth += size
             if replaced is None:
                 added += 1
             else:
                 growth -= retained_size(replaced[1])
-            if journal is not None:
-                self._write_encoded(journal, message, None if replaced is None else replaced[1])
+            if rows is not None:
+                rows.put(topic_name, message, size)
         self._budget.reserve(growth + added * self._overhead)
         self._sequence = sequence
         self.size += growth
 
-    def _write_encoded(self, journal: Journal, message: Plain, replaced: Retained | None) -> None:
-        """Write a QoS 0 message. Nothing else refers to its row, so the topic's next one overwrites it."""
-        topic_name = message[1]
-        if isinstance(replaced, tuple):
-            journal.put(MESSAGE, self._encoded_row_ids[topic_name], encoded_message_row, message)
-            return
-        message_id = self._encoded_row_ids[topic_name] = journal.new_id()
-        journal.put(MESSAGE, message_id, encoded_message_row, message, new=True)
-        self._put_row(journal, topic_name, message_id)
-        if replaced is not None:
-            journal.remove_reference(replaced)
-
-    def _put_row(self, journal: Journal, topic_name: str, source: RetainedRow | int) -> None:
-        row_id = self._row_ids.get(topic_name)
-        is_new = row_id is None
-        if row_id is None:
-            row_id = self._row_ids[topic_name] = journal.new_id()
-        journal.put(RETAINED, row_id, retained_row, source, new=is_new)
-
-    def _release_message_row(self, journal: Journal, message: Retained) -> None:
+    def restore(self, row_id: int, message: Retained, content: int | Message) -> None:
+        """Add a message from the durable store, without checking limits. See `RetainedRows.restore`."""
+        assert self.rows is not None
         if isinstance(message, Message):
-            journal.remove_reference(message)
-        else:
-            journal.delete(MESSAGE, self._encoded_row_ids.pop(message[1]))
-
-    def restore(self, row_id: int, message: Message) -> None:
-        """Add a message that was read from the durable store, without checking limits."""
-        self._row_ids[message.topic_name] = row_id
-        self._add_to_index(message.bare())
+            self.rows.restore(message.topic_name, row_id, content)
+            self._add_to_index(message)
+            return
+        packet, topic_name, _ = message
+        self.rows.restore(topic_name, row_id, content)
+        self._sequence += 1
+        self._index.set(topic_name, (self._sequence, message))
+        size = plain_size(packet)
+        self.size += size
+        self._budget.used += size + self._overhead
 
     def _add_to_index(self, message: Message) -> Retained | None:
         """Make *message* the current one of its topic, and return the one that it replaces."""
@@ -255,17 +236,17 @@ class MemoryRetainedStore:
             self._schedule_expiry(message.expires_at, message.topic_name)
         return None if entry is None else entry[1]
 
-    def _write_row(self, journal: Journal, message: Message, replaced: Retained | None) -> None:
-        topic_name = message.topic_name
-        previous = replaced
-        # An encoded message is never refused, so what it has replaced does not come back.
-        pending = None if isinstance(replaced, tuple) else self._unstored.get(topic_name)
-        if pending is not None and pending.batch == journal.open_batch and pending.message.qos == 1:
-            previous = pending.previous  # if this batch fails, both messages are refused
-        row = self._unstored[topic_name] = RetainedRow(self, message, previous, journal.open_batch)
-        self._put_row(journal, topic_name, row)
-        if replaced is not None:
-            self._release_message_row(journal, replaced)
+    def _remember_put(self, put: UncommittedPut) -> None:
+        topic_name = put.stored.topic_name
+        pending = self._unstored.get(topic_name)
+        if pending is not None and pending.batch != put.batch:
+            put.earlier = pending
+            pending.earlier = None
+        elif pending is not None:
+            put.earlier = pending.earlier
+            if pending.stored.qos == 1 and pending.stored is put.previous:
+                put.previous = pending.previous  # if this batch fails, both messages are refused
+        self._unstored[topic_name] = put
 
     def _forget_committed(self) -> None:
         if self._unstored and self._journal is not None:
@@ -276,37 +257,31 @@ class MemoryRetainedStore:
 
     def delete(self, topic_name: str) -> None:
         """Delete the topic's retained message, if it has one."""
-        journal = self._journal
+        if self.rows is not None:
+            self.rows.delete(topic_name)
         entry = self._index.pop(topic_name)
-        if entry is None:
-            if journal is not None and self._deletion_batch > journal.committed_batch:
-                # The message may still be on disk. Repeating a deletion makes the caller wait for a commit.
-                journal.delete(RETAINED, self._deleted_row_id)
-            return
-        _, message = entry
-        if journal is not None:
-            self._deleted_row_id = self._row_ids.pop(topic_name)
-            journal.delete(RETAINED, self._deleted_row_id)
-            self._deletion_batch = journal.pending_batch
-            self._release_message_row(journal, message)
-        size = self.size_of(message)
-        self.size -= size
-        self._budget.release(size + self._overhead)
+        if entry is not None:
+            size = self.size_of(entry[1])
+            self.size -= size
+            self._budget.release(size + self._overhead)
 
-    def revoke(self, message: Message, previous: Retained | None) -> None:
-        """Undo the `put` that replaced *previous* with *message*."""
-        current = self.find_stored(message.topic_name)
-        if current is not None and as_message(current).record is message.record:
-            if previous is None:
-                self.delete(message.topic_name)
-            else:
-                self.put(as_message(previous), owned=True)
+    def _revoke(self, message: Message) -> None:
+        """Undo the `put` of a message whose commit has failed."""
+        topic_name = message.topic_name
+        latest = self._unstored.get(topic_name)
+        if latest is None:
             return
-        # A newer message has replaced it. If that one fails too, it must not bring this one back.
-        pending = self._unstored.get(message.topic_name)
-        replaced = None if pending is None else pending.previous
-        if pending is not None and isinstance(replaced, Message) and replaced.record is message.record:
-            pending.previous = previous
+        earlier = latest.earlier
+        if latest.published is message and self.find_stored(topic_name) is latest.stored:
+            if latest.previous is None:
+                self.delete(topic_name)
+            else:
+                self.put(as_message(latest.previous), owned=True)
+        elif earlier is not None and earlier.published is message and latest.previous is earlier.stored:
+            # A newer message has replaced it. If that one fails too, it must not bring this one back.
+            latest.previous = earlier.previous
+        if self.rows is not None:
+            self.rows.write_now(topic_name)  # the retry of the batch must not store the refused message
 
     def _schedule_expiry(self, expires_at: float, topic_name: str) -> None:
         heapq.heappush(self._deadlines, (expires_at, self._sequence, topic_name))

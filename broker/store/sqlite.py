@@ -14,6 +14,7 @@ from typing import Any
 
 from broker import system
 from broker.errors import StoreError
+from broker.packet.message import MAX_PLAIN_BODY_BYTES
 from broker.store import chunk_queries, splitting, vacuum
 from broker.store.base import REFUSING_ATTEMPTS, Batch, Fsync, LogPoint, Row, StoreClock, Table, full_error
 from broker.store.budget import DiskSpace
@@ -47,8 +48,19 @@ MEASURE_SECONDS = 0.5  # other programs fill and free the volume too
 IDLE_SECONDS = 0.005  # a writer that has had no job for this long may shrink the file without a pause
 SHRINK_PAUSE_FACTOR = 20  # a busy writer pauses for this many times as long as the last step took
 MAX_STEP_ROWS = 8192  # of a batch that is committed in steps
+READ_ROWS = 1000
 PAGE_BYTES = 4096
 ROWS_PER_PAGE = 32  # an estimate, for rows with neighbouring IDs
+
+RETAINED_MESSAGES = f"""
+    SELECT retained.id, retained.message,
+        retained.id BETWEEN 1 AND {LAST_ID} AND message.id BETWEEN 1 AND {LAST_ID}
+        AND typeof(retained.message) = 'integer' AND typeof(payload) = 'blob' AND properties = x''
+        AND typeof(topic_name) = 'text' AND typeof(client_id) = 'text' AND expires_at IS NULL
+        AND qos = 0 AND retain = 1 AND length(payload) + length(topic_name) + 2 < {MAX_PLAIN_BODY_BYTES},
+        payload, properties, topic_name, qos, retain, client_id, expires_at
+    FROM retained LEFT JOIN message ON message.id = retained.message ORDER BY retained.id
+"""
 
 
 class SqliteStore:
@@ -223,6 +235,18 @@ class SqliteStore:
         """Yield rows in ID order. Uses its own connection, so the writer thread may be running."""
         with translate_errors(self.path), contextlib.closing(connect(self.path, "ro")) as db:
             yield from read_rows(db, table, condition)
+
+    def read_retained(self) -> Iterable[list[Any]]:
+        """See DurableStore and `read`."""
+        with translate_errors(self.path), contextlib.closing(connect(self.path, "ro")) as db:
+            cursor = db.execute(RETAINED_MESSAGES)
+            while rows := cursor.fetchmany(READ_ROWS):
+                yield rows
+
+    def count(self, table: Table) -> int:
+        """See DurableStore and `read`."""
+        with translate_errors(self.path), contextlib.closing(connect(self.path, "ro")) as db:
+            return int(db.execute(f"SELECT count(*) FROM {table.sql_name}").fetchone()[0])
 
     def last_id(self, table: Table) -> int:
         """See DurableStore. Like `read`, it may be called while the writer thread runs."""

@@ -6,7 +6,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 from broker.errors import MqttError
@@ -81,11 +81,14 @@ def find_row_problem(table: Table, row_id: int, row: Row) -> str:
 
 
 def _cells(table: Table, row: Row) -> Iterable[tuple[str, str, Any]]:
-    """Yield the column name, column type and value of each cell."""
+    """Return the column name, column type and value of each cell."""
+    return zip(*_names_and_types(table), (*row.blobs, *row.values), strict=True)
+
+
+@cache
+def _names_and_types(table: Table) -> tuple[tuple[str, ...], ...]:
     blobs, plain = COLUMNS[table]
-    for column, value in zip((*blobs, *plain), (*row.blobs, *row.values), strict=True):
-        name, kind = column.split()
-        yield name, kind, value
+    return tuple(zip(*(column.split() for column in (*blobs, *plain)), strict=True))
 
 
 def _has_type(name: str, kind: str, value: Any) -> bool:

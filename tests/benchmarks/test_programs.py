@@ -103,6 +103,17 @@ def test_backlog_measures_each_part(part: str, row_count: int) -> None:
     assert all(float(row[3]) > 0 for row in body)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("command", "row_count"), [("writes --seconds 10", 3), ("restart --retained 2500", 2)]
+)
+def test_small_machine_measures_each_part(command: str, row_count: int) -> None:
+    require_tool("mosquitto")
+    _, _, *body = rows(run("small_machine", *command.split()))
+    assert len(body) == row_count
+    assert all(float(cell) >= 0 for row in body for cell in row[1:])
+
+
 def test_the_generator_sees_a_server_that_speaks_something_else() -> None:
     """Plain MQTT where WebSocket is wanted: an answer of the generator's own, and exit status 2."""
     done = subprocess.run(

@@ -27,7 +27,7 @@ MESSAGES = 60  # queued in a session, and as many retained
 
 @pytest.fixture
 def scene(tmp_path: Path) -> Iterator[Scene]:
-    with closing(Scene(tmp_path / "data")) as scene:
+    with closing(Scene(tmp_path / "data", "limits.queue_full=refuse")) as scene:
         (tmp_path / "data").mkdir()
         yield scene
 

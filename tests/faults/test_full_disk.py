@@ -1,4 +1,7 @@
-"""A disk that is full, fails or hangs under a running daemon: what is refused, what goes on, what is kept."""
+"""A disk that is full, fails or hangs, with `limits.queue_full = "refuse"`: what is refused and what is kept.
+
+test_degraded.py has the default settings.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ class Trouble(Scene):
     """A scene on a disk that can fail."""
 
     def __init__(self, disk: Disk) -> None:
-        super().__init__(disk.folder, "capacity.sys_interval=0.2", environ=disk.environ())
+        settings = ("capacity.sys_interval=0.2", "limits.queue_full=refuse")
+        super().__init__(disk.folder, *settings, environ=disk.environ())
         self.disk = disk
         self.start()
 

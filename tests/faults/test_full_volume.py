@@ -189,7 +189,7 @@ def test_offline_session_shares_the_headroom_with_connected_clients(
 
     sender = Sender(scene.client("sender"), "t", 1000)
     assert [sender.send() for _ in range(500)] == [0] * 500
-    until(lambda: "[disk_full]" in scene.broker.log(), "the backlog stops growing")
+    until(lambda: "only in memory" in scene.broker.log(), "the backlog stops growing on disk")
     to_resident = Sender(scene.client("other"), "resident", 150_000)
     assert to_resident.send() == 0
     assert rest(resident) == to_resident.taken

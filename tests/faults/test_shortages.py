@@ -147,12 +147,22 @@ def fill_volume_then(site, create):
     create(site)
     time.sleep(1)  # the store measures its room again
     publisher = site.client("publisher")
-    assert publish(publisher, "resident", bytes(4_000_000)) == QUOTA_EXCEEDED
-    for _ in range(20):
-        assert publish(publisher, "resident", b"small") == 0
+    for payload in (bytes(4_000_000), *[b"small"] * 20):
+        assert publish(publisher, "resident", payload) == 0
         packet = resident.expect("PUBLISH")
-        assert packet.payload == b"small"
+        assert packet.payload == payload
         resident.send(wire.puback(packet.packet_id))
+
+
+def fill_memory_for_the_disk(site):
+    """An offline session's messages and retained ones wait in memory."""
+    site.leave_sessions(1, "meter")
+    publisher = site.client("publisher")
+    for number in range(50):
+        assert publish(publisher, "meter", PAYLOAD) == 0
+        assert publish(publisher, f"state/{number}", PAYLOAD, retain=True) < 0x80
+    until(lambda: site.gauge("store/unsynced/messages") > 50)
+    assert site.gauge("publish/messages/dropped") == 0
 
 
 def send_to_slow_readers(site):
@@ -364,10 +374,10 @@ SHORTAGES = {
     "abandoned backlogs, in memory": Shortage(
         partial(fill_abandoned_sessions, reason="memory"), delete_sessions, (SMALL_MEMORY,), "none"
     ),
-    "abandoned backlogs": Shortage(fill_abandoned_sessions, delete_sessions, place="volume"),
+    "abandoned backlogs": Shortage(fill_abandoned_sessions, delete_sessions, (SMALL_MEMORY,), "volume"),
     "abandoned sessions": Shortage(create_sessions, delete_sessions, (SMALL_MEMORY, "store.fsync=never")),
     "retained, in memory": Shortage(fill_retained, delete_retained, (SMALL_MEMORY, "store.fsync=never")),
-    "retained": Shortage(fill_retained, delete_retained, place="volume"),
+    "retained": Shortage(fill_retained, delete_retained, ("capacity.maximum_bytes=64MB",), "volume"),
     "queue": Shortage(fill_queue, delete_queue, place="volume"),
     "history": Shortage(fill_history, settings=(RECORD,), place="volume"),
     "history, in memory": Shortage(fill_history, settings=(RECORD, SMALL_MEMORY), place="none"),
@@ -377,6 +387,7 @@ SHORTAGES = {
     "number of streams": Shortage(create_streams, settings=(RECORD, "streams.maximum_streams=100")),
     "message log": Shortage(fill_message_log, settings=("message_log.path={folder}/log",), place="volume"),
     "another program": on_full_volume(partial(create_sessions, user_name="u" * 400)),
+    "another program, messages": on_full_volume(fill_memory_for_the_disk),
     "another program, sessions at once": on_full_volume(create_sessions_at_once),
     "another program, subscriptions": on_full_volume(create_subscriptions),
     "slow readers": Shortage(send_to_slow_readers, settings=(SMALL_MEMORY,), place="none"),

@@ -31,7 +31,7 @@ async def test_told_once_when_it_fails_and_once_when_it_works_again(tmp_path: Pa
             assert await other.publish("t", b"1", qos=1) == ReasonCode.QUOTA_EXCEEDED
             assert seen == [(StoreError, True, f"{path}: no room")]
             await until(lambda: broker._core.journal.failures > 3)
-            assert await other.publish("t", b"2", qos=2, packet_id=2) == ReasonCode.QUOTA_EXCEEDED
+            assert await other.publish("t", b"2", qos=2, packet_id=2) == 0  # it waits in memory
         await recovered(broker)
         assert seen[1:] == ["recovered"]
         assert await other.publish("t", b"4", qos=1, packet_id=4) == 0

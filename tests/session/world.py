@@ -286,8 +286,10 @@ class World:
                 holds(will.message)
         for message in chain.from_iterable(self.core.retained.find_in_chunks("#", -1e9)):
             wanted[Table.RETAINED] += 1
-            if isinstance(message, tuple):
-                holders[self.core.retained._encoded_row_ids[message[1]]] = 1
+            content = self.core.retained.rows.contents[as_message(message).topic_name]
+            if isinstance(content, int):
+                assert content not in holders
+                holders[content] = 1
             else:
                 holds(message)
         wanted[Table.MESSAGE] = len(holders)

@@ -47,6 +47,18 @@ class FakeStore:
         assert not self.rows[Table.BACKLOG], "backlogs need a real store"
         return []
 
+    def count(self, table: Table) -> int:
+        return len(self.rows[table])
+
+    def read_retained(self) -> list[list[Any]]:
+        found = []
+        for number, row in sorted(self.rows[Table.RETAINED].items()):
+            content = self.rows[Table.MESSAGE].get(row.values[0], Row((None,) * 5, (None, None)))
+            _, qos, retain, _, expires_at = content.values
+            is_plain = (qos, retain, expires_at, content.blobs[1]) == (0, 1, None, b"")
+            found.append((number, row.values[0], is_plain, *content.blobs, *content.values))
+        return [found]
+
     def write(self, batch: Batch) -> None:
         if self.failure is not None:
             raise self.failure

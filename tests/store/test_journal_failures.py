@@ -152,7 +152,7 @@ async def test_it_works_again_without_anything_to_write(bench: Bench) -> None:
 @with_bench()
 async def test_a_message_is_taken_back_from_all_that_hold_it(bench: Bench) -> None:
     message, other = Message("t", b"x", 1), Message("t", b"y", 1)
-    mine = [hold(bench, message), hold(bench, message.bare()), hold(bench, message, Table.RETAINED)]
+    mine = [hold(bench, message), hold(bench, message.bare()), hold(bench, message, Table.BACKLOG)]
     others = [hold(bench, other)]
     bench.journal.put(Table.DELIVERY, 900, row_of, None, new=True)
     bench.journal.delete(Table.DELIVERY, 900)

@@ -230,11 +230,11 @@ def _build_will(core: MqttState, packet: Connect) -> PendingWill | None:
 
 
 def _check_store(core: MqttState, packet: Connect) -> None:
-    """Refuse to create or discard a persistent session while the store is unwritable.
+    """With `queue_full = "refuse"`, do not create or discard a persistent session while the store fails.
 
     A crash would undo what the CONNACK reports. Stored sessions can still be resumed.
     """
-    if core.journal.failure is None:
+    if core.journal.failure is None or core.journal.may_postpone:
         return
     session = core.sessions.get(packet.client_id)
     is_stored = session is not None and session.recorder is not None and session.recorder.is_committed

@@ -18,6 +18,7 @@ from broker.errors import (
     ReasonCode,
     ReceiveMaximumExceeded,
     RetainNotSupported,
+    StoreUnavailable,
     TopicAliasInvalid,
 )
 from broker.mqtt.client import SUCCESS_ACK, Client
@@ -290,8 +291,9 @@ def _refuse(core: MqttState, client: Client, packet: Publish, message: Message, 
 
 def _must_close_3x(core: MqttState, packet: Publish, refusal: MqttError) -> bool:
     """Choose between closing and a positive acknowledgement: 3.x has no negative one [MQTT-3.3.5-2]."""
-    if refusal.reason in TRANSIENT_CODES:  # the client will reconnect and retry [MQTT-4.8.0-2]
-        return True
+    if refusal.reason in TRANSIENT_CODES:
+        is_shortage = refusal.reason == ReasonCode.QUOTA_EXCEEDED or isinstance(refusal, StoreUnavailable)
+        return packet.qos > 0 or not is_shortage  # at QoS 1 and 2 it reconnects and retries [MQTT-4.8.0-2]
     if packet.qos and packet.topic_name[0] == "$" and core.sinks.find(packet.topic_name):
         return True  # an acknowledgement would claim that the sink has stored the message
     return refusal.reason == ReasonCode.NOT_AUTHORIZED and core.config.protocol.refused_publish_3x == "close"

@@ -164,7 +164,7 @@ async def _decide(
     for request in packet.requests:
         try:
             if session.state_recorder is not None:
-                core.journal.check_writable()
+                core.journal.check_session_change()
             granted = await subscriptions.authorize(client, request)
             topic_filter = granted.topic_filter
             if client.version is not Version.MQTT_5:  # CONNACK could not tell it, so only this filter fails
@@ -327,7 +327,7 @@ async def _unsubscribe_refusal(
     """
     try:
         if session.state_recorder is not None:
-            core.journal.check_writable()
+            core.journal.check_session_change()
         if core.hooks.has_hooks:
             await core.hooks.on_unsubscribe(client.info, topic_filter)
     except MqttError as refusal:
