@@ -54,12 +54,14 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
+from broker.store_time import NOTE_KEY, StoreTime, decode_note
 from broker.sys_topics import SysTopics
 from broker.threads import acquire_in_thread
 from broker.timing import sleep
 from broker.topic.tree import SubscriptionTree
 from broker.transport.busy_poller import BusyPoller
 from broker.transport.iteration import LoopIteration
+from broker.unix_time import unix_time
 
 UNLIMITED_MESSAGES = 1_000_000_000
 OBJECT_OVERHEAD_BYTES = 300  # estimated size of the Python objects of a message or a subscription
@@ -137,8 +139,11 @@ def build_core(
         config.protocol.overlap, should_cache=Seen().add, shares_routes=not restricts_reading
     )
     journal = make_journal(config, clock)
+    store_time = StoreTime(clock, wall, is_shared=config.cluster.enabled)
     for hook in all_hooks:
-        if journal.store is not None and hasattr(hook, "give_way_to"):  # a MessageLog
+        if hasattr(hook, "use_store_time"):  # a MessageLog
+            hook.use_store_time(store_time)
+        if journal.store is not None and hasattr(hook, "give_way_to"):
             hook.give_way_to(journal.store.path)
     shortage = Shortage(budget, journal.disk if journal.has_store else None)
     retained = retained_store_type(config, clock, wall)(
@@ -206,7 +211,7 @@ def build_core(
         limit_properties=limit_properties(config.limits),
         config=config,
         clock=clock,
-        wall=wall,
+        store_time=store_time,
         access=access,
         admission=admission,
         publishing=publishing,
@@ -321,7 +326,7 @@ async def open_store(core: Core) -> list[Session]:
     journal.still_held = hooks.still_held
     pager.check_permissions = partial(check_paged_messages, core)
     pager.offer_shared = core.router.offer_shared
-    journal.start(stored_clock, core.wall)
+    journal.start(stored_clock, partial(unix_time, core.store_time))
     backlogs = await journal.query(read_totals)
     paged_ids = await journal.query(read_restored_contents) if backlogs else None
     restore = Restore(
@@ -338,5 +343,20 @@ async def open_store(core: Core) -> list[Session]:
     for backlog in backlogs:
         pager.restore(backlog, restore.session_of(backlog.session))
     restore.finish()
+    resume_store_time(core, None if stored_clock is None else stored_clock.wall - stored_clock.time)
     await pager.relieve_memory(core.sessions)
     return restore.connected
+
+
+def resume_store_time(core: Core, recorded_lead: float | None) -> None:
+    """Continue the store time of the restored store. See `decode_note` for *recorded_lead*."""
+    journal = core.journal
+
+    def save(note: bytes) -> None:
+        if journal.ready:
+            core.notes.put(NOTE_KEY, note)
+            journal.record_clock_jump()  # in the same commit
+
+    shift, steps = decode_note(core.notes.get(NOTE_KEY), recorded_lead)
+    core.store_time.resume(journal.clock_offset, shift, steps, save)
+    core.store_time.now()  # the system time may have gone back while no broker ran

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Hashable
+
+from broker.timing import monotonic
 
 INTERVAL_SECONDS = 60.0
 MAX_LINES_PER_INTERVAL = 20
@@ -39,7 +40,7 @@ class LogLimiter:
     fixed set. Subjects, such as client IDs or addresses, may be chosen by peers.
     """
 
-    def __init__(self, logger: logging.Logger, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, logger: logging.Logger, clock: Callable[[], float] = monotonic) -> None:
         self._logger = logger
         self._clock = clock
         self._intervals: dict[Hashable, _Interval] = {}

@@ -18,6 +18,7 @@ from broker.mqtt.server import MqttServer
 from broker.transport.base import Listener, TransportOptions
 from broker.transport.crl import RevocationList, load_crl
 from broker.transport.listen import listen
+from broker.unix_time import unix_time
 
 if TYPE_CHECKING:
     from broker.auth import Authenticator
@@ -44,7 +45,8 @@ class Listeners(Service):
             from broker.auth import Authenticator
 
             timeout = core.config.limits.authentication_timeout
-            self.authenticators[auth] = Authenticator(auth, timeout=timeout, clock=core.clock, wall=core.wall)
+            wall = partial(unix_time, core.store_time)
+            self.authenticators[auth] = Authenticator(auth, timeout=timeout, clock=core.clock, wall=wall)
         return ListenerPolicy(core.config, tls, auth, self.authenticators.get(auth))
 
     async def start(self) -> None:

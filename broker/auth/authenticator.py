@@ -49,7 +49,7 @@ class Authenticator(HookBase):
         self._throttle = self._make_throttle()
         self._passwords = Passwords(settings.password_file, self._workers) if settings.password_file else None
         self._tokens = _load_tokens(settings.jwt, self._workers, clock) if settings.jwt.enabled else None
-        self._callback = HttpCallback(settings.http, clock) if settings.http.url else None
+        self._callback = HttpCallback(settings.http, clock, wall) if settings.http.url else None
 
     @property
     def user_names(self) -> frozenset[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import time
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
@@ -29,9 +28,10 @@ CONTENT_TYPES = {"json": "application/json", "form": "application/x-www-form-url
 class HttpCallback:
     """Posts credentials to `auth.http.url` and nowhere else."""
 
-    def __init__(self, settings: HttpAuth, clock: Callable[[], float]) -> None:
+    def __init__(self, settings: HttpAuth, clock: Callable[[], float], wall: Callable[[], float]) -> None:
         self._settings = settings
         self._clock = clock
+        self._wall = wall
         self.service = WebService(settings.url, "auth.http.url", settings.timeout, MAX_REQUESTS)
         self._headers = {"Content-Type": CONTENT_TYPES[settings.encoding]}
         if settings.authorization:
@@ -53,7 +53,7 @@ class HttpCallback:
         now = self._clock()
         while accepted and (len(accepted) > MAX_CACHED_LOGINS or next(iter(accepted.values()))[0] <= now):
             accepted.popitem(last=False)
-        if digest in accepted and accepted[digest][1].expires_at > time.time():
+        if digest in accepted and accepted[digest][1].expires_at > self._wall():
             return replace(accepted[digest][1])
         login = await self._ask(request, user_name)
         accepted.pop(digest, None)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-import time
 
 from broker import system
 from broker.auth.hashes import PasswordHash, parse_hash
 from broker.config.file import read_text
 from broker.diagnostics import quote
 from broker.errors import BrokerError, ConfigError
+from broker.timing import monotonic, sleep_blocking
 
 LOCK_TIMEOUT_SECONDS = 5.0
 BLANKS = " \t\ufeff"  # a byte order mark ends up inside a file when files are joined
@@ -85,12 +85,12 @@ def update_user(path: str, user_name: str, encoded_hash: str | None) -> bool:
 
 
 def _create_exclusively(path: str) -> int:
-    deadline = time.monotonic() + LOCK_TIMEOUT_SECONDS
-    while time.monotonic() < deadline:
+    deadline = monotonic() + LOCK_TIMEOUT_SECONDS
+    while monotonic() < deadline:
         try:
             return system.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
-            time.sleep(0.02)
+            sleep_blocking(0.02)
     raise BrokerError(f"{path} exists; remove it unless another `pybroker passwd` is running")
 
 

@@ -44,7 +44,8 @@ class Encoder:
         expires_at = record.message.expires_at
         if expires_at is not None and expires_at <= now:
             raise Obsolete("expired")
-        if self._maximum_age and self._context.core.wall() - record.timestamp_ms / 1000 > self._maximum_age:
+        store_time = self._context.core.store_time
+        if self._maximum_age and store_time.now() - record.timestamp_ms / 1000 > self._maximum_age:
             raise Obsolete("expired")
 
     def encode(self, message: Message, qos: int, packet_id: int, is_duplicate: bool, now: float) -> bytes:

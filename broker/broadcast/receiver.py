@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Literal, TypeVar
@@ -13,7 +12,7 @@ from typing import Literal, TypeVar
 from broker.broadcast.backend import BrokerStopped, Feed, FeedBacklog, LockLost, ReceiverActive, Start
 from broker.broadcast.retry import make_backoff, retry
 from broker.threads import wait_despite_cancellation
-from broker.timing import sleep
+from broker.timing import monotonic, sleep
 
 T = TypeVar("T")
 OnError = Literal["skip", "retry", "stop"]
@@ -52,14 +51,14 @@ class Receiver:
             await _uninterrupted(self.feed.close())
 
     async def _lock(self, start: Start) -> None:
-        deadline = time.monotonic() + self.wait
+        deadline = monotonic() + self.wait
         while True:
             try:
                 return await retry(lambda: self.feed.lock(start))
             except LockLost:
                 pass
             except ReceiverActive:
-                if time.monotonic() >= deadline:
+                if monotonic() >= deadline:
                     raise
             await sleep(LOCK_POLL_SECONDS)
 

@@ -19,6 +19,7 @@ from broker.hook.login import LoginExpired, TopicRules
 from broker.packet.packets import Connect
 from broker.transport.base import Peer
 from broker.transport.http11 import Request
+from broker.unix_time import unix_time
 from broker.web.http import credentials, find_token
 
 CLOSE_FRAME_START = b"\x88"
@@ -131,7 +132,7 @@ class Admission:
             connection.user_name = self.session.user_name
             return not self.session.needs_on_connect
         if token is not None:
-            if not hub.core.wall() < token.expires_at:
+            if not unix_time(hub.core.store_time) < token.expires_at:
                 raise LoginExpired("the token has expired")
             connection.identity = token.identity
             connection.user_name = token.user_name

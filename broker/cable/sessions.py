@@ -29,7 +29,7 @@ class Session:
     needs_on_connect: bool  # the hooks keep data about the connection that a session cannot hold
     state: dict[str, Any]
     subscriptions: dict[str, tuple[list[str], dict[str, Any]]]  # streams and state by identifier
-    ended_at: float | None = None
+    ended_at: float | None = None  # store time
     acl: Any = None  # the claim of the token that admitted the client
 
 
@@ -103,7 +103,7 @@ class Sessions:
         self._ended.clear()
         self._lineages.clear()
         self._ended_bytes = 0
-        now = float(self._core.wall())
+        now = self._core.store_time.now()
         found = []
         for key, value in self._notes.items():
             try:
@@ -148,7 +148,7 @@ class Sessions:
     def close(self, sid: str) -> None:
         if source := self._open.pop(sid, None):
             self._lineages[source.lineage].remove(sid)
-            self._keep(self._key(sid), source.snapshot(), float(self._core.wall()))
+            self._keep(self._key(sid), source.snapshot(), self._core.store_time.now())
 
     def revoke(self, revocation: Revocation) -> None:
         """Delete the matching sessions whose connections have ended."""
@@ -173,7 +173,7 @@ class Sessions:
         now = self._core.clock()
         session.ended_at = ended_at
         size = self._write(key, session) + SESSION_OVERHEAD_BYTES
-        deadline = now + ended_at + self._ttl - self._core.wall()
+        deadline = now + ended_at + self._ttl - self._core.store_time.now()
         owner = Owner(session.identity, session.user_name, session.lineage)
         self._ended[key] = EndedSession(deadline, size, owner)
         self._ended_bytes += size

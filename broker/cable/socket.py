@@ -25,6 +25,7 @@ from broker.timing import sleep
 from broker.transport.base import Peer, RawConnection
 from broker.transport.frames import CloseCode, text_frame
 from broker.transport.http11 import Request
+from broker.unix_time import unix_time
 from broker.web.json_text import JsonError, split_object, string_value
 from broker.web.service import TEMPORARY_REFUSALS
 from broker.web.socket import SocketGroup, WebSocket
@@ -323,7 +324,8 @@ class CableSocket(WebSocket):
         if hub.settings.pong_timeout and self.extended and self.heard:
             self.heard = False
             hub.timers.start(hub.settings.pong_timeout, self._check_pong)
-        self.write_now(text_frame(b'{"type":"ping","message":%d}' % (hub.core.wall() * self._ping_unit)))
+        now = unix_time(hub.core.store_time)
+        self.write_now(text_frame(b'{"type":"ping","message":%d}' % (now * self._ping_unit)))
 
     def _check_pong(self) -> None:
         if not self.heard:

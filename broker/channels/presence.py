@@ -11,6 +11,7 @@ from broker.core.receipt import Receipt
 from broker.core.source import SYS
 from broker.core.state import Core
 from broker.packet.message import Message, as_message
+from broker.unix_time import unix_time
 from broker.web.json_text import dump
 
 PREFIX = "$SYS/channels"
@@ -42,7 +43,8 @@ class Presence:
 
     def joined(self, role: str, connection_id: str) -> None:
         if self._enabled:
-            self._publish(role, connection_id, dump({"role": role, "since": int(self._core.wall() * 1000)}))
+            since = int(unix_time(self._core.store_time) * 1000)
+            self._publish(role, connection_id, dump({"role": role, "since": since}))
 
     def left(self, role: str, connection_id: str) -> None:
         if self._enabled:

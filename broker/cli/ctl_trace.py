@@ -6,12 +6,12 @@ import argparse
 import contextlib
 import json
 import sys
-import time
 from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from broker.errors import BrokerError, ConfigError
+from broker.timing import sleep_blocking
 
 if TYPE_CHECKING:
     from broker.admin.remote import RemoteBroker
@@ -36,7 +36,7 @@ def follow(escape: Callable[[str], str], broker: RemoteBroker, args: argparse.Na
     remaining = sys.maxsize if args.limit is None else args.limit
     try:
         while remaining > 0:
-            time.sleep(POLL_SECONDS)
+            sleep_blocking(POLL_SECONDS)
             result = broker.call("GET", path)
             for event in result["events"][:remaining]:
                 print(json.dumps(event) if args.json else escape(_format(event)))

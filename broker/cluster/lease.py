@@ -7,11 +7,11 @@ import logging
 import secrets
 from collections.abc import Callable, Coroutine
 from math import inf
-from time import monotonic
 from typing import Any, TypeVar
 
 from broker.cluster.errors import Fenced
 from broker.futures import fail
+from broker.timing import monotonic
 
 log = logging.getLogger("broker.cluster")
 

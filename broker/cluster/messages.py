@@ -60,7 +60,7 @@ class ClusterDistributor:
         self._router = core.router
         self._local = LocalDistributor(core.router, core.journal, core.sessions)
         self._overflowed = core.flow.overflowed
-        self.live = Outbox(nats, core.budget, self._send_live, Tick(0, core.wall))
+        self.live = Outbox(nats, core.budget, self._send_live, Tick(0, core.store_time.now))
         self.has_joined = False
         self.is_available = False
         self.dropped = 0  # QoS 0 messages that were not sent to the other nodes

@@ -70,7 +70,7 @@ class Node(ClusterNode):
         self.records = Records(self.streams.state)
         self.shared = SharedRecords(self.streams.shared)
         self.members = Members(self.shared, lease, self._describe)
-        self.codec = codec = Codec(core.clock, core.wall)
+        self.codec = codec = Codec(core.clock, core.store_time.now)
         self._commands = Commands(nats, self.settings.prefix)
         self._congestion = congestion = Congestion(core, lease, self._commands)
         self.log = Sequencer(core, self.streams.log, codec, congestion, self.members, self._snapshots)
@@ -156,7 +156,7 @@ class Node(ClusterNode):
     # ---- joining and leaving
 
     async def load(self) -> None:
-        self._started_at = self.core.wall()
+        self._started_at = self.core.store_time.now()
         seconds = self.settings.join_timeout
         loop = asyncio.get_running_loop()
         try:

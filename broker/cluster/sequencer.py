@@ -54,7 +54,7 @@ class Sequencer:
         self._recent: deque[Stored] = deque()  # lets a session that moves here be replayed without NATS
         self._recent_bytes = 0
         self._max_recent_bytes = min(MAX_RECENT_BYTES, core.budget.maximum // 16)
-        tick = Tick(core.config.cluster.batch_interval, core.wall)
+        tick = Tick(core.config.cluster.batch_interval, core.store_time.now)
         self.outbox = Outbox(stream.nats, core.budget, self._append, tick)
         self.follower = Follower(stream, self._apply)
         self.retained = RetainedMessages(core)

@@ -29,6 +29,7 @@ class Housekeeping(Service):
             self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
+        self._core.store_time.now()  # the last commit includes a step since the latest sweep
         if self._task is not None:
             await cancel_and_wait([self._task])
         if self._core.pager is not None:
@@ -58,6 +59,7 @@ def begin_sweep(core: Core) -> list[asyncio.Task[None]]:
     core.shortage.sweep()
     core.retained.clean_expired(now)
     core.sessions.drop_expired_messages(now)
+    core.store_time.now()  # notices a step of the system time
     core.journal.record_clock_jump()
     if core.pager is not None:
         core.pager.sweep()

@@ -27,6 +27,7 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.store.journal import Journal
 from broker.store.notes import NoteStore
 from broker.store.retained import MemoryRetainedStore
+from broker.store_time import StoreTime
 from broker.topic.tree import SubscriptionTree
 from broker.transport.iteration import LoopIteration
 
@@ -40,7 +41,7 @@ class Core:
 
     config: Config
     clock: Callable[[], float]  # monotonic seconds
-    wall: Callable[[], float]  # seconds since 1970
+    store_time: StoreTime  # for moments that are stored; see `broker.unix_time` for the system time
 
     access: Access
     admission: Admission

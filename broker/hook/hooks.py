@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextvars import copy_context
 from types import CoroutineType
@@ -31,6 +30,7 @@ from broker.hook.validation import (
     validate_request,
 )
 from broker.packet.message import Message
+from broker.timing import monotonic
 
 log = logging.getLogger("broker.hook")
 
@@ -42,7 +42,7 @@ class Hooks:
         self,
         hooks: Sequence[HookBase] = (),
         timeout: float = 10.0,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         max_expiry_seconds: int = 0,
     ) -> None:
         caller = self.caller = dispatch.HookCaller(hooks, timeout)

@@ -33,8 +33,10 @@ from broker.message_log.segment import Disk
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
+from broker.store_time import StoreTime
 from broker.system import is_out_of_space
 from broker.threads import acquire_in_thread, wait_despite_cancellation
+from broker.timing import monotonic
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 
@@ -63,7 +65,7 @@ class LoggedConnection(Publisher):
 
     def __init__(self, client: ClientInfo, number: int, since: int) -> None:
         super().__init__(client.client_id, number, int(client.version), client.user_name)
-        self.since = since  # Unix microseconds
+        self.since = since  # from `MessageLog._elapsed`
 
 
 class SyncGroup:
@@ -118,6 +120,7 @@ class MessageLog(HookBase):
         plain = self._logs_all_topics and redact is None and path.overflow == "drop"
         self._takes_runs = plain and path.deliveries in ("none", "dropped")
         self._store_path: str | None = None
+        self._store_time: StoreTime | None = None
         self._opening = threading.Lock()  # both writer threads may try to open the folder
         self._begin()
 
@@ -150,6 +153,11 @@ class MessageLog(HookBase):
     def give_way_to(self, store_path: str) -> None:
         """Leave room for this store if it is on the same volume. The broker calls this before `init`."""
         self._store_path = store_path
+
+    def use_store_time(self, store_time: StoreTime) -> None:
+        """Measure the age of segments in the broker's store time, unless this hook has its own *wall*."""
+        if self._now is _microseconds:
+            self._store_time = store_time
 
     async def init(self, broker: BrokerApi) -> None:
         """Recover the segments left by a crash and begin a new epoch. Raise ConfigError on failure."""
@@ -350,7 +358,7 @@ class MessageLog(HookBase):
         self._connections += 1
         self._last = None, NO_PUBLISHER
         made = client.attributes[CONNECTION_ATTRIBUTE] = LoggedConnection(
-            client, self._connections, self._now()
+            client, self._connections, self._elapsed()
         )
         return made
 
@@ -426,7 +434,7 @@ class MessageLog(HookBase):
         terms = Retention(settings.retention_seconds, settings.retention_bytes, settings.retention_hard)
         self._swept_at = self._wall()
         try:
-            removed = sweep(self._root, settings.node, terms, self._swept_at)
+            removed = sweep(self._root, settings.node, terms, self._store_time or self._swept_at)
         except OSError as error:
             log.error("message log %s: old segments cannot be removed: %s", self._root, error)
         else:
@@ -434,6 +442,10 @@ class MessageLog(HookBase):
                 log.info("message log %s: %d old segments removed", self._root, len(removed))
 
     # ---- events
+
+    def _elapsed(self) -> int:
+        """Return microseconds for measuring a duration. Only a replaced *wall* moves them."""
+        return int(monotonic() * 1_000_000) if self._now is _microseconds else self._now()
 
     def _given_time(self) -> int:
         return int(self._wall() * 1_000_000)
@@ -473,7 +485,7 @@ class MessageLog(HookBase):
         fields: Fields = (
             ("rc", int(reason)),
             ("by", by),
-            ("dur", max(0, self._now() - connection.since) // 1000),
+            ("dur", max(0, self._elapsed() - connection.since) // 1000),
             ("in", client.publish_received),
             ("out", None if self._takes_runs else client.publish_sent),  # the fast lane does not count them
             ("bin", client.bytes_received),

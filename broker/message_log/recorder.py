@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from broker.message_log.line import format_gap
 from broker.message_log.names import HOUR, OpenSegment
 from broker.message_log.room import NoRoom
 from broker.message_log.segment import Disk, Segment
+from broker.timing import monotonic, sleep_blocking
 
 log = logging.getLogger("broker.log")
 
@@ -56,7 +56,7 @@ class RecorderOptions:
     maximum_records: int = 100_000
     maximum_bytes: int = 64 << 20
     disk: type[Disk] = Disk
-    clock: Callable[[], float] = time.monotonic
+    clock: Callable[[], float] = monotonic
     # Raises OSError unless so many bytes may be written. The flag says that writing has been failing.
     prepare: Callable[[int, bool], None] = lambda size, is_failing: None
     synced: Callable[[int], None] = lambda offset: None  # the records before this offset are durable
@@ -274,7 +274,7 @@ class Recorder:
                 offset += 1
             if offset >= yield_offset:
                 yield_offset = offset + RECORDS_PER_GIL_YIELD
-                time.sleep(0)
+                sleep_blocking(0)
         self._group(lines, first_at)
         self.taken = offset
         self._taken_bytes += size

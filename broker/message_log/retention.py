@@ -12,8 +12,11 @@ from typing import Any, NamedTuple
 
 from broker.message_log.names import KINDS, ClosedSegment, closed_segments
 from broker.message_log.recover import VERSION
+from broker.store_time import StoreTime
 
 log = logging.getLogger("broker.log")
+
+HOUR_SECONDS = 3600.0
 
 
 class Retention(NamedTuple):
@@ -37,8 +40,11 @@ class SegmentFile(NamedTuple):
 Positions = dict[str, dict[str, tuple[int, int]]]  # consumer -> node -> (epoch, next offset)
 
 
-def sweep(root: Path, node: str, terms: Retention, now: float) -> list[Path]:
-    """Delete the segments beyond the limits in *terms*, oldest first, and return their paths."""
+def sweep(root: Path, node: str, terms: Retention, now: float | StoreTime) -> list[Path]:
+    """Delete the segments beyond the limits in *terms*, oldest first, and return their paths.
+
+    *now* is a Unix time, or a broker's store time, with which a step of the system time ages nothing.
+    """
     if not (terms.seconds or terms.most_bytes or terms.hard_seconds):
         return []
     segments = sorted(_kept(root, node))
@@ -46,7 +52,7 @@ def sweep(root: Path, node: str, terms: Retention, now: float) -> list[Path]:
     needs = {kind: positions(root, kind) for kind in KINDS}
     removed = []
     for each in segments:
-        age = now - each.ends_at
+        age = now.age_of(each.ends_at, HOUR_SECONDS) if isinstance(now, StoreTime) else now - each.ends_at
         too_old = bool(terms.seconds) and age >= terms.seconds
         too_much = bool(terms.most_bytes) and total > terms.most_bytes
         far_too_old = bool(terms.hard_seconds) and age >= terms.hard_seconds
@@ -101,4 +107,4 @@ def _kept(root: Path, node: str) -> list[SegmentFile]:
 def _end_of_hour(path: Path) -> float:
     """Return the Unix time at which the hour of `date=.../hour=.../*` ended. Raise ValueError."""
     date, hour = path.parts[-3:-1]
-    return calendar.timegm(time.strptime(f"{date} {hour}", "date=%Y-%m-%d hour=%H")) + 3600.0
+    return calendar.timegm(time.strptime(f"{date} {hour}", "date=%Y-%m-%d hour=%H")) + HOUR_SECONDS

@@ -113,9 +113,9 @@ class Appender:
 
     def encode(self, logs: list[Log], message: Message) -> tuple[int, bytes]:
         """Return the timestamp and stored form of *message* as the next record of *logs*."""
-        timestamp_ms = int(self._storage.wall() * 1000)
+        timestamp_ms = self._storage.time.now_ms()
         for log in logs:
-            if log.last_ms > timestamp_ms:  # the wall clock was set back
+            if log.last_ms > timestamp_ms:  # store time follows small corrections of the system time
                 timestamp_ms = log.last_ms
         return timestamp_ms, encode_record(message, timestamp_ms, self._storage.journal.clock_offset)
 

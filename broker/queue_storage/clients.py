@@ -29,7 +29,7 @@ class QueueClient:
     name: str
     user_name: str | None
     persistent: bool
-    defined_at: float  # Unix time
+    defined_at: float  # store time
     cursors: dict[str, Cursor] = field(default_factory=dict)  # by log name
 
     @property
@@ -98,7 +98,7 @@ class QueueClients:
         if client is None:
             self._check_count()
             f"{name}{user_name}".encode()  # raise here for a lone surrogate, which would fail every commit
-            now = float(self._storage.wall())
+            now = self._storage.time.now()
             client = QueueClient(self._journal.new_id(), name, user_name, persistent, now)
             self._check_memory(client.memory_cost)
             self._add_client(client)

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 
 from broker.errors import SessionActive
 from broker.extension import replaceable
+from broker.store_time import StoreTime
+from broker.unix_time import unix_time
 
 
 @dataclass(eq=False, slots=True)
@@ -16,7 +18,7 @@ class Lease:
     name: str
     holder: object
     node: str
-    connected_at: float  # Unix time
+    connected_at: float  # Unix time, which is only shown
     _leases: Leases = field(repr=False)
     is_held: bool = True
 
@@ -28,9 +30,9 @@ class Lease:
 class Leases:
     """The current leases. Their holders live in this process, so leases are not stored or renewed."""
 
-    def __init__(self, node: str, wall: Callable[[], float]) -> None:
+    def __init__(self, node: str, time: StoreTime | None = None) -> None:
         self._node = node
-        self._wall = wall
+        self._time = time
         self._held: dict[str, Lease] = {}
         self.on_release: Callable[[], None] = lambda: None
 
@@ -47,7 +49,8 @@ class Leases:
         previous = self._held.get(name)
         if previous is not None:
             raise SessionActive(previous.node, previous.connected_at)
-        lease = Lease(name, holder, self._node, self._wall(), self)
+        connected_at = 0.0 if self._time is None else unix_time(self._time)
+        lease = Lease(name, holder, self._node, connected_at, self)
         self._held[name] = lease
         return lease
 

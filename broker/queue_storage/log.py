@@ -56,7 +56,7 @@ class Log:
         self.retention = policy.retention_for(name)
         self.fsync = storage.journal.fsync_policy.level_for(name)
         self.epoch = os.urandom(8).hex()
-        self.defined_at = float(storage.wall())
+        self.defined_at = storage.time.now()
         self.used_at = self.defined_at  # when it was last seen with a record, reader or cursor
         self.oldest = 1
         self.newest = 0  # the last committed offset
@@ -112,7 +112,7 @@ class Log:
 
     def mark_used(self) -> None:
         """Restart the time after which the log expires or counts as the longest idle."""
-        self.used_at = float(self.storage.wall())
+        self.used_at = self.storage.time.now()
         self._report_change(True)
 
     def _report_change(self, is_used: bool = False) -> None:
@@ -161,10 +161,11 @@ class Log:
 
     async def offset_at(self, unix_seconds: float) -> int:
         """Return the first offset stored at or after that millisecond, or `newest + 1` if there is none."""
-        if unix_seconds >= (self.last_ms + 1) / 1000:
+        moment = self.storage.time.from_unix(unix_seconds)
+        if moment >= (self.last_ms + 1) / 1000:
             return self.newest + 1
         # Round first, so that a timestamp divided by 1000 converts back to the same millisecond.
-        timestamp_ms = math.floor(round(max(unix_seconds, 0) * 1000, 3))
+        timestamp_ms = math.floor(round(max(moment, 0) * 1000, 2))
         point = await self._find(LogPoint(self.oldest, 0, timestamp_ms))
         return max(point.offset, self.oldest)
 
@@ -464,7 +465,7 @@ class Log:
 
     def _age_point(self) -> LogPoint:
         maximum_age = self.retention.maximum_age
-        timestamp_ms = int(max(0, self.storage.wall() - maximum_age) * 1000) if maximum_age else 0
+        timestamp_ms = int(max(0, self.storage.time.now() - maximum_age) * 1000) if maximum_age else 0
         return LogPoint(self.oldest, 0, timestamp_ms)
 
     def _is_overfull(self) -> bool:
@@ -516,7 +517,7 @@ class Log:
         if self._staged and self.oldest > self.newest:
             self._oldest_ms = self._staged[0].timestamp_ms
         if self.records_count_as_use:
-            self.used_at = float(self.storage.wall())
+            self.used_at = self.storage.time.now()
         if self.storage.is_durable:
             self.storage.trim(self.row_id, self.oldest, steps)
             self.save()

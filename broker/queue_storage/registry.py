@@ -43,7 +43,8 @@ class Logs:
         self._logs: dict[str, Log] = {}
         self._by_policy: defaultdict[LogPolicy, dict[str, Log]] = defaultdict(dict)
         self._policies = {"": LogPolicy(), PRIVATE: LogPolicy()}
-        self.leases = Leases("local", storage.wall)
+        self.time = storage.time
+        self.leases = Leases("local", storage.time)
         self.clients = QueueClients(self._storage, self.leases, cursor_interval, maximum_clients)
         self._journal_states = JournalSessionStates(self._storage)
         self.session_states: SessionStates = self._journal_states  # a cluster keeps them with its sessions
@@ -290,7 +291,7 @@ class Logs:
         if storage.is_durable:
             journal.check_open()
             journal.check_writable()
-        timestamp_ms = max(int(storage.wall() * 1000), log.last_ms)
+        timestamp_ms = max(storage.time.now_ms(), log.last_ms)
         clock_offset = journal.clock_offset
         encoded = [encode_record(message, timestamp_ms, clock_offset) for message in messages]
         size = sum(map(len, encoded))
@@ -375,7 +376,7 @@ class Logs:
                 await sleep(0)
 
     def _has_expired(self, log: Log) -> bool:
-        now = float(self._storage.wall())
+        now = self._storage.time.now()
         has_records = log.staged_newest >= log.oldest
         if log.readers or (has_records and log.records_count_as_use) or self.clients.has_cursor_on(log.name):
             log.used_at = now

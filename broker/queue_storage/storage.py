@@ -17,6 +17,7 @@ from broker.store.budget import ByteBudget, Shortage
 from broker.store.chunks import Record, decode_chunk
 from broker.store.journal import Journal
 from broker.store.validation import find_row_problem
+from broker.store_time import StoreTime
 from broker.timing import sleep
 
 logger = logging.getLogger("broker.store")
@@ -66,13 +67,13 @@ class LogStorage:
         self,
         journal: Journal,
         budget: ByteBudget,
-        wall: Callable[[], float],
+        time: StoreTime,
         shortage: Shortage | None = None,
     ) -> None:
         """Without *shortage*, only *budget* limits the logs."""
         self.journal = journal
         self.budget = budget
-        self.wall = wall
+        self.time = time
         self.is_durable = journal.has_store
         self.memory_bytes = 0  # committed and uncommitted records
         self.tail_bytes = 0  # committed records only

@@ -220,7 +220,7 @@ class Queues(LogAdministration):
     # ---- clients
 
     def _describe(self, client: QueueClient) -> ClientDescription:
-        return describe_client(client, self._logs.leases.get(client.name))
+        return describe_client(client, self._logs)
 
     @in_broker_loop
     async def register(

@@ -560,7 +560,7 @@ class Consumer:
         excused = self._context.attempts.get(self.cursor, assignment.record.offset).excused
         deliveries = assignment.redelivered + 1 - excused
         copy = retry_copy(assignment.record.message, self.cursor.client_name, deliveries)
-        message = delayed(copy, self._core.wall() + delay, [self.log.name])
+        message = delayed(copy, self._core.store_time.now() + delay, [self.log.name])
         self._try_move(assignment, delay_log_name(delay), message, delay)
 
     def _try_move(self, assignment: Assignment, log_name: str, message: Message, retry_delay: float) -> bool:

@@ -12,6 +12,7 @@ from broker.packet.message import Message
 from broker.queue_storage import Append, Log, Logs, Record
 from broker.queues.messages import DEAD_TIME, moved_dead_letter, read_dead_letter, retry_copy
 from broker.queues.names import QUEUE, dead_log_name
+from broker.store_time import StoreTime
 
 _locks = KeyedLocks()  # by log
 
@@ -37,7 +38,7 @@ class DeadLetter:
     offset: int
 
 
-def _describe(record: Record, queue: str) -> DeadLetter | None:
+def _describe(record: Record, queue: str, time: StoreTime) -> DeadLetter | None:
     """Return None for a record that was published to the dead-letter queue, or is another queue's."""
     message, fields = read_dead_letter(record.message)
     index = fields.get("dead-index", "")
@@ -46,7 +47,8 @@ def _describe(record: Record, queue: str) -> DeadLetter | None:
     if message.topic_name.startswith(QUEUE):
         message.topic_name = QUEUE + queue
     failed_at = fields.get(DEAD_TIME, "")
-    failed_ms = int(failed_at) if failed_at.isdecimal() and len(failed_at) <= 13 else record.timestamp_ms
+    has_moved = failed_at.isdecimal() and len(failed_at) <= 13
+    failed_ms = int(failed_at) if has_moved else time.to_unix_ms(record.timestamp_ms)
     timestamp = datetime.fromtimestamp(failed_ms / 1000, UTC)
     consumer = fields.get("dead-consumer", "")
     return DeadLetter(int(index), consumer, fields.get("dead-reason", ""), timestamp, message, record.offset)
@@ -66,7 +68,7 @@ async def read_dead_letters(logs: Logs, queue: str, start: int, limit: int) -> l
     log = await _dead_log(logs, queue)
     letters: list[DeadLetter] = []
     while log is not None and len(letters) < limit and (records := await log.read(start)):
-        letters += filter(None, (_describe(record, queue) for record in records))
+        letters += filter(None, (_describe(record, queue, log.storage.time) for record in records))
         start = records[-1].offset + 1
     return letters[:limit]
 
@@ -84,7 +86,7 @@ async def retry_dead_letters(logs: Logs, queue: str, index: int | None, consumer
     unnamed = consumer or (cursors[0].client_name if len(cursors) == 1 else "")
 
     def make_retry(record: Record) -> Message | None:
-        letter = _describe(record, queue)
+        letter = _describe(record, queue, log.storage.time)
         if letter is None or index not in (None, letter.index):
             return None
         name = letter.consumer or unnamed
@@ -111,7 +113,8 @@ async def _move_page(logs: Logs, log: Log, queue_log: str, page: list[tuple[Reco
     appends: list[tuple[int, Append]] = []
     try:
         for record, retry in page:
-            name, message = (log.name, moved_dead_letter(record)) if retry is None else (queue_log, retry)
+            name = log.name if retry is None else queue_log
+            message = moved_dead_letter(record, log.storage.time) if retry is None else retry
             appends.append((record.offset, logs.append([name], message, owned=retry is None)))
     finally:  # the queue may have refused one
         for _, append in appends:

@@ -101,17 +101,18 @@ class Delays:
             if not await self._wait(assignment, leaves_at):
                 continue
             core.journal.check_writable()
-            if due > core.wall():
+            remaining = due - core.store_time.now()
+            if remaining > 0:
                 message = assignment.record.message
-                log_names = [delay_log_name(due - core.wall())]
+                log_names = [delay_log_name(remaining)]
             assignment.consumer.move(assignment, log_names, message)
         await sleep(0)
 
     async def _wait(self, assignment: Assignment, until: float) -> bool:
-        """Return True at Unix time *until*, or False if the record has to be taken again."""
+        """Return True at store time *until*, or False if the record has to be taken again."""
         core = self._context.core
         give_up_at = core.clock() + HOLD_SECONDS
-        while core.wall() < until and assignment.is_current:
+        while core.store_time.now() < until and assignment.is_current:
             if core.clock() >= give_up_at:
                 assignment.consumer.release(assignment)
             else:

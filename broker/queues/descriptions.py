@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from broker.queue_storage import Cursor, Lease, Log, QueueClient
+from broker.queue_storage import Cursor, Log, Logs, QueueClient
 from broker.queues.names import QUEUE
 
 
@@ -79,13 +79,16 @@ class ClientDescription:
 
 def describe_log(log: Log) -> QueueDescription:
     name = log.name.removeprefix(QUEUE)
-    return QueueDescription(name, log.epoch, _moment(log.defined_at), log.newest, log.oldest, log.size)
+    defined_at = _moment(log.storage.time.to_unix(log.defined_at))
+    return QueueDescription(name, log.epoch, defined_at, log.newest, log.oldest, log.size)
 
 
-def describe_client(client: QueueClient, lease: Lease | None) -> ClientDescription:
+def describe_client(client: QueueClient, logs: Logs) -> ClientDescription:
+    lease = logs.leases.get(client.name)
+    defined_at = _moment(logs.time.to_unix(client.defined_at))
     cursors = [_describe_cursor(cursor) for cursor in client.cursors.values() if not cursor.log.deleted]
     session = None if lease is None else SessionDescription(lease.node, _moment(lease.connected_at))
-    return ClientDescription(client.name, client.persistent, _moment(client.defined_at), cursors, session)
+    return ClientDescription(client.name, client.persistent, defined_at, cursors, session)
 
 
 def _describe_cursor(cursor: Cursor) -> CursorDescription:

@@ -32,13 +32,13 @@ class TransientClients:
 
     def mark_used(self, name: str, precision: int = PRECISION) -> None:
         client = self._clients.get(name)
-        now = self._core.wall()
+        now = self._core.store_time.now()
         if client and may_expire(client) and now - self._used_at(client) > self._retention / precision:
             self._notes.put(name, TIME.pack(now))
 
     def expire(self, is_reading: set[str]) -> None:
         """Delete the clients that have been idle for too long and have no MQTT session."""
-        deadline = self._core.wall() - self._retention
+        deadline = self._core.store_time.now() - self._retention
         for client in filter(may_expire, self._clients):
             if client.name in is_reading:
                 self.mark_used(client.name, PRECISION_WHILE_READING)  # for a crash, which ends it unseen

@@ -54,7 +54,7 @@ class StreamRecord:
         self.offset = assignment.record.offset
         self.epoch = assignment.consumer.log.epoch
         self.dropped = assignment.dropped  # the first and last offset lost to retention before this one
-        self._timestamp_ms = assignment.record.timestamp_ms
+        self._timestamp_ms = assignment.consumer.log.storage.time.to_unix_ms(assignment.record.timestamp_ms)
 
     @property
     def timestamp(self) -> datetime:

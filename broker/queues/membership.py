@@ -46,7 +46,7 @@ class Membership(ABC):
         self._feeds: dict[str, dict[Member, Feed]] = {}  # of the connected members, by log name
         self._waiting: dict[Member, Feed] = {}  # connected members without a consumer
         # Each stream cursor belongs to one subscription, so one lease that never ends serves them all.
-        self._stream_lease = Leases("", lambda: 0.0).acquire("")
+        self._stream_lease = Leases("").acquire("")
         if context.core.router.read_permissions is not None:
             context.core.router.read_permissions.on_change.append(self._apply_permissions)
 

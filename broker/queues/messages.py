@@ -10,6 +10,7 @@ from broker.packet.properties import Place, properties_size, property_block
 from broker.packet.wire import varint_bytes
 from broker.queue_storage import Log, Record
 from broker.queues.names import DELAY_PROPERTY, INTEGER, QUEUE, dead_log_name
+from broker.store_time import StoreTime
 
 MAX_PRESET_BYTES = 4096  # presetting copies the payload, which only an MQTT 5 subscriber needs
 OFFSET_PAIR_BYTES = 11  # without the digits
@@ -29,6 +30,7 @@ class MessageBuilder:
 
     def __init__(self, log: Log, add_properties: bool) -> None:
         self._log_name = log.name
+        self._time = log.storage.time
         self._add_properties = add_properties
         self._epoch = ("epoch", log.epoch)
         self._queue = [("queue", log.name.removeprefix(QUEUE))] if log.name.startswith(QUEUE) else []
@@ -92,7 +94,7 @@ class MessageBuilder:
         return b"".join(parts)
 
     def _set_timestamp(self, timestamp_ms: int) -> None:
-        text = str(timestamp_ms)
+        text = str(self._time.to_unix_ms(timestamp_ms))
         self._timestamp_ms = timestamp_ms
         self._shared_pairs = [self._epoch, ("timestamp", text), *self._queue]
         encoded = b"\x26\0\x09timestamp\0%c%b" % (len(text), text.encode())
@@ -117,11 +119,11 @@ def read_dead_letter(message: Message) -> tuple[Message, dict[str, str]]:
     return without_pairs(message, *DEAD_FIELDS, DEAD_TIME), fields
 
 
-def moved_dead_letter(record: Record) -> Message:
+def moved_dead_letter(record: Record, time: StoreTime) -> Message:
     """Return the copy for the end of the dead-letter queue, which remembers when the job failed."""
     message = without_pairs(record.message)
     if DEAD_TIME not in dict(_pairs(message)):
-        _add_pairs(message, [(DEAD_TIME, str(record.timestamp_ms))])
+        _add_pairs(message, [(DEAD_TIME, str(time.to_unix_ms(record.timestamp_ms)))])
     return message
 
 
@@ -146,10 +148,16 @@ def read_retry(message: Message) -> Retry | None:
 
 
 def delayed(message: Message, due: float, log_names: Sequence[str]) -> Message:
-    """Return the copy that waits for Unix time *due*, and is then appended to these logs."""
+    """Return the copy that waits for store time *due*, and is then appended to these logs."""
     copy = without_pairs(message, DELAY_PROPERTY)
-    _add_pairs(copy, [(DUE, f"{due:.3f} {','.join(name.removeprefix(QUEUE) for name in log_names)}")])
+    queues = ",".join(name.removeprefix(QUEUE) for name in log_names)
+    _add_pairs(copy, [(DUE, f"{format_due(due)} {queues}")])
     return copy
+
+
+def format_due(due: float) -> str:
+    """The width is fixed, so that an import can change the time without moving the records after it."""
+    return f"{due:014.3f}"
 
 
 def read_delayed(message: Message) -> tuple[Message, float, list[str]]:

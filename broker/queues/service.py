@@ -76,7 +76,7 @@ class QueueService(Service):
     def make_logs(self) -> Logs:
         """Return the registry of logs, without policies and not yet started."""
         core = self.core
-        storage = LogStorage(core.journal, core.budget, core.wall, core.shortage)
+        storage = LogStorage(core.journal, core.budget, core.store_time, core.shortage)
         logs = Logs(storage, core.config.queues.cursor_interval, core.config.queues.maximum_clients)
         core.shortage.history = logs.history
         return logs

@@ -168,7 +168,7 @@ class LogSink(TopicSink):
             raise refusal(InvalidOption, "the list of queues is too long for a delayed message")
         if not is_accepted:
             self._logs.check_append(names, stored)  # when it is due, it can no longer be refused
-        return [delay_log_name(delay)], delayed(stored, self._core.wall() + delay, names), None
+        return [delay_log_name(delay)], delayed(stored, self._core.store_time.now() + delay, names), None
 
     def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:
         if type(source) is StreamPublisher and source.transient:

@@ -95,7 +95,7 @@ class StatusTopics(FilterProvider):
         elif not name.startswith(QUEUE):
             subject = self._logs.get(name)
         if isinstance(subject, QueueClient):
-            return json.dumps(describe_client(subject, self._logs.leases.get(name)).to_json()).encode()
+            return json.dumps(describe_client(subject, self._logs).to_json()).encode()
         if subject is None or subject.is_provisional:
             return b""
         return json.dumps(describe_log(subject).to_json()).encode()

@@ -5,12 +5,13 @@ import os
 import random
 import subprocess
 import sys
+import time
 
 import pytest
 
 from broker import Config, HookBase, QuotaExceeded, system
 from broker.cli.main import main
-from broker.config import Capacity, MessageLog, Streams
+from broker.config import Bridge, Capacity, MessageLog, Streams
 from broker.mqtt_client import connect
 from broker.packet.codec import encode
 from broker.packet.enums import Version
@@ -18,10 +19,11 @@ from broker.packet.message import Message
 from broker.packet.packets import Connect, Publish, SubscribeRequest
 from broker.queues.sink import StreamPublisher
 from tests.bridge.conftest import free_port, gauge, topic, wait_until
-from tests.bridge.remote import INVALID_PUBLISH
+from tests.bridge.remote import INVALID_PUBLISH, Remote
 from tests.end_to_end.mosquitto import READY, Subscriber
 from tests.end_to_end.paho import Paho
 from tests.end_to_end.process import ROOT
+from tests.support.peer import memory_broker, run_async
 from tests.support.tools import require_tool
 
 versions = pytest.mark.parametrize("version", ["3.1.1", "5"])
@@ -359,3 +361,26 @@ def test_the_fast_lane_changes_nothing(site, tmp_path, version, is_stored):
         wait_until(lambda remote=remote, count=count: len(remote.accepted) == count)
         results.append((answers, remote.of_type(Publish)))
     assert results[0] == results[1]
+
+
+@pytest.mark.parametrize("step", [30 * 86400, -30 * 86400])
+@run_async
+async def test_step_of_the_system_time_does_not_change_the_age_of_a_message(step):
+    remote = Remote()
+    remote.refuse_connect = lambda packet: 0x88
+    await remote.start()
+    delays = {"retry_delay": 0.05, "maximum_retry_delay": 0.1}
+    bridge = Bridge(
+        name="up", address=f"127.0.0.1:{remote.port}", topics=(topic("t"),), maximum_age=3600, **delays
+    )
+    ahead = {"clock": 0, "wall": 0}
+    clocks = {"clock": lambda: time.monotonic() + ahead["clock"], "wall": lambda: time.time() + ahead["wall"]}
+    async with memory_broker(Config(bridges=(bridge,)), **clocks) as broker:
+        await broker.publish("t", "old", qos=1)
+        ahead = {"clock": 7200, "wall": 7200}
+        await broker.publish("t", "young", qos=1)
+        ahead["wall"] += step
+        remote.refuse_connect = lambda packet: 0
+        await asyncio.to_thread(wait_until, lambda: remote.accepted)
+        assert remote.accepted == [b"young"]
+    await remote.close()

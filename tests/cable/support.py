@@ -138,10 +138,10 @@ class Server:
 
 
 @asynccontextmanager
-async def serve(*hooks, controller=None, sections=None, store=None, clock=None, **settings):
+async def serve(*hooks, controller=None, sections=None, store=None, clock=None, wall=None, **settings):
     listen = ("memory:", "ws://127.0.0.1:0")
     config = Config(listen=listen, cable=CableConfig(enabled=True, **settings), **(sections or {}))
-    clocks = {"clock": clock, "wall": clock} if clock else {}
+    clocks = {"clock": clock, "wall": wall or clock} if clock else {}
     broker = Broker(config, hooks=hooks, store=store, **clocks)
     if controller:
         broker.cable.controller = controller

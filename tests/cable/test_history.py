@@ -8,7 +8,7 @@ import pytest
 from broker import Capacity
 from broker.config import Streams
 from broker.packet.packets import Publish
-from tests.cable.support import PROXIED, after, goodbye, pubsub, serve, summary
+from tests.cable.support import PROXIED, after, goodbye, pubsub, serve, summary, until
 from tests.support.durable import broken_disk, recovered
 from tests.support.peer import Clock, run_async
 
@@ -228,3 +228,20 @@ async def test_failing_disk_delivers_without_offsets_and_then_rejects_history(tm
         assert b"".join([(await mqtt.expect(Publish)).payload for _ in range(6)]) == b"123457"
         client.send("history", history=after(first))
         assert summary(await client.drain()) == [REJECT]
+
+
+@pytest.mark.parametrize("step", [30 * 86400, -30 * 86400])
+@run_async
+async def test_step_of_the_system_time_does_not_age_a_session(tmp_path, step):
+    clock = Clock()
+    wall = Clock(1_700_000_000.0)
+    options = {"store": tmp_path / "broker.db", "clock": clock, "wall": wall}
+    async with serve(**options) as server:
+        old = await server.subscriber()
+        await old.close()
+        await until(lambda: not server.broker._core.access.client_count)
+        wall.now += step
+    for down, is_restored in [(290, True), (20, False)]:
+        wall.now += down
+        async with serve(**options) as server:
+            assert (await server.connect(f"sid={old.sid}")).first.get("restored", False) == is_restored

@@ -1,5 +1,6 @@
 """`pybroker cluster import`."""
 
+import asyncio
 import shutil
 import sqlite3
 import time
@@ -8,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from broker import Broker
 from broker.errors import BrokerError
 from broker.store.base import Row, Table
 from broker.store.schema import FORMAT
@@ -241,3 +243,23 @@ def test_memory_does_not_grow_with_a_backlog(cluster, store):
     client.send(wire.connect("device0", clean_start=False))
     client.expect("CONNACK", session_present=True, **commands.SLOW)
     expect_only(client, node.connect("publisher"), *backlog)
+
+
+@pytest.mark.parametrize("step", [30 * 86400, -30 * 86400])
+def test_jobs_keep_their_age_and_delay_after_a_step_of_the_system_time(cluster, store, step):
+    async def write():
+        ahead = -step
+        async with Broker(listen="memory:", store=store, wall=lambda: time.time() + ahead) as broker:
+            await broker.queues.publish("p", "j", "now")
+            await broker.queues.publish("p", "j", "soon", delay=2)
+            await broker.queues.publish("p", "j", "tomorrow", delay=86400)
+            ahead = 0
+
+    asyncio.run(write())
+    run(cluster, "import", store)
+    reader = cluster.node().connect("reader")
+    reader.auto_ack = True
+    reader.subscribe("$queue/j", qos=1)
+    for payload in ("now", "soon"):
+        timestamp = int(receive(reader, payload=payload)[1]["timestamp"])
+        assert timestamp / 1000 == pytest.approx(time.time(), abs=3600)

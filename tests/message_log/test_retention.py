@@ -12,7 +12,9 @@ from broker.message_log.line import MessageRecord, Publisher
 from broker.message_log.names import HOUR, closed_segments
 from broker.message_log.recover import prepare
 from broker.message_log.retention import Retention, sweep
+from broker.store_time import StoreTime
 from tests.message_log.files import write_segments
+from tests.support.peer import Clock
 
 AT = 1_700_000_000_000_000 // HOUR * HOUR
 WHO = Publisher("c", 1, 5)
@@ -99,3 +101,15 @@ def test_what_cannot_be_understood_keeps_everything(root: Path, said: str) -> No
     (root / "v1/consumers/odd.json").write_text(said)
     assert left(root, seconds=1) == list(range(10))
     assert left(root, hard_seconds=1) == [9]
+
+
+@pytest.mark.parametrize("step", [0, 30 * 86400, -30 * 86400])
+def test_step_of_the_system_time_does_not_age_segments(root: Path, step: int) -> None:
+    clock = Clock()
+    wall = Clock(NOW)
+    store_time = StoreTime(clock, wall)
+    wall.now += step
+    store_time.now()
+    sweep(root, "n", Retention(hard_seconds=5 * 3600), store_time)
+    assert hours(root) == [5, 6, 7, 8, 9]
+    assert store_time.age_of(wall.now + 1800, 3600) < 0, "a segment of the current hour is new"

@@ -16,6 +16,7 @@ from broker.store.base import parse_fsync_policy
 from broker.store.budget import ByteBudget
 from broker.store.journal import Journal
 from broker.store.sqlite import SqliteStore
+from broker.store_time import StoreTime
 from tests.support.peer import Clock
 
 
@@ -31,7 +32,8 @@ class Host:
         self.store = SqliteStore(str(self.path), self.fsync_policy.lowest) if self.path else None
         self.journal = Journal(self.store, self.fsync_policy, time.monotonic)
         self.budget = ByteBudget(self.memory)
-        self.logs = Logs(LogStorage(self.journal, self.budget, self.wall), maximum_clients=3)
+        storage = LogStorage(self.journal, self.budget, StoreTime(self.wall, self.wall))
+        self.logs = Logs(storage, maximum_clients=3)
         self.logs.set_policy("", LogPolicy(**self.policy))
         if self.store:
             self.journal.start(self.store.open(), self.wall)

@@ -74,7 +74,7 @@ class ClusterSessions(Sessions):
         return super().is_valid(sid, session)
 
     def _has_expired(self, session: Session) -> bool:
-        return session.ended_at is not None and session.ended_at + self._ttl <= self._core.wall()
+        return session.ended_at is not None and session.ended_at + self._ttl <= self._core.store_time.now()
 
     def revoke_lineage(self, lineage: str) -> None:
         if lineage in self._lineages:
@@ -99,7 +99,7 @@ class ClusterSessions(Sessions):
             if self._has_expired(session) or self._revocations.is_revoked(session, int(last_revocation)):
                 self.writer.delete(key)
             else:
-                self._keep(key, session, session.ended_at or self._core.wall())
+                self._keep(key, session, session.ended_at or self._core.store_time.now())
 
     def clear(self) -> None:
         """Forget the sessions, which must all have ended. Their records stay for another node to adopt."""

@@ -42,7 +42,7 @@ class SharedLeases(Leases):
     """Shows the holders in the clients' records as leases."""
 
     def __init__(self, node: Node, clients: SharedClients) -> None:
-        super().__init__(node.name, node.core.wall)
+        super().__init__(node.name, node.core.store_time)
         self._clients = clients
 
     def __iter__(self) -> Iterator[Lease]:
@@ -158,7 +158,7 @@ class SharedClients(QueueClients):
         self._trimmable.update(record.cursors)
         self.changed_at.pop(name, None)
         if stored.value:
-            self.changed_at[name] = self._storage.wall()
+            self.changed_at[name] = self._storage.time.now()
         self._storage.budget.release(self._memory_costs.pop(name, 0))
         if stored.value:
             cost = CLIENT_OVERHEAD_BYTES + len(name) + len(record.user_name or "")
@@ -287,7 +287,7 @@ class SharedClients(QueueClients):
         if record.defined_at is None:
             self._check_count()
             self._check_memory(CLIENT_OVERHEAD_BYTES + len(name))
-            record.defined_at = float(self._storage.wall())
+            record.defined_at = self._storage.time.now()
             record.user_name = user_name
         if persistent is not None:
             record.persistent = persistent
@@ -295,7 +295,7 @@ class SharedClients(QueueClients):
     def activate(self, name: str, feed: Feed, logs: list[Log], deadline: float) -> None:
         """Open the cursors that `update` has just leased, and keep them for *feed* until *deadline*."""
         if name not in self.active:
-            self.active[name] = ActiveClient(Leases(self._node.name, self._storage.wall).acquire(name))
+            self.active[name] = ActiveClient(Leases(self._node.name, self._storage.time).acquire(name))
         active = self.active[name]
         is_group = name.startswith(GROUP)
         active.lease.holder = None if is_group else feed

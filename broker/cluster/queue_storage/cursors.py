@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from bisect import insort
 from collections.abc import Callable
 
@@ -12,6 +11,7 @@ from broker.cluster.queue_storage.client_record import CursorRecord, Outstanding
 from broker.queue_storage import Cursor, Lease, Log
 from broker.queues.consumer import Consumer
 from broker.queues.feed import Feed
+from broker.timing import monotonic
 
 TURN_SECONDS = 0.005  # the head start that each less recently served node gets for a claim
 IDLE_CLAIM_SECONDS = 0.1  # a claimed record that no member has taken by then goes back to the group
@@ -118,7 +118,7 @@ class GroupCursor(OpenCursor):
     def ask_for_more(self) -> None:
         if not self._wants_records:
             self._wants_records = True
-            is_fast = time.monotonic() - self._claimed_at < IDLE_CLAIM_SECONDS / 2
+            is_fast = monotonic() - self._claimed_at < IDLE_CLAIM_SECONDS / 2
             wanted = 2 * self._claim_size if is_fast else self._claim_size // 2
             self._claim_size = max(1, min(wanted, MAX_CLAIM_RECORDS))
         self._schedule_claim()
@@ -147,7 +147,7 @@ class GroupCursor(OpenCursor):
             self.ready = sorted([*self.ready, *new], reverse=True)
             self._wants_records = False
             self._claim_size = len(new)
-            self._claimed_at = time.monotonic()
+            self._claimed_at = monotonic()
             if self.consumer is not None:
                 self.consumer.wake()
         self._first_unclaimed = min(self._unclaimed(stored), default=stored.next_offset)
@@ -162,7 +162,7 @@ class GroupCursor(OpenCursor):
         return sorted(offset for offset in offsets if offset >= log.oldest)
 
     def write(self, stored: CursorRecord) -> None:
-        is_idle = not self.is_loading and time.monotonic() - self._claimed_at >= IDLE_CLAIM_SECONDS
+        is_idle = not self.is_loading and monotonic() - self._claimed_at >= IDLE_CLAIM_SECONDS
         if is_idle or self.consumer is None:
             for offset in self.ready:
                 if offset in self.outstanding and not (self.consumer and self.consumer.is_assigned(offset)):

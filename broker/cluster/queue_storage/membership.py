@@ -90,7 +90,7 @@ class SharedMembership(Membership):
     async def expire_transient(self) -> None:
         """Every subscription and its end change the client's record, so an unchanged one is idle."""
         core = self._context.core
-        deadline = core.wall() - core.config.queues.transient_retention
+        deadline = core.store_time.now() - core.config.queues.transient_retention
 
         def has_expired(name: str, record: ClientRecord) -> bool:
             is_kept = record.persistent or record.holders or name.startswith(GROUP)
@@ -193,7 +193,7 @@ class SharedMembership(Membership):
         if self._has_other_owner(feed, member, record.user_name):  # who can no longer log in
             record.user_name = user_name
         own = record.holders.setdefault(
-            own_id, Holder(self._node.name, self._context.core.wall(), is_mqtt, [])
+            own_id, Holder(self._node.name, self._context.core.store_time.now(), is_mqtt, [])
         )
         if member.target.log_name not in own.log_names:
             own.log_names.append(member.target.log_name)

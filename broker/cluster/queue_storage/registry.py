@@ -271,7 +271,7 @@ class SharedLogs(Logs):
         self._encode(list(dict.fromkeys(names)), message, expect, False)
 
     def _encode(self, names: Sequence[str], message: Message, expect: int | None, owned: bool) -> bytes:
-        encoded = encode_record(message, int(self._storage.wall() * 1000), self._storage.clock_offset)
+        encoded = encode_record(message, self._storage.time.now_ms(), self._storage.clock_offset)
         self.appender.check(names, len(encoded))
         if expect is not None:
             # A higher index may be right by the time of the write, but a PUBREC cannot wait for that.

@@ -34,7 +34,7 @@ class SharedStorage(LogStorage):
     """Finds a block by bisection over the stream's sequences, so a log needs no index."""
 
     def __init__(self, node: Node) -> None:
-        super().__init__(node.core.journal, node.core.budget, node.core.wall)
+        super().__init__(node.core.journal, node.core.budget, node.core.store_time)
         self._node = node
         self.logs: dict[int, SharedLog] = {}  # by row ID
         # The sequence at which a sequential reader continues, by row ID and offset.
@@ -47,7 +47,7 @@ class SharedStorage(LogStorage):
     @property
     def clock_offset(self) -> float:
         """Stored expiry times are on the wall clock, which the nodes have in common."""
-        return self.wall() - self._node.core.clock()
+        return self.time.now() - self._node.core.clock()
 
     def subject(self, log_name: str) -> str:
         return self._node.streams.logs.subject(name_hash(log_name))

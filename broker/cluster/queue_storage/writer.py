@@ -82,7 +82,7 @@ class BlockWriter:
                             raise unavailable(f"another program has changed the NATS subject {subject}")
 
     def _first_block(self, name: str) -> Block:
-        return Block(name, secrets.token_hex(8), self._storage.wall(), ORIGIN, ORIGIN)
+        return Block(name, secrets.token_hex(8), self._storage.time.now(), ORIGIN, ORIGIN)
 
     async def _catch_up(self, subject: str) -> int:
         """Bring the mirror up to the subject's last block, and return its sequence or 0."""

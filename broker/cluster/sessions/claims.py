@@ -139,7 +139,7 @@ class Claims:
                 head, sequence = await self._read(client_id)
                 if head.owner == node.id and client_id in self._writer.owned:
                     return
-                if head.owner and (head.expires_at is None or head.expires_at > self._core.wall()):
+                if head.owner and (head.expires_at is None or head.expires_at > self._core.store_time.now()):
                     is_connected = head.connected and self._may_be_live(head.owner)
                     check_session_owner(self._core, head.user_name, user_name, is_connected=is_connected)
                 if not head.version:
@@ -192,7 +192,9 @@ class Claims:
 
     async def has_session(self, client_id: str) -> bool:
         head, _ = await self._read(client_id)
-        return bool(head.version) and (head.expires_at is None or head.expires_at > self._core.wall())
+        return bool(head.version) and (
+            head.expires_at is None or head.expires_at > self._core.store_time.now()
+        )
 
     async def _read(self, client_id: str) -> tuple[Head, int]:
         owned = self._writer.owned.get(client_id)  # an outdated record would make `_take` forget it

@@ -161,7 +161,7 @@ class Loader:
         """Limits are not applied, because everything in the record may have been acknowledged."""
         core = self._core
         head = recorder.head
-        clock_offset = core.wall() - core.clock()
+        clock_offset = core.store_time.now() - core.clock()
         session = recorder.session = Session(head.client_id, core.sessions.context)
         session.reserve_fixed_bytes(core.sessions.empty_session_bytes(head.client_id, head.user_name))
         session.user_name = head.user_name

@@ -297,7 +297,7 @@ class Recorder:
             self.needs_rewrite = True
             return iter(()), 0
         core = self._saver.core
-        clock_offset = core.wall() - core.clock()
+        clock_offset = core.store_time.now() - core.clock()
         changes = self._take_changes(clock_offset, postpones)
         if not postpones:
             head.last_delivery = self._last_delivery

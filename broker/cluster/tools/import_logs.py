@@ -6,6 +6,7 @@ Offsets and epochs stay as they are, so clients continue from the positions that
 from __future__ import annotations
 
 import json
+import math
 import secrets
 import struct
 from collections.abc import Iterator
@@ -19,9 +20,11 @@ from broker.cluster.tools.import_target import Target
 from broker.cluster.tools.store_reader import StoreReader
 from broker.diagnostics import quote
 from broker.errors import MqttError
+from broker.packet.message import Message
 from broker.packet.raw import MAX_PACKET_ID
 from broker.queue_storage.registry import PRIVATE
-from broker.queues.names import QUEUE, parse_filter
+from broker.queues.messages import format_due
+from broker.queues.names import DELAYS, QUEUE, parse_filter
 from broker.store.base import LogPoint, Row, Table
 from broker.store.chunks import (
     CHECKSUM,
@@ -33,6 +36,16 @@ from broker.store.chunks import (
 )
 
 TIMES = struct.Struct("<qd")  # the first fields of an encoded record: its timestamp and its expiry
+
+
+def _move_due(message: Message, encoded: bytes, seconds: float) -> bytes:
+    """Return the stored form of a delayed job with *seconds* added to its due time, and of the same size."""
+    due = message.properties["user_property"][-1][1].partition(" ")[0]
+    moved = format_due(float(due) + seconds)
+    if len(moved) != len(due):
+        return encoded
+    at = encoded.rindex(f"{due} ".encode(), 0, len(encoded) - len(message.payload))
+    return encoded[:at] + moved.encode() + encoded[at + len(due) :]
 
 
 class LogImport:
@@ -56,8 +69,10 @@ class LogImport:
         self._logs[name] = (epoch, oldest, newest)
         stream = target.streams.logs
         subject = stream.subject(name_hash(name))
-        end = LogPoint(newest + 1, end_position, last_ms)
-        empty = Block(name, epoch, defined_at, LogPoint(oldest, start_position, oldest_ms), end)
+        lead_ms = self._store.lead_ms
+        start = LogPoint(oldest, start_position, max(0, oldest_ms + lead_ms))
+        end = LogPoint(newest + 1, end_position, last_ms and last_ms + lead_ms)
+        empty = Block(name, epoch, defined_at + lead_ms / 1000, start, end)
         sequence = 0
         for block in self._blocks(row_id, empty):
             block.previous = sequence
@@ -71,7 +86,7 @@ class LogImport:
         block = replace(empty)
         batch: list[bytes] = []
         size = 0
-        for record, encoded in self._records(log_id):
+        for record, encoded in self._records(log_id, empty.name.startswith(DELAYS)):
             if not empty.start.offset <= record.offset < empty.end.offset:
                 continue
             if len(encoded) > maximum:
@@ -94,23 +109,25 @@ class LogImport:
         if not batch or block.end != empty.end:
             yield empty
 
-    def _records(self, log_id: int) -> Iterator[tuple[Record, bytes]]:
-        """Yield each record with its stored form, in which the expiry has become a Unix time."""
+    def _records(self, log_id: int, is_delayed: bool) -> Iterator[tuple[Record, bytes]]:
+        """Yield each record with its stored form, in which all times have become Unix times."""
+        lead_ms = self._store.lead_ms
         for _, row in self._store.rows_of(Table.CHUNK, log_id):
             (chunk,) = row.blobs
             start = CHECKSUM.size + CHUNK_HEADER.size
             for record in decode_chunk(chunk, self._store.clock_offset):
                 encoded = chunk[start : start + record.size]
                 start += record.size
-                if record.message.expires_at is not None:
-                    encoded = (
-                        TIMES.pack(record.timestamp_ms, record.message.expires_at) + encoded[TIMES.size :]
-                    )
-                yield record, encoded
+                if is_delayed and lead_ms:
+                    encoded = _move_due(record.message, encoded, lead_ms / 1000)
+                timestamp_ms = record.timestamp_ms + lead_ms
+                expires_at = record.message.expires_at
+                times = TIMES.pack(timestamp_ms, math.inf if expires_at is None else expires_at)
+                yield record._replace(timestamp_ms=timestamp_ms), times + encoded[TIMES.size :]
 
     async def copy_client(self, row_id: int, row: Row) -> None:
         name, user_name, is_persistent, defined_at = row.values
-        record = ClientRecord(defined_at, bool(is_persistent), user_name)
+        record = ClientRecord(defined_at + self._store.lead_ms / 1000, bool(is_persistent), user_name)
         for _, cursor in self._store.rows_of(Table.CURSOR, name):
             _, log_name, cursor_epoch, acked, outstanding = cursor.values
             if log_name not in self._logs:

@@ -9,6 +9,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 
 from broker.cable.sessions import NOTES_OWNER as CABLE_NOTES
 from broker.cluster import members
@@ -31,7 +32,7 @@ from broker.store.base import Row, Table
 CONCURRENT_WRITES = 16
 USABLE_SHARE = 7 / 8  # of the room in NATS; the nodes keep the rest in reserve
 # Their notes are part of other records, or mean nothing on another broker.
-UNNEEDED_NOTES = ("$will", "$queue-clients", "$cable-redis")
+UNNEEDED_NOTES = ("$will", "$clock", "$queue-clients", "$cable-redis")
 
 
 async def import_store(
@@ -172,6 +173,14 @@ def _retained_entries(store: StoreReader, target: Target) -> Iterator[bytes]:
         yield codec.encode(store.message(row.values[0]))  # of any size, because a snapshot is cut into pages
 
 
+def _in_unix_time(cable_session: bytes, lead_ms: int) -> bytes:
+    with suppress(ValueError, TypeError, KeyError):  # it has not ended, or a node deletes it as unreadable
+        fields = json.loads(cable_session)
+        fields["ended_at"] += lead_ms / 1000
+        return json.dumps(fields, separators=(",", ":")).encode()
+    return cable_session
+
+
 async def _copy_notes(store: StoreReader, target: Target) -> None:
     """Copy the cable sessions. A node keeps other notes only in its own memory."""
     others: Counter[str] = Counter()
@@ -179,7 +188,7 @@ async def _copy_notes(store: StoreReader, target: Target) -> None:
     async def copy(row_id: int, row: Row) -> None:
         owner, _, name = row.values[0].partition("/")
         if owner == CABLE_NOTES:
-            value = b"%b 0 %b" % (target.node_id.encode(), row.blobs[0])
+            value = b"%b 0 %b" % (target.node_id.encode(), _in_unix_time(row.blobs[0], store.lead_ms))
             if await target.put_if_fits(
                 target.streams.state, cable_sessions.KIND, name, value, "a cable session"
             ):

@@ -24,6 +24,7 @@ from broker.store.repair.snapshot import open_read_only, require_file
 from broker.store.rows import message_of
 from broker.store.schema import COLUMNS, column_names
 from broker.store.validation import find_row_problem, is_valid_time
+from broker.store_time import NOTE_KEY, STEP_SECONDS, decode_note
 
 CACHED_CONTENTS = 16  # neighbouring sessions often have the same messages
 
@@ -62,12 +63,19 @@ class StoreReader:
         self.message = lru_cache(CACHED_CONTENTS)(self._read_message)
         self.run = lru_cache(CACHED_CONTENTS)(self._read_run)
         meta = read_meta(db)
-        self.clock_offset = 0.0  # store time minus Unix time
+        self.clock_offset = 0.0  # the journal's time minus Unix time
+        recorded_lead = None
         if is_valid_time(meta.get("time")) and is_valid_time(meta.get("wall")):
             self.clock_offset = meta["time"] - min(meta["wall"], time.time())
+            recorded_lead = meta["wall"] - meta["time"]
         # The machine may have lost commits that were not synced.
         self.may_lack_commits = meta.get("clean") != 1 and meta.get("boot") != system.boot_id()
         self._index_owners()
+        note = next((row.blobs[0] for _, row in self.rows_of(Table.NOTE, NOTE_KEY)), None)
+        shift, _ = decode_note(note, recorded_lead)
+        lead = -self.clock_offset - shift
+        # Unix time minus store time. Adding it to the stored moments keeps their ages.
+        self.lead_ms = round(lead * 1000) if abs(lead) > STEP_SECONDS else 0
 
     def _index_owners(self) -> None:
         db = self._db
