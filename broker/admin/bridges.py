@@ -125,7 +125,7 @@ class BridgeRoutes:
         }
 
     def _age(self, timestamp_ms: int) -> float:
-        return round(max(0.0, self._core.wall() - timestamp_ms / 1000), 1)
+        return round(max(0.0, self._core.store_time.now() - timestamp_ms / 1000), 1)
 
 
 def _check_found(index: int, count: int) -> None:

@@ -140,7 +140,7 @@ class QueueRoutes(LogRoutes):
         return await self._pager.page("queue-clients", names, select, self._describe_client, limit, cursor)
 
     def _describe_client(self, client: QueueClient) -> Json:
-        result = describe_client(client, self._logs.leases.get(client.name)).to_json()
+        result = describe_client(client, self._logs).to_json()
         for position in result["subscribed_to"]:
             position["lag"] = cursor_lag(client.cursors[QUEUE + position["name"]])
         return result

@@ -144,7 +144,7 @@ class StatusRoutes:
             if is_cut_off:
                 description["state"] = "unknown"
             if description["state"] == "live":
-                description["uptime"] = max(0, int(self._core.wall() - node["started_at"]))
+                description["uptime"] = max(0, int(self._core.store_time.now() - node["started_at"]))
             else:
                 description["clients"] = None
             nodes.append(description)

@@ -6,6 +6,7 @@ import re
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from broker.admin.drops import drop_causes
 from broker.admin.openapi import BOOLEAN, NUMBER, STRING, array, record
@@ -35,6 +36,7 @@ from broker.packet.packets import (
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, has_wildcard, split_share
 from broker.transport.http11 import HttpError
+from broker.unix_time import unix_time
 
 LIFETIME_SECONDS = 10  # after the last request
 MAX_TRACES = 8
@@ -64,7 +66,7 @@ class LiveTrace(Trace):
     """Follows a ClientID, a Topic Filter, or the topics of that filter for that client."""
 
     def __init__(self, core: Core, client_id: str, topic_filter: str, pause: Callable[[Trace], None]) -> None:
-        self._wall = core.wall
+        self._wall = partial(unix_time, core.store_time)
         self._drop_causes = drop_causes(core.config)
         self._client_id = client_id
         self._filter = topic_filter

@@ -19,6 +19,7 @@ from broker.core.state import Core
 from broker.packet.message import Message
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
+from broker.unix_time import unix_time
 
 WATCH_SECONDS = 5  # after the last request
 MAX_WATCHES = 8
@@ -149,7 +150,7 @@ class TrafficSampler(TopicSink):
         self._sequence += 1
         sample = Sample(
             self._sequence,
-            self._core.wall(),
+            unix_time(self._core.store_time),
             _shorten(message.topic_name),
             _shorten(source.client_id),
             message.qos,

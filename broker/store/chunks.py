@@ -32,7 +32,7 @@ class Record(NamedTuple):
 
     offset: int
     position: int  # total size of all earlier records of the log, deleted ones included
-    timestamp_ms: int  # Unix time; never decreases within a log
+    timestamp_ms: int  # store time; never decreases within a log
     size: int  # of the stored form, in bytes
     message: Message
 
