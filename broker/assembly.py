@@ -14,7 +14,7 @@ from typing import Any
 from broker.broadcast_service import BroadcastService
 from broker.config import VERSION, Auth, Config
 from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
-from broker.core.absent_members import AbsentMembers
+from broker.core.absent_members import AbsentMembers, RemovedMembers
 from broker.core.access import Access
 from broker.core.admission import Admission
 from broker.core.grants import Grants
@@ -102,6 +102,8 @@ def build_services(core: MqttState) -> list[Service]:
     services.append(mqtt_server)
     if core.pager is not None:
         services.append(AbsentMembers(core))
+    if core.access.verifies_names:
+        services.append(RemovedMembers(core))
     if config.cable.enabled and node is not None:
         from broker.cluster.cable.service import ClusterCableService
 

@@ -15,9 +15,9 @@ from broker.auth.throttle import LoginThrottle
 from broker.auth.workers import Workers
 from broker.config import Auth, JwtAuth
 from broker.core.reload import prepare_all
-from broker.errors import ConfigError, NotAuthorized
+from broker.errors import ConfigError, MqttError, NotAuthorized
 from broker.hook.base import ClientInfo, HookBase
-from broker.hook.login import CertificateLogin, Login
+from broker.hook.login import KNOWN_USER, CertificateLogin, Login
 from broker.packet.packets import Connect
 
 if TYPE_CHECKING:
@@ -80,7 +80,12 @@ class Authenticator(HookBase):
         if packet.user_name or packet.password:
             credentials = (packet.user_name or "", packet.password or b"")
             verify = partial(self._verify, client, *credentials)
-            client.login = await self._throttle.run(client.address, *credentials, verify)
+            try:
+                client.login = await self._throttle.run(client.address, *credentials, verify)
+            except MqttError:
+                if self._passwords and packet.user_name in self._passwords.hashes:
+                    client.attributes[KNOWN_USER] = True
+                raise
             client.user_name = packet.user_name = client.login.user_name
             return
         anonymous = self.settings.anonymous

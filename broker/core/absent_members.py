@@ -1,12 +1,16 @@
-"""Passes on the shared messages of members that do not return after a restart.
+"""Passes on the shared messages of members that do not return.
 
 A member's queued messages move to the rest of its group when it disconnects. A restart disconnects all
 members at once, so that nobody can take them, and it interrupts the moves that were under way.
+
+The messages that a member has not acknowledged wait for it, unless its user can no longer log in.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
+from functools import cache, partial
 from typing import Final
 
 from broker.core.service import Service
@@ -55,6 +59,51 @@ class AbsentMembers(Service):
         for session in absent:
             self._core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
             session.move_shared_later([topic_filter])
+
+
+class RemovedMembers(Service):
+    """Watches the members whose users were removed, by a reload or while the broker was stopped."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._move_at: dict[str, float] = {}  # by ClientID; the earliest time of the next move
+        self._users_have_changed = True
+
+    def prepare_reload(self) -> Callable[[], None]:
+        return self._note_reload
+
+    def _note_reload(self) -> None:
+        self._users_have_changed = True
+
+    def sweep(self, now: float) -> tuple[()]:
+        core = self._core
+        can_log_in = cache(core.access.can_log_in)
+        if self._users_have_changed:
+            self._users_have_changed = False
+            removed = (each for each in core.sessions if not can_log_in(each.user_name))
+            self._move_at = {each.client_id: now for each in removed if _groups_of(each)}
+        is_served = cache(partial(has_connected_member, core))
+        for client_id in [client_id for client_id, move_at in self._move_at.items() if move_at <= now]:
+            session = core.sessions.get(client_id)
+            if session is None or can_log_in(session.user_name):
+                del self._move_at[client_id]
+            elif session.backlog_bytes and not session.connected:
+                is_shared = core.sessions.directory.is_shared  # other nodes may have members
+                if groups := [each for each in _groups_of(session) if is_shared or is_served(each)]:
+                    self._move_at[client_id] = now + RETURN_SECONDS
+                    self._move(session, groups)
+        return ()
+
+    def _move(self, session: Session, groups: list[str]) -> None:
+        deliveries = session.pop_unacknowledged_shared()
+        for topic_filter in groups:
+            deliveries += session.pop_queued_shared(topic_filter)
+        self._core.router.redistribute_shared(session, deliveries)
+        session.move_shared_later(groups)
+
+
+def _groups_of(session: Session) -> list[str]:
+    return [topic_filter for topic_filter, each in session.subscriptions.items() if each.share_name]
 
 
 def has_connected_member(core: Core, shared_filter: str) -> bool:

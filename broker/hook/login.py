@@ -10,6 +10,9 @@ from broker.errors import NotAuthorized
 
 Action = Literal["read", "write"]
 
+# A key in a client's attributes: its User Name is in a password file, so it is not a misplaced password.
+KNOWN_USER = "known_user"
+
 
 class LoginExpired(NotAuthorized):
     """The credentials were valid once. The client should fetch a new token and connect again."""

@@ -22,6 +22,7 @@ from broker.config import MessageLog as Settings
 from broker.errors import ConfigError, ImplementationSpecificError, MqttError, QuotaExceeded, ReasonCode
 from broker.futures import fail, resolve
 from broker.hook.base import BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
+from broker.hook.login import KNOWN_USER
 from broker.message_log.line import NO_PUBLISHER, MessageRecord, Publisher, format_event, format_message
 from broker.message_log.names import KINDS
 from broker.message_log.recorder import Recorder, RecorderOptions
@@ -63,8 +64,11 @@ class LoggedConnection(Publisher):
 
     __slots__ = ("since",)
 
-    def __init__(self, client: ClientInfo, number: int, since: int) -> None:
-        super().__init__(client.client_id, number, int(client.version), client.user_name)
+    def __init__(self, client: ClientInfo, number: int, since: int, is_refused: bool) -> None:
+        # An unknown name may be a password in the wrong field.
+        is_unknown = is_refused and client.login is None and KNOWN_USER not in client.attributes
+        user_name = None if is_unknown else client.user_name
+        super().__init__(client.client_id, number, int(client.version), user_name)
         self.since = since  # from `MessageLog._elapsed`
 
 
@@ -354,11 +358,11 @@ class MessageLog(HookBase):
         found = client.attributes.get(CONNECTION_ATTRIBUTE)
         return found if isinstance(found, LoggedConnection) else self._new_connection(client)
 
-    def _new_connection(self, client: ClientInfo) -> LoggedConnection:
+    def _new_connection(self, client: ClientInfo, is_refused: bool = False) -> LoggedConnection:
         self._connections += 1
         self._last = None, NO_PUBLISHER
         made = client.attributes[CONNECTION_ATTRIBUTE] = LoggedConnection(
-            client, self._connections, self._elapsed()
+            client, self._connections, self._elapsed(), is_refused
         )
         return made
 
@@ -460,7 +464,7 @@ class MessageLog(HookBase):
         return self._live.get(client_id) or Publisher(client_id)
 
     def on_connack(self, client: ClientInfo, reason: int, session_present: bool) -> None:
-        connection = self._new_connection(client)
+        connection = self._new_connection(client, is_refused=reason != ReasonCode.SUCCESS)
         if reason == ReasonCode.SUCCESS:
             self._live[client.client_id] = connection
         fields: Fields = (
