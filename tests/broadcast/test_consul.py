@@ -1,6 +1,7 @@
 """The Consul back end: key layout, limits, ACLs and failures."""
 
 import asyncio
+import contextlib
 import re
 import tempfile
 from pathlib import Path
@@ -389,3 +390,20 @@ def test_address_parsing(monkeypatch):
     for bad in ("", "unix://", "host:port", "http://host/?a", "http://[", "http://a:b@host"):
         with pytest.raises(ConfigError, match="Consul address"):
             parse_address(bad)
+
+
+@run_async
+async def test_endless_answer_is_refused():
+    async def answer(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 200 OK\r\nX-Consul-Index: 1\r\n\r\n")
+            for _ in range(100):
+                writer.write(b" " * (1 << 20))
+                await writer.drain()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(BrokerError, match="more than 64 MiB"):
+            async with BroadcastQueue.consul(url) as queue:
+                await queue.status()

@@ -19,6 +19,7 @@ WATCH_SECONDS = 10
 WATCH_TIMEOUT_SECONDS = WATCH_SECONDS + 6
 MAX_OPERATIONS = 64
 MAX_BODY_BYTES = 512 * 1024
+MAX_ANSWER_BYTES = 64 << 20  # more than the keys of a million messages, or a full transaction
 
 
 class ConnectFailed(QueueUnavailable):
@@ -165,7 +166,7 @@ class ConsulClient:
                     server_hostname=self._tls and self._tls.server_name,
                 ) as response,
             ):
-                text = await response.text("utf-8")
+                text = await self._read_text(response, path)
         except TimeoutError:
             raise QueueUnavailable(f"Consul at {self.url} did not answer within {timeout:g} s") from None
         except self._request_errors as error:
@@ -176,6 +177,17 @@ class ConsulClient:
         if body is None and not answer.index:
             raise BrokerError(f"{self.url} is not Consul's HTTP API: its answer has no X-Consul-Index")
         return answer
+
+    async def _read_text(self, response: Any, path: str) -> str:
+        received = bytearray()
+        async for chunk in response.content.iter_any():
+            received += chunk
+            if len(received) > MAX_ANSWER_BYTES:
+                raise BrokerError(
+                    f"Consul at {self.url} answered {path!r} with more than {MAX_ANSWER_BYTES >> 20} MiB; "
+                    "delete keys below that prefix, or use another one"
+                )
+        return received.decode()
 
     def _interpret(self, path: str, status: int, text: str, index: int) -> Answer:
         if status == 404 and path.startswith("kv/"):
