@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 
-from broker.cable.publications import Publication
+from broker.cable.publications import Publication, RemoteDisconnect, parse_body
 from broker.cable.streams import CableStreams
 from broker.core.receipt import Receipt
-from broker.errors import AcknowledgeOnly, MqttError, ReasonCode
+from broker.core.state import Core
+from broker.errors import AcknowledgeOnly, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.packet.message import Message
 from broker.queues.sink import StreamPublisher
 from broker.timing import sleep
 
 PUBLICATIONS_PER_STEP = 100  # a longer array lets other clients run in between
+PUBLICATIONS_PER_PART = 1000
+PUBLICATION_BYTES = 320  # the objects of a parsed one, without the bytes that it had in the body
+PROPERTIES_BYTES = 500
 # A node that has lost its cluster refuses with these. The publication itself is not at fault.
 OUTAGE_REASONS = (ReasonCode.SERVER_UNAVAILABLE, ReasonCode.SERVER_BUSY)
+
+
+class TooManyPublications(ValueError):
+    """An array that would not fit even if the broker were idle."""
 
 
 class PendingPublication:
@@ -33,9 +40,14 @@ class PendingPublication:
         )
         self._logs = None if publication.transient else streams.logs
         self._receipts: list[Receipt] = []
-        self._is_duplicate = False
+        self._is_duplicate = publication.is_duplicate
         self._delivered: asyncio.Event | None = None  # exists if the delivery has to wait
         self._failure: BaseException | None = None
+
+    @property
+    def publication(self) -> Publication:
+        """The result of the steps before `commit`, from which another instance can continue."""
+        return Publication(self._message, self._source.transient, self._excluded, self._is_duplicate)
 
     async def admit(self) -> None:
         """Apply the topic limits and ask the hooks for permission."""
@@ -61,14 +73,15 @@ class PendingPublication:
 
     async def commit(self, previous: asyncio.Future[None] | None) -> asyncio.Future[None] | None:
         """Take the message, and deliver it after *previous*. Return what the next message must wait for."""
+        if not self._is_duplicate:
+            self._streams.core.flush_pending()
+            try:
+                result = self._pipeline.commit(self._source, self._message)
+                self._receipts.append(result if isinstance(result, Receipt) else await result)
+            except MqttError as refusal:
+                self._refuse(refusal)
         if self._is_duplicate:
-            return previous
-        self._streams.core.flush_pending()
-        try:
-            result = self._pipeline.commit(self._source, self._message)
-            self._receipts.append(result if isinstance(result, Receipt) else await result)
-        except MqttError as refusal:
-            self._refuse(refusal)
+            self._receipts.append(self._pipeline.duplicate_receipt())
             return previous
         append = self._source.result
         committed = (append and append.future) or previous
@@ -84,7 +97,6 @@ class PendingPublication:
         if not isinstance(refusal, AcknowledgeOnly):
             raise refusal
         self._is_duplicate = True
-        self._receipts.append(self._pipeline.duplicate_receipt())
 
     def _after_commit(self, committed: asyncio.Future[None]) -> None:
         assert self._delivered is not None
@@ -123,31 +135,73 @@ class PendingPublication:
             await self._pipeline.wait_for(self._source, receipt, self._message.qos)
 
 
-async def stage(
-    streams: CableStreams, publications: Sequence[Publication], info: ClientInfo | None
-) -> list[PendingPublication]:
-    """Take the publications in order, without waiting for the store. *info* is None for the program.
+class BodyParser:
+    """Parses one body. Its publications count in the memory budget until the `with` block ends."""
 
-    Raise MqttError. If one of them is not permitted, none is taken.
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._reserved_bytes = 0
+
+    def __enter__(self) -> BodyParser:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._core.budget.release(self._reserved_bytes)
+
+    async def parse(self, body: bytes) -> list[Publication] | RemoteDisconnect:
+        """Raise ValueError, of which TooManyPublications is one, or QuotaExceeded."""
+        return await parse_body(body, self._core.config.cable.topic_prefix, self._reserve)
+
+    def _reserve(self, publication: Publication) -> None:
+        budget = self._core.budget
+        size = PUBLICATION_BYTES + (PROPERTIES_BYTES if publication.message.properties else 0)
+        setting = f"capacity.maximum_bytes = {budget.maximum}"
+        if self._reserved_bytes + size > budget.maximum // 2:
+            raise TooManyPublications(f"the array needs more than half the memory ({setting}); split it")
+        if not budget.try_reserve(size):
+            raise QuotaExceeded(f"memory limit reached ({setting})")
+        self._reserved_bytes += size
+
+
+async def stage(
+    streams: CableStreams, publications: list[Publication], info: ClientInfo | None
+) -> list[PendingPublication]:
+    """Take the publications in order, and return those to wait for. *info* is None for the program.
+
+    A publication takes much more memory on its way than before, so a long array is taken in parts, and each
+    part is waited for here. Raise MqttError. If one of the publications is not permitted, none is taken.
     """
-    pending = []
-    for count, publication in enumerate(publications, 1):
-        pending.append(PendingPublication(streams, publication, info))
-        await pending[-1].admit()
-        await _pace(count)
-    for count, each in enumerate(pending, 1):
-        await each.open_log()
-        await _pace(count)
+    if len(publications) <= PUBLICATIONS_PER_STEP:
+        pending = [PendingPublication(streams, each, info) for each in publications]
+        for each in pending:
+            await each.admit()
+        for each in pending:
+            await each.open_log()
+        await _commit(pending)
+        return pending
+    for step in (PendingPublication.admit, PendingPublication.open_log):
+        for index, publication in enumerate(publications):
+            each = PendingPublication(streams, publication, info)
+            await step(each)
+            publications[index] = each.publication
+            await _pace(index + 1)
+    while publications:
+        pending = [PendingPublication(streams, each, info) for each in publications[:PUBLICATIONS_PER_PART]]
+        del publications[:PUBLICATIONS_PER_PART]
+        await _commit(pending)
+        for each in pending:
+            await each.wait()
+    return []
+
+
+async def _commit(pending: list[PendingPublication]) -> None:
     previous = None
     for count, each in enumerate(pending, 1):
         previous = await each.commit(previous)
         await _pace(count)
-    return pending
 
 
-async def publish(
-    streams: CableStreams, publications: Sequence[Publication], info: ClientInfo | None
-) -> None:
+async def publish(streams: CableStreams, publications: list[Publication], info: ClientInfo | None) -> None:
     """Like `stage`, but also wait until the publications are stored."""
     for pending in await stage(streams, publications, info):
         await pending.wait()

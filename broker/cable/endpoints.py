@@ -6,10 +6,10 @@ import re
 from functools import partial
 from urllib.parse import unquote
 
-from broker.cable.broadcaster import OUTAGE_REASONS, publish
+from broker.cable.broadcaster import OUTAGE_REASONS, BodyParser, TooManyPublications, publish
 from broker.cable.hub import Hub
 from broker.cable.protocol import BROADCASTER, topic_for
-from broker.cable.publications import RemoteDisconnect, parse_body
+from broker.cable.publications import Publication, RemoteDisconnect
 from broker.cable.signing import derive_key
 from broker.core.access import GatewayClient
 from broker.errors import MqttError, QuotaExceeded, StoreUnavailable, TopicNameInvalid
@@ -83,15 +83,13 @@ class Endpoints:
     async def _publish(self, call: HttpCall, client: GatewayClient) -> None:
         body = await call.body(self._hub.maximum_body_size)
         try:
-            parsed = parse_body(body, self._hub.settings.topic_prefix)
-        except ValueError as error:
-            raise HttpError(422, f"Invalid broadcast: {error}") from None
-        try:
-            self._hub.check_available()
-            if isinstance(parsed, RemoteDisconnect):
-                await self._hub.disconnect(parsed)
-            else:
-                await publish(self._hub.streams, parsed, client.info)
+            with BodyParser(self._core) as parser:
+                parsed = await _parse(parser, body)
+                self._hub.check_available()
+                if isinstance(parsed, RemoteDisconnect):
+                    await self._hub.disconnect(parsed)
+                else:
+                    await publish(self._hub.streams, parsed, client.info)
         except MqttError as refusal:
             raise _http_error(refusal, self._core.config.cluster.enabled) from None
         finally:
@@ -130,6 +128,15 @@ class Endpoints:
             raise _http_error(refusal, self._core.config.cluster.enabled) from None
         body = self._hub.presence.describe(request.topic_filter).encode()
         return Response(200, body, [("Content-Type", "application/json")])
+
+
+async def _parse(parser: BodyParser, body: bytes) -> list[Publication] | RemoteDisconnect:
+    try:
+        return await parser.parse(body)
+    except TooManyPublications as error:
+        raise HttpError(413, f"Too many broadcasts: {error}") from None
+    except ValueError as error:
+        raise HttpError(422, f"Invalid broadcast: {error}") from None
 
 
 def _http_error(refusal: MqttError, in_cluster: bool) -> HttpError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from broker.cable.protocol import BROADCASTER, CONTROL_TYPES, EXCLUDE_PROPERTY, TYPE_PROPERTY, topic_for
@@ -10,11 +11,12 @@ from broker.cable.signing import sid_digest
 from broker.errors import TopicNameInvalid
 from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES
-from broker.web.json_text import parse
+from broker.web.json_text import PIECE_CHARACTERS, JsonReader, LongValue
 
 T = TypeVar("T")
 
 MAX_TYPE_LENGTH = 255
+MEMBER_NAMES = ("stream", "data", "meta", "command", "payload")
 JSON_TYPES = {str: "a string", bool: "true or false", dict: "an object", list: "an array", int: "an integer"}
 
 
@@ -22,6 +24,7 @@ class Publication(NamedTuple):
     message: Message
     transient: bool = False
     excluded: str = ""  # the digest of a sid
+    is_duplicate: bool = False  # a hook has asked to acknowledge it without taking it
 
 
 class RemoteDisconnect(NamedTuple):
@@ -34,17 +37,35 @@ def optional(members: dict[str, Any], key: str, kind: type[T]) -> T:
     value = members.get(key)
     if value is None:
         return kind()
+    if isinstance(value, LongValue) and kind is dict:
+        raise ValueError(f'"{key}" is longer than {PIECE_CHARACTERS} characters')
     if not isinstance(value, kind):
         raise ValueError(f'"{key}" must be {JSON_TYPES[kind]}')
     return value
 
 
-def parse_body(body: bytes, prefix: str) -> list[Publication] | RemoteDisconnect:
-    """Parse one publication, an array of them or a remote command. Raise ValueError."""
-    value = parse(body)
-    if isinstance(value, dict) and "command" in value and "stream" not in value:
-        return _parse_command(value)
-    return [parse_publication(each, prefix) for each in (value if isinstance(value, list) else [value])]
+async def parse_body(
+    body: bytes, prefix: str, reserve: Callable[[Publication], None]
+) -> list[Publication] | RemoteDisconnect:
+    """Parse one publication, an array of them or a remote command, in steps. Raise ValueError.
+
+    *reserve* is called for each member of an array, and may refuse it by raising.
+    """
+    reader = JsonReader(body)
+    if reader.peek() == "[":
+        publications = []
+        async for _ in reader.items():
+            publications.append(parse_publication(await reader.read_object(MEMBER_NAMES), prefix))
+            reserve(publications[-1])
+        reader.expect_end()
+        return publications
+    members = await reader.read_object(MEMBER_NAMES)
+    if members is None:
+        await reader.read_value()  # for its error, if the body is not JSON
+    reader.expect_end()
+    if members is not None and "command" in members and "stream" not in members:
+        return _parse_command(members)
+    return [parse_publication(members, prefix)]
 
 
 def _parse_command(members: dict[str, Any]) -> RemoteDisconnect:
@@ -68,7 +89,9 @@ def parse_publication(members: Any, prefix: str) -> Publication:
     data = members.get("data")
     if data is None:
         raise ValueError('a publication needs "data"')
-    if not isinstance(data, str | bytes):
+    if isinstance(data, LongValue):
+        data = data.text
+    elif not isinstance(data, str | bytes):
         data = json.dumps(data, ensure_ascii=False, separators=(",", ":"))
     meta = optional(members, "meta", dict)
     transient = optional(meta, "transient", bool)

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from broker.cable.broadcaster import OUTAGE_REASONS, PendingPublication
 from broker.cable.hub import Hub
+from broker.cable.redis_limit import SKIPPED
 from broker.cable.redis_reader import BATCH_SIZE, RedisReader, ResponseError
 from broker.errors import MqttError, QuotaExceeded, StoreUnavailable
 
@@ -69,6 +70,16 @@ class RedisConsumer(RedisReader):
         return list(reply[0][1]) if reply else []
 
     async def _handle(self, entries: list[RedisEntry]) -> None:
+        """Store the entries in order. Fetch one again if its payload did not fit in the reply."""
+        start = 0
+        for index, (entry_id, fields) in enumerate(entries):
+            if fields and fields.get(b"payload") == SKIPPED:
+                await self._store(entries[start:index])
+                await self._store(await self._redis.xrange(self._key, entry_id, entry_id))
+                start = index + 1
+        await self._store(entries[start:])
+
+    async def _store(self, entries: list[RedisEntry]) -> None:
         """Append the entries in order, and then wait for their common commit."""
         async with self._busy:
             staged = []

@@ -9,11 +9,12 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from broker.backoff import Backoff
-from broker.cable.broadcaster import PendingPublication, stage
+from broker.cable.broadcaster import BodyParser, PendingPublication, stage
 from broker.cable.extras import missing_extra
 from broker.cable.hub import Hub, logger
 from broker.cable.protocol import BROADCASTER
-from broker.cable.publications import RemoteDisconnect, parse_body
+from broker.cable.publications import RemoteDisconnect
+from broker.cable.redis_limit import SKIPPED, limit_replies
 from broker.errors import ConfigError, MqttError
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
@@ -80,6 +81,8 @@ class RedisReader:
             )
         except ValueError:  # its text may contain a part of the password
             raise ConfigError("cable.redis_url is invalid; expected redis://:PASSWORD@HOST:PORT/DB") from None
+        # The hub's limit is at most this one, and in a cluster it is not known before the start.
+        limit_replies(pool, self._hub.core.config.limits.maximum_packet_size)
         return Redis(connection_pool=pool)
 
     @asynccontextmanager
@@ -120,10 +123,11 @@ class RedisReader:
 
     async def _stage(self, body: bytes) -> list[PendingPublication]:
         """Take the publications in *body*, or run its remote command. Raise ValueError or MqttError."""
-        if len(body) > self._hub.maximum_body_size:
+        if body == SKIPPED or len(body) > self._hub.maximum_body_size:
             raise ValueError("it is too large (limits.maximum_packet_size, or a cluster's max_payload)")
-        parsed = parse_body(body, self._hub.settings.topic_prefix)
-        if isinstance(parsed, RemoteDisconnect):
-            await self._hub.disconnect(parsed)
-            return []
-        return await stage(self._hub.streams, parsed, self._info)
+        with BodyParser(self._hub.core) as parser:
+            parsed = await parser.parse(body)
+            if isinstance(parsed, RemoteDisconnect):
+                await self._hub.disconnect(parsed)
+                return []
+            return await stage(self._hub.streams, parsed, self._info)

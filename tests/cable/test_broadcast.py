@@ -2,10 +2,11 @@
 
 import asyncio
 import hmac
+import json
 
 import pytest
 
-from broker import Limits
+from broker import AcknowledgeOnly, HookBase, Limits
 from broker.packet.packets import Puback, Publish
 from tests.cable.support import PROXIED, pubsub, serve, summary, until
 from tests.support.durable import slow_disk
@@ -170,3 +171,42 @@ async def test_data_may_be_any_json_value(data):
         client = await server.subscriber()
         assert await server.post({"stream": "s", "data": data}) == 201
         assert (await client.receive())["message"] == data
+
+
+class Editor(HookBase):
+    def on_publish(self, client, message):
+        if message.payload == b"forbidden":
+            return False
+        if int(message.payload) % 2:
+            raise AcknowledgeOnly
+        return True
+
+    def on_publish_received(self, client, message):
+        return message.with_(payload=b"-" + message.payload)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@run_async
+async def test_long_array_is_taken_in_order_or_not_at_all(durable, tmp_path):
+    members = [{"stream": "s", "data": number} for number in range(1, 2501)]
+    async with serve(Editor(), store=tmp_path / "db" if durable else None) as server:
+        reader = await server.mqtt()
+        await reader.subscribe("s", qos=0)
+        assert await server.post([*members, {"stream": "s"}]) == 422
+        assert await server.post(json.dumps(members)[:-1]) == 422
+        assert await server.post([*members, {"stream": "s", "data": "forbidden"}]) == 403
+        assert await server.post(members) == 201
+        for number in range(2, 2501, 2):
+            assert (await reader.expect(Publish)).payload == b"-%d" % number
+        await reader.expect_nothing()
+
+
+@run_async
+async def test_long_data_arrives_whole():
+    data = [{"n": number, "text": 'é"],'} for number in range(10_000)]
+    async with serve() as server:
+        client = await server.subscriber()
+        assert await server.post({"stream": "s", "data": "x", "meta": {"other": data}}) == 422
+        for body in ({"data": data, "stream": "s"}, [{"stream": "s", "other": data, "data": data}]):
+            assert await server.post(body) == 201
+            assert await client.take(1) == [data]

@@ -1,12 +1,15 @@
 """Broadcasts through a real redis-server, published with redis-cli."""
 
+import asyncio
 import json
 import socket
 import subprocess
+import tracemalloc
 
 import pytest
 
-from broker import Queues
+from broker import Limits, Queues
+from broker.cable.redis_limit import SKIPPED, ReplyFilter
 from tests.cable.support import WAIT, goodbye, serve, until
 from tests.support.durable import broken_disk, committed
 from tests.support.peer import run_async
@@ -128,3 +131,38 @@ async def test_entries_of_a_dead_consumer_are_claimed(redis):
         client = await server.connect()
         assert await client.subscribe(history={"since": 1})
         assert await client.take(3) == [1, 2, "confirm_history"]
+
+
+@pytest.mark.parametrize("command", [("PUBLISH",), ("XADD", "*", "payload")])
+@run_async
+async def test_oversized_broadcast_is_not_buffered(redis, caplog, command):
+    """Redis builds the bodies, so that only the broker allocates memory here."""
+    words = ", ".join(f"'{word}'" for word in (command[0], KEY, *command[1:]))
+    script = f"""for _, size in ipairs(ARGV) do
+        redis.call({words}, '{{"stream":"s","data":"' .. string.rep('x', size) .. '"}}') end"""
+    sizes = [1, 20_000_000, 600_000, 600_001, 2, 600_002]
+    async with serve(redis_url=redis.url, sections={"limits": Limits(maximum_packet_size=1 << 20)}) as server:
+        client = await server.subscriber()
+        tracemalloc.start()
+        try:
+            await asyncio.to_thread(redis.call, "EVAL", script, "0", *map(str, sizes))
+            assert [len(each) for each in await client.take(5)] == [size for size in sizes if size < 1 << 20]
+            assert tracemalloc.get_traced_memory()[1] < 18_000_000
+        finally:
+            tracemalloc.stop()
+        await until(lambda: command[0] == "PUBLISH" or redis.is_empty())
+        assert "too large (limits.maximum_packet_size" in caplog.text
+
+
+@pytest.mark.parametrize("read_size", [1, 7, 100_000])
+def test_each_reply_of_redis_has_its_own_limit(read_size):
+    def string(value):
+        return b"$%d\r\n%b\r\n" % (len(value), value)
+
+    def replies(second):
+        return b"*3\r\n%b*2\r\n:1\r\n%b$-1\r\n+OK\r\n*-1\r\n" % (string(b"\n" * 2000), string(second)) * 2
+
+    replies_filter = ReplyFilter(3000)
+    data = replies(b"$" * 2000)
+    passed = [replies_filter.feed(data[at : at + read_size]) for at in range(0, len(data), read_size)]
+    assert b"".join(passed) == replies(SKIPPED)

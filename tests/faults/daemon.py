@@ -36,11 +36,13 @@ class Restartable:
         host: str = "127.0.0.1",
         port: int = 0,
         prefix: Sequence[str] = (),
+        flags: Sequence[str] = (),
     ) -> None:
         """*settings* are `section.key=value`; *prefix*: what the command begins with, such as `nsenter`."""
         self.store, self.settings = str(store), tuple(settings)
         self.host, self.port = host, port or free_port(host)
         self.prefix = tuple(prefix)
+        self.flags = tuple(flags)
         self.kills = 0
         self.complaints: list[str] = []
         self._process: subprocess.Popen[bytes] | None = None
@@ -49,7 +51,7 @@ class Restartable:
     def command(self, module: str, settings: Sequence[str]) -> list[str]:
         sets = [f"store.path={self.store}", "log.level=warning", *self.settings, *settings]
         flags = ["--listen", f"tcp://{self.host}:{self.port}", *(f"--set={setting}" for setting in sets)]
-        return [*self.prefix, sys.executable, "-m", module, *flags]
+        return [*self.prefix, sys.executable, "-m", module, *flags, *self.flags]
 
     def start(self, *settings: str, module: str = "broker", **environ: str) -> None:
         """Start it, and wait until it listens. *settings* and *environ* are for this process alone."""

@@ -4,6 +4,7 @@ To cover another resource, add a row to SHORTAGES.
 """
 
 import contextlib
+import http.client
 import itertools
 import json
 import os
@@ -33,6 +34,7 @@ from tests.support.volume import small_volume
 QUOTA_EXCEEDED = 0x97
 PERSISTENT = {"clean_start": False, "properties": {"session_expiry_interval": 3600}}
 SMALL_MEMORY = "capacity.maximum_bytes=16MB"
+CABLE = "cable.enabled=true"
 MAX_MESSAGES = 5000  # bounds every load
 PAYLOAD = bytes(50_000)
 
@@ -49,7 +51,9 @@ class Site:
         self.http = f"127.0.0.1:{free_port()}"
         self.volume = volume
         prefix = () if volume is None else volume.prefix
-        self.daemon = Restartable(store, (f"http.listen={self.http}", *settings), prefix=prefix)
+        self.web_port = free_port()
+        flags = ("--listen", f"ws://127.0.0.1:{self.web_port}") if CABLE in settings else ()
+        self.daemon = Restartable(store, (f"http.listen={self.http}", *settings), prefix=prefix, flags=flags)
         self.stack = contextlib.ExitStack()
 
     def client(self, client_id, topic_filter="", receive_buffer=0, **fields):
@@ -59,6 +63,10 @@ class Site:
         if topic_filter:
             assert line.subscribe((topic_filter, 1)).reason_codes == [1]
         return line
+
+    def peak_memory(self):
+        with open(f"/proc/{self.daemon.pid}/status") as status:
+            return next(int(line.split()[1]) << 10 for line in status if line.startswith("VmHWM"))
 
     def leave_sessions(self, count, topic_filter):
         for number in range(count):
@@ -331,6 +339,25 @@ def delete_queue(site):
     site.api("DELETE", "queues/jobs")
 
 
+def broadcast(site, data, count=1):
+    """Post an array, and return the status. The broker's peak memory may grow by at most its budget."""
+    body = b"[%b]" % b",".join([b'{"stream":"s","data":%b}' % data] * count)
+    before = site.peak_memory()
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", site.web_port, timeout=WAIT * 4)) as web:
+        web.request("POST", "/_broadcast", body)
+        status = web.getresponse().status
+    assert site.peak_memory() - before < 64 << 20
+    return status
+
+
+def broadcast_long_array(site, count=40_000, status=201):
+    assert broadcast(site, b"1", count) == status
+
+
+def broadcast_many_objects(site):
+    assert broadcast(site, b"[%b{}]" % (b"{}," * 1_500_000)) == 201
+
+
 def do_nothing(site):
     """The shortage needs no help."""
 
@@ -357,6 +384,7 @@ def in_cluster(fill, free=do_nothing, *settings, quick=False, **options):
 RECORD = 'streams.topics=["camera/#"]'
 SMALL_LOG = "cluster.log_bytes=1MiB"
 LARGER_LOG = "cluster.log_bytes=8MiB"
+BROADCASTS = (CABLE, "capacity.maximum_bytes=64MiB")
 DISTANT = partial(DistantLink, seconds=0.01)
 SHORTAGES = {
     "one message for a fleet": Shortage(send_firmware, receive_firmware, ("store.fsync=never",)),
@@ -381,6 +409,11 @@ SHORTAGES = {
     "another program, subscriptions": on_full_volume(create_subscriptions),
     "slow readers": Shortage(send_to_slow_readers, settings=(SMALL_MEMORY,), place="none"),
     "stalled viewer": Shortage(stall_viewer, settings=("limits.stall_timeout=300",)),
+    "long array of broadcasts": Shortage(broadcast_long_array, settings=BROADCASTS, place="none"),
+    "too long array of broadcasts": Shortage(
+        partial(broadcast_long_array, count=300_000, status=413), settings=BROADCASTS, place="none"
+    ),
+    "broadcast of many objects": Shortage(broadcast_many_objects, settings=BROADCASTS, place="none"),
     "cluster, wills": in_cluster(
         partial(kill_node_with_wills, count=50), do_nothing, "capacity.grace_time=1", link=DISTANT, quick=True
     ),

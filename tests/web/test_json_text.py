@@ -1,10 +1,13 @@
+import asyncio
 import json
+import tracemalloc
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.web.json_text import JsonError, is_json, parse, split_object
+from broker.web import json_text
+from broker.web.json_text import JsonError, JsonReader, LongValue, is_json, parse, split_object
 
 TEXT = st.text('a"\\[]{}:, \n\0é😀')
 VALUES = st.recursive(
@@ -57,3 +60,58 @@ def test_refusals_name_their_cause():
             parse(text)
     with pytest.raises(JsonError, match="members"):
         split_object(json.dumps(dict.fromkeys(range(1001))))
+
+
+async def read_whole(text):
+    reader = JsonReader(text.encode())
+    value = await reader.read_object("ab") if reader.peek() == "{" else await reader.read_value()
+    reader.expect_end()
+    return value
+
+
+def verdict(text):
+    try:
+        parse(text)
+    except JsonError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("piece", [1, 2, 3, 5, 8, 13])
+def test_long_text_is_judged_like_a_short_one(monkeypatch, piece):
+    original = r'{"a":[1,{"x,\"":[[],{}],"":"\\"},"]\ud83d\ude00,"], "b" : [ 1.5e3 , null ]}'
+    texts = [
+        original[:index] + inserted + original[index + removed :]
+        for index in range(len(original) + 1)
+        for inserted in ["", *'{}[],:"\\0 ']
+        for removed in (0, 1)
+    ]
+    texts += [f"{'[1,' * depth}1{']' * depth}" for depth in (128, 129)]
+    texts += [f'{{"a":{"[" * depth}{"]" * depth}}}' for depth in (127, 128)]
+    texts += ["[1,NaN,1]", "[1,1e999,1]", "[]" * 2000, '["' + "x," * 50]
+    expected = [(is_json(text), verdict(text)) for text in texts]
+    monkeypatch.setattr(json_text, "PIECE_CHARACTERS", piece)
+
+    async def check():
+        for text, (is_valid, is_accepted) in zip(texts, expected, strict=True):
+            assert is_json(text) == is_valid, text
+            if not is_accepted:
+                with pytest.raises(JsonError):
+                    await read_whole(text)
+            elif isinstance(value := await read_whole(text), dict):
+                for name in json.loads(text).keys() & {"a", "b"}:
+                    member = value[name]
+                    decoded = json.loads(member.text) if isinstance(member, LongValue) else member
+                    assert decoded == json.loads(text)[name]
+
+    asyncio.run(check())
+
+
+def test_long_text_is_checked_without_decoding_all_of_it():
+    text = "[" + "{}," * 300_000 + "{}]"
+    tracemalloc.start()
+    try:
+        assert is_json(text)
+        assert tracemalloc.get_traced_memory()[1] < 6_000_000
+    finally:
+        tracemalloc.stop()
