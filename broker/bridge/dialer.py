@@ -17,6 +17,7 @@ from broker.session.session import NEVER_EXPIRES_INTERVAL
 
 RECEIVE_MAXIMUM: Final = 1000
 MAX_CONNECT_SECONDS: Final = 30
+TOPIC_AND_PROPERTIES_BYTES: Final = 128 << 10  # the Receiver applies the local limit to the payload
 
 
 def load_tls_files(settings: Bridge) -> ssl.SSLContext:
@@ -48,10 +49,17 @@ class Dialer:
         tls = await asyncio.to_thread(load_tls_files, settings) if self.address.uses_tls else None
         packet = self._build_packet()
         timeout = min(2 * settings.keep_alive, MAX_CONNECT_SECONDS)
+        # CONNECT does not announce the limit, because the remote broker would then drop a message unnoticed.
+        maximum_bytes = context.core.config.limits.maximum_packet_size + TOPIC_AND_PROPERTIES_BYTES
         while True:
             try:
                 connection = await connect(
-                    self.address, packet, tls=tls, timeout=timeout, strict=context.is_strict
+                    self.address,
+                    packet,
+                    tls=tls,
+                    timeout=timeout,
+                    strict=context.is_strict,
+                    maximum_bytes=maximum_bytes,
                 )
             except ConnectRefused as refusal:
                 change = _adapt(packet, refusal.reason_code)

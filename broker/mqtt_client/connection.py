@@ -37,6 +37,7 @@ from broker.packet.packets import (
     Unsuback,
     Unsubscribe,
 )
+from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.transport.frames import Opcode
 from broker.transport.websocket_protocol import WebSocketProtocol
 
@@ -65,7 +66,13 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         on_writable: Called when a socket that was full takes more.
     """
 
-    def __init__(self, packet: Connect, strict: bool, websocket: WebSocketProtocol | None = None) -> None:
+    def __init__(
+        self,
+        packet: Connect,
+        strict: bool,
+        websocket: WebSocketProtocol | None = None,
+        maximum_bytes: int = MAXIMUM_PACKET_SIZE,
+    ) -> None:
         self._loop = asyncio.get_running_loop()
         self.version = packet.version
         self.connack = Connack()
@@ -76,7 +83,7 @@ class OutgoingConnection(asyncio.BufferedProtocol):
         self.on_writable: Callable[[], None] = lambda: None
         self.owner: object = None  # kept alive, because it would close the socket when it is collected
 
-        self._protocol = ClientProtocol(packet, strict, self.write)
+        self._protocol = ClientProtocol(packet, strict, self.write, maximum_bytes)
         self._read_buffer = memoryview(bytearray(READ_BYTES))  # asyncio would allocate one for each read
         self._websocket = websocket
         self._transport: asyncio.Transport | None = None

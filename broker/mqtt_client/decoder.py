@@ -10,12 +10,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from broker.errors import MalformedPacket, MqttError
+from broker.errors import MalformedPacket, MqttError, PacketTooLarge
 from broker.packet.codec import decode_body, read_publish
 from broker.packet.dialect import dialect_of, read_packet_id
 from broker.packet.enums import PacketType, Version
 from broker.packet.packets import NO_PROPERTIES, Connack, Packet, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from broker.packet.properties import Place, read_properties
+from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.packet.wire import TopicNames, read_binary, read_varint
 
 # By the packet's first byte.
@@ -26,10 +27,11 @@ ACK_TYPES: Final[dict[int, type[Puback] | type[Pubrec] | type[Pubrel] | type[Pub
     0x70: Pubcomp,
 }
 MAX_HEADER_BYTES: Final = 5
+MAX_PUBLISH_HEAD_BYTES: Final = MAX_HEADER_BYTES + 2 + 65535 + 2  # up to the end of the Packet Identifier
 
 
 class InvalidPublish(NamedTuple):
-    """A PUBLISH with an invalid topic or property, as *error* explains. It can only be acknowledged."""
+    """A PUBLISH with an invalid topic, property or size, as *error* explains. It can only be acknowledged."""
 
     topic_name: str
     qos: int
@@ -37,10 +39,24 @@ class InvalidPublish(NamedTuple):
     error: MqttError
 
 
-class Decoder:
-    """Buffers an unfinished packet. With *strict*, control characters make a PUBLISH invalid."""
+def _invalid_publish(first: int, body: bytes, error: MqttError) -> InvalidPublish:
+    qos = first >> 1 & 3
+    if qos == 3:
+        raise error
+    topic, at = read_binary(body, 0)
+    packet_id = read_packet_id(body, at)[0] if qos else 0
+    return InvalidPublish(topic.decode(errors="replace"), qos, packet_id, error)
 
-    def __init__(self, version: Version, strict: bool) -> None:
+
+class Decoder:
+    """Buffers an unfinished packet. With *strict*, control characters make a PUBLISH invalid.
+
+    So does an unfinished one of more than *maximum_bytes*, of which only the head is kept.
+    """
+
+    def __init__(self, version: Version, strict: bool, maximum_bytes: int = MAXIMUM_PACKET_SIZE) -> None:
+        self._maximum_bytes = maximum_bytes
+        self._bytes_to_skip = 0
         self._publish_dialect = dialect_of(version, strict, False, TopicNames(strict))
         self._dialect = dialect_of(version, False, False, TopicNames(False))
         self._buffer = bytearray()
@@ -48,6 +64,8 @@ class Decoder:
 
     def feed(self, data: bytes, packets: list[Packet | InvalidPublish]) -> None:
         """Append the packets that *data* completes. Raise MqttError at one that cannot be understood."""
+        if self._bytes_to_skip:
+            data = self._skip(data, packets)
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed:
@@ -68,6 +86,10 @@ class Decoder:
             end = start + length
             if end > size:
                 self._needed = end - at
+                if self._needed > self._maximum_bytes:
+                    if first & 0xF0 != 0x30:
+                        raise self._too_large()
+                    self._bytes_to_skip = end - size
                 break
             if first & 0xF0 == 0x30:
                 packets.append(self._read_publish(first, data, start, end))
@@ -78,17 +100,25 @@ class Decoder:
             at = end
         self._buffer += data[at:]
 
+    def _skip(self, data: bytes, packets: list[Packet | InvalidPublish]) -> bytes:
+        """Return the part of *data* that follows the oversized PUBLISH."""
+        count = min(len(data), self._bytes_to_skip)
+        self._bytes_to_skip -= count
+        self._buffer += data[: min(count, max(0, MAX_PUBLISH_HEAD_BYTES - len(self._buffer)))]
+        if not self._bytes_to_skip:
+            head = bytes(self._buffer)
+            self._buffer.clear()
+            packets.append(_invalid_publish(head[0], head[read_varint(head, 1)[1] :], self._too_large()))
+        return data[count:]
+
+    def _too_large(self) -> PacketTooLarge:
+        return PacketTooLarge(f"a packet of {self._needed} bytes is too large (limits.maximum_packet_size)")
+
     def _read_publish(self, first: int, data: bytes, start: int, end: int) -> Publish | InvalidPublish:
         try:
             return read_publish(first, data, start, end, self._publish_dialect)
         except MqttError as error:
-            qos = first >> 1 & 3
-            if qos == 3:
-                raise
-            body = data[start:end]
-            topic, at = read_binary(body, 0)
-            packet_id = read_packet_id(body, at)[0] if qos else 0
-            return InvalidPublish(topic.decode(errors="replace"), qos, packet_id, error)
+            return _invalid_publish(first, data[start:end], error)
 
     def _read_other(self, first: int, body: bytes) -> Packet:
         if first in ACK_TYPES:

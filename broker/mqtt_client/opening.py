@@ -11,6 +11,7 @@ from broker.config.bridge import ADDRESS_FORMS, RemoteAddress, parse_remote_addr
 from broker.errors import ConfigError
 from broker.mqtt_client.connection import OutgoingConnection
 from broker.packet.packets import Connect
+from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.transport.frames import Text
 from broker.transport.websocket_protocol import WebSocketProtocol
 from broker.web.client import MAX_MESSAGE_BYTES, ClientSocket
@@ -48,11 +49,13 @@ async def connect(
     tls: ssl.SSLContext | None = None,
     timeout: float = CONNECT_TIMEOUT_SECONDS,
     strict: bool = False,
+    maximum_bytes: int = MAXIMUM_PACKET_SIZE,
 ) -> OutgoingConnection:
     """Send *packet* to the server at a `tcp://`, `tls://`, `ws://` or `wss://` URL, and wait for CONNACK.
 
     Without *tls*, an encrypted connection trusts the system's authorities. With *strict*, a message with a
-    control character in its topic or properties arrives as an InvalidPublish.
+    control character in its topic or properties arrives as an InvalidPublish. So does a message that would
+    need a buffer of more than *maximum_bytes*.
 
     Raise ValueError for an invalid address or packet, and OSError if the connection fails. ConnectRefused
     and TimeoutError are among its subclasses.
@@ -69,7 +72,7 @@ async def connect(
     websocket = None
     if address.websocket_path:
         websocket = WebSocketProtocol(MAX_MESSAGE_BYTES, refused_type=Text, make_mask=lambda: os.urandom(4))
-    connection = OutgoingConnection(packet, strict, websocket)
+    connection = OutgoingConnection(packet, strict, websocket, maximum_bytes)
     deadline = asyncio.timeout(timeout)
     try:
         async with deadline:

@@ -76,7 +76,13 @@ class ClientProtocol:
         ending: Set when the server has refused, disconnected or broken the protocol.
     """
 
-    def __init__(self, packet: Connect, strict: bool, write: Callable[[bytes], None]) -> None:
+    def __init__(
+        self,
+        packet: Connect,
+        strict: bool,
+        write: Callable[[bytes], None],
+        maximum_bytes: int = MAXIMUM_PACKET_SIZE,
+    ) -> None:
         self.version = packet.version
         self.connect_packet = encode(packet, packet.version)
         self.is_accepted = False
@@ -87,7 +93,7 @@ class ClientProtocol:
         self.waiters: dict[int, Any] = {}
         self.ending: ConnectionEnded | None = None
         self._write = write
-        self._decoder = Decoder(packet.version, strict)
+        self._decoder = Decoder(packet.version, strict, maximum_bytes)
         self._request_count = 0
         self._publishing_ids: set[int] = set()
 

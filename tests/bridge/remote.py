@@ -61,6 +61,9 @@ class Remote:
         for packet in packets:
             self._writers[-1].write(packet if isinstance(packet, bytes) else encode(packet, self._version))
 
+    async def drain(self):
+        await self._writers[-1].drain()
+
     def of_type(self, kind):
         return [packet for packet in self.received if isinstance(packet, kind)]
 

@@ -6,17 +6,18 @@ import random
 import subprocess
 import sys
 import time
+import tracemalloc
 
 import pytest
 
-from broker import Config, HookBase, QuotaExceeded, system
+from broker import Config, HookBase, Limits, QuotaExceeded, system
 from broker.cli.main import main
 from broker.config import Bridge, Capacity, MessageLog, Streams
 from broker.mqtt_client import connect
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.message import Message
-from broker.packet.packets import Connect, Publish, SubscribeRequest
+from broker.packet.packets import Connect, Puback, Publish, Pubrec, SubscribeRequest
 from broker.queues.sink import StreamPublisher
 from tests.bridge.conftest import free_port, gauge, topic, wait_until
 from tests.bridge.remote import INVALID_PUBLISH, Remote
@@ -312,6 +313,37 @@ def test_an_invalid_property_does_not_block_incoming_messages(site):
     site.thread.run(remote.send(INVALID_PUBLISH, Publish("t", b"good", 1, packet_id=2)))
     assert local.payloads(1) == [b"good"]
     assert drops.reasons == ["refused"]
+
+
+@versions
+@pytest.mark.parametrize("qos", [0, 1, 2])
+def test_an_oversized_incoming_message_is_skipped_without_being_buffered(site, version, qos):
+    remote = site.scripted()
+    drops = Drops()
+    config = {"limits": Limits(maximum_packet_size=1 << 20)}
+    edge = site.bridged(remote.port, topic("t", "in"), hooks=[drops], config=config, version=version)
+    wait_until(lambda: gauge(edge, "connected"))
+    local = site.client(edge.port(), "t")
+    wire_version = Version.MQTT_5 if version == "5" else Version.MQTT_3_1_1
+    data = encode(Publish("t", bytes(30_000_000), qos, packet_id=qos), wire_version)
+
+    async def send():
+        for start in range(0, len(data), 1 << 18):
+            await remote.send(data[start : start + (1 << 18)])
+            await remote.drain()
+        await remote.send(Publish("t", b"good", 1, packet_id=7))
+
+    tracemalloc.start()
+    try:
+        site.thread.run(send())
+        assert local.payloads(1) == [b"good"]
+        assert tracemalloc.get_traced_memory()[1] < 10_000_000
+    finally:
+        tracemalloc.stop()
+    assert drops.reasons == ["refused"]
+    expected = [qos, 7] if qos else [7]
+    wait_until(lambda: [each.packet_id for each in remote.of_type(Puback | Pubrec)] == expected)
+    assert remote.connections == 1
 
 
 def test_a_message_without_room_for_the_loop_mark_does_not_block_the_rest(site):
