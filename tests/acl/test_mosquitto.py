@@ -10,12 +10,10 @@ from itertools import product
 import pytest
 
 from broker import Version
-from broker.packet.codec import encode
 from broker.packet.packets import Connect, Pingreq, Pingresp, Puback, Publish, Subscribe, SubscribeRequest
-from broker.packet.reader import PacketReader
 from tests.acl.support import serving
 from tests.support.effort import quick_first
-from tests.support.peer import run_async
+from tests.support.peer import SocketPeer, run_async
 from tests.support.tools import require_tool
 
 LEVELS = ["a", "b", "é x", ""]
@@ -68,25 +66,22 @@ async def mosquitto(folder):
 @asynccontextmanager
 async def client(port, user_name, client_id):
     """Yield a function that sends packets and returns the replies up to the next PINGRESP."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    decoder = PacketReader(from_client=False)
-    decoder.version = Version.MQTT_5
+    peer = await SocketPeer.open(port)
 
     async def exchange(*packets):
-        writer.write(b"".join(encode(packet, Version.MQTT_5) for packet in (*packets, Pingreq())))
+        peer.send(*packets, Pingreq())
         replies = []
-        while not any(isinstance(reply, Pingresp) for reply in replies):
-            data = await reader.read(65536)
-            assert data, "the broker closed the connection"
-            replies += decoder.feed(data)
-        return [reply for reply in replies if not isinstance(reply, Pingresp)]
+        while not isinstance(reply := await peer.recv(), Pingresp):
+            assert reply, "the broker closed the connection"
+            replies.append(reply)
+        return replies
 
     try:
         (connack,) = await exchange(Connect(client_id, Version.MQTT_5, user_name=user_name))
         assert connack.reason_code == 0
         yield exchange
     finally:
-        writer.close()
+        peer.writer.close()
 
 
 async def observe(port, identities):

@@ -14,6 +14,8 @@ from paho.mqtt.properties import Properties
 from broker import Broker, Connect, Version
 from broker.auth.hashes import hash_pbkdf2
 from broker.packet.codec import encode
+from broker.packet.packets import Disconnect, Pingreq, Pingresp
+from tests.support.peer import SocketPeer
 
 PASSWORDS = 'auth.password_file = "passwords"\n'
 REFUSED = 0x87
@@ -39,41 +41,35 @@ def port(broker, listener=0):
     return urlsplit(broker.addresses[listener]).port
 
 
-class Client:
+class Client(SocketPeer):
     """`result` is the user name that the broker gave it, or the Reason Code of the refusal, or "closed"."""
 
-    def __init__(self, reader, writer):
-        self.reader = reader
-        self.writer = writer
-        self.result = "closed"
-
-    async def receive(self):
-        async with asyncio.timeout(30):
-            head = await self.reader.readexactly(2)
-            return head + await self.reader.readexactly(head[1])
+    result = "closed"
 
     async def ping(self):
         """Return "alive", or the Reason Code of a DISCONNECT."""
-        self.writer.write(b"\xc0\0")
-        packet = await self.receive()
-        return "alive" if packet == b"\xd0\0" else packet[2]
+        self.send(Pingreq())
+        packet = await self.recv()
+        assert isinstance(packet, Pingresp | Disconnect), packet
+        return "alive" if isinstance(packet, Pingresp) else packet.reason_code
 
 
 @contextlib.asynccontextmanager
 async def connected(broker, user=None, password=None, *, listener=0, tls=None, prefix=b"", **fields):
-    client = Client(*await asyncio.open_connection("127.0.0.1", port(broker, listener), ssl=tls))
+    client = await Client.open(port(broker, listener), tls)
     client_id = fields.pop("client_id", f"c{client.writer.get_extra_info('sockname')[1]}")
     packet = Connect(client_id, user_name=user, password=password and password.encode(), **fields)
     try:
-        with contextlib.suppress(OSError, EOFError):
-            client.writer.write(prefix + encode(packet, Version.MQTT_5))
-            client.result = (await client.receive())[3]
+        with contextlib.suppress(OSError):
+            client.send_raw(prefix + encode(packet, Version.MQTT_5))
+            if connack := await client.recv():
+                client.result = connack.reason_code
         if client.result == 0:
             client.info = broker.clients[client_id].info
             client.result = client.info.user_name
         yield client
     finally:
-        client.writer.transport.abort()
+        client.drop()
 
 
 async def login(*args, **options):

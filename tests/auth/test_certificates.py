@@ -83,7 +83,7 @@ async def test_revocation_applies_to_new_and_connected_clients(authority):
     ):
         write_crl(authority, stolen)
         await broker.reload()
-        assert (await kept.ping(), (await gone.receive())[2]) == ("alive", REFUSED)
+        assert (await kept.ping(), (await gone.recv()).reason_code) == ("alive", REFUSED)
         assert await login(broker, tls=context(authority, stolen)) == "closed"
         assert await login(broker, tls=context(authority, good)) is None
         write_crl(authority, until=2021)

@@ -8,10 +8,8 @@ import time
 
 import pytest
 
-from broker import Version
 from broker.auth.hashes import Sha512Hash
 from broker.auth.throttle import FORGET_AFTER_SECONDS, FREE_FAILURES, SLOTS_PER_ADDRESS
-from broker.packet.codec import encode
 from broker.packet.packets import Publish
 from broker.web.client import ClientSocket
 from tests.auth.support import PASSWORDS, REFUSED, connected, login, make_broker
@@ -113,7 +111,7 @@ async def test_fast_mqtt_client_is_slowed_and_loses_nothing(limit):
     async with make_broker(limit) as broker, connected(broker) as client:
         messages = broker.subscribe("a")
         started = time.monotonic()
-        client.writer.writelines(encode(Publish("a", each), Version.MQTT_5) for each in payloads)
+        client.send(*(Publish("a", each) for each in payloads))
         assert [(await anext(messages)).payload for _ in payloads] == payloads
         assert time.monotonic() - started > 0.35
 

@@ -8,34 +8,20 @@ import pytest
 
 from broker import Broker, HookBase, NotAuthorized
 from broker.hook.eager import ResumedCoroutine
-from broker.packet.codec import encode
-from broker.packet.enums import Version
-from broker.packet.packets import Connect, Publish
-from broker.packet.reader import PacketReader
-from tests.support.peer import Clock, run_async
+from broker.packet.packets import Puback, Publish
+from tests.support.peer import Clock, SocketPeer, run_async
 
 ROUNDS = 6  # later rounds find the state that earlier ones left
 
 
-class Socket:
-    async def connect(self, broker, client_id):
-        port = int(broker.listeners[0].url.rpartition(":")[2])
-        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", port)
-        self.packets = PacketReader(from_client=False)
-        self.packets.version = Version.MQTT_5
-        self.send(Connect(client_id, Version.MQTT_5))
-        assert await self.answer() == 0
-        return self
+async def connect(broker, client_id):
+    client = await SocketPeer.open(int(broker.listeners[0].url.rpartition(":")[2]))
+    assert (await client.connect(client_id)).reason_code == 0
+    return client
 
-    def send(self, packet):
-        self.writer.write(encode(packet, Version.MQTT_5))
 
-    async def answer(self):
-        """Return the Reason Code of the next packet."""
-        async with asyncio.timeout(30):
-            while not (packets := self.packets.feed(data := await self.reader.read(100))):
-                assert data, "the connection was closed"
-        return packets[0].reason_code
+async def answer(client):
+    return (await client.expect(Puback)).reason_code
 
 
 @contextlib.asynccontextmanager
@@ -51,7 +37,7 @@ async def serving(work, count):
 
     before = asyncio.all_tasks()
     async with Broker(listen="tcp://127.0.0.1:0", hooks=[Hook()], clock=Clock()) as broker:
-        clients = [await Socket().connect(broker, f"c{number}") for number in range(count)]
+        clients = [await connect(broker, f"c{number}") for number in range(count)]
         try:
             yield broker, clients
         finally:
@@ -95,7 +81,7 @@ async def test_hook_that_waits_disturbs_no_other_client(work, properties):
             for topics in (["plain"] * 3, ["work", "plain", "work"], ["plain", "work", "plain"]):
                 for client, topic in zip(clients, topics, strict=True):
                     client.send(Publish(topic, b"", 1, packet_id=number + 1, properties=properties))
-                assert [await client.answer() for client in clients] == [0x87] * 3
+                assert [await answer(client) for client in clients] == [0x87] * 3
 
 
 @pytest.mark.parametrize("properties", [{}, {"content_type": "text/plain"}])
@@ -116,7 +102,7 @@ async def test_hooks_of_several_clients_can_await_one_future(properties):
             for topic in ("plain", "work"):
                 for client in clients:
                     client.send(Publish(topic, b"", 1, packet_id=1, properties=properties))
-                assert [await client.answer() for client in clients] == [0x87] * 3
+                assert [await answer(client) for client in clients] == [0x87] * 3
             assert len(set(waiting)) == 3
 
 
@@ -147,10 +133,10 @@ async def test_disconnecting_a_client_cancels_only_its_own_hook():
     async with serving(wait_forever, 2) as (broker, (stuck, other)):
         for _ in range(2):
             other.send(Publish("plain", b"", 1, packet_id=1))
-            assert await other.answer() == 0x87
+            assert await answer(other) == 0x87
         stuck.send(Publish("work", b"", 1, packet_id=1))
         await started.wait()
         await broker.disconnect("c0")
         assert cancelled == ["c0"]
         other.send(Publish("plain", b"", 1, packet_id=1))
-        assert await other.answer() == 0x87
+        assert await answer(other) == 0x87

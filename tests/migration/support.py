@@ -11,6 +11,8 @@ from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.packets import Connect, Pingreq, Pingresp, Puback, Publish, Subscribe, SubscribeRequest
 from broker.packet.reader import PacketReader
+from tests.conformance.client import Raw
+from tests.conformance.transports import Tcp
 from tests.support.tools import require_tool
 
 WAIT = 30
@@ -47,14 +49,13 @@ def mosquitto(folder):
 
 
 class Wire:
-    """A blocking MQTT client that acknowledges nothing by itself."""
+    """A `Raw` client that speaks in the broker's packet classes. It acknowledges nothing by itself."""
 
     def __init__(self, port, client_id="", version=Version.MQTT_5, expiry=0, **options):
-        self.socket = socket.create_connection(("127.0.0.1", port), WAIT)
+        self.raw = Raw(Tcp(f"tcp://127.0.0.1:{port}", timeout=WAIT), int(version))
         self.version = version
-        self.reader = PacketReader(from_client=False)
-        self.reader.version = version
-        self.unread = []
+        self.decoder = PacketReader(from_client=False)
+        self.decoder.version = version
         if expiry and version is Version.MQTT_5:
             options["properties"] = {"session_expiry_interval": expiry}
         self.connack = self.ask(Connect(client_id, version, not expiry, **options))
@@ -67,20 +68,17 @@ class Wire:
 
     def close(self):
         """Return once the broker has noticed."""
-        self.socket.shutdown(socket.SHUT_WR)
-        while self.socket.recv(65536):
+        self.raw.transport.sock.shutdown(socket.SHUT_WR)
+        while self.raw.transport.recv(WAIT):
             pass
-        self.socket.close()
+        self.raw.close()
 
     def send(self, *packets):
-        self.socket.sendall(b"".join(encode(packet, self.version) for packet in packets))
+        self.raw.send(*(encode(packet, self.version) for packet in packets))
 
     def read(self):
-        while not self.unread:
-            data = self.socket.recv(65536)
-            assert data, "the broker closed the connection"
-            self.unread += self.reader.feed(data)
-        return self.unread.pop(0)
+        (packet,) = self.decoder.feed(self.raw.recv(WAIT).raw)
+        return packet
 
     def ask(self, packet):
         self.send(packet)

@@ -1,4 +1,4 @@
-"""A small MQTT client over a connection joined in memory, for tests of what lies above the packets.
+"""A small MQTT client, joined in memory or over a socket, for tests of what lies above the packets.
 
 It speaks by `broker.packet`, which the conformance tests check with a codec of their own.
 """
@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import ssl
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from broker import Broker, Config
 from broker.mqtt.fastlane.lane import FastLane
@@ -37,6 +38,7 @@ from broker.transport.memory import MemoryConnection, MemoryListener
 
 P = TypeVar("P", bound=Packet)
 WAIT = 5.0  # seconds until a test that waits in vain fails
+SOCKET_WAIT = 30.0  # the same over a socket, where TLS, password hashes or another process take time
 
 
 class Clock:
@@ -82,22 +84,28 @@ class Peer:
         stop_clocks(broker)
         listener = broker.listeners[0]
         assert isinstance(listener, MemoryListener)
-        self.version = version
         self._connection: Connection = listener.connect()
+        self._begin(version)
+
+    def _begin(self, version: Version) -> None:
+        self.version = version
         self._reader = PacketReader(from_client=False)
         self._reader.version = version
         self._received: list[Packet] = []
 
     def send(self, *packets: Packet) -> None:
-        self._connection.write(b"".join(encode(packet, self.version) for packet in packets))
+        self.send_raw(b"".join(encode(packet, self.version) for packet in packets))
 
     def send_raw(self, data: bytes) -> None:
         self._connection.write(data)
 
+    async def _read(self) -> bytes:
+        return await asyncio.wait_for(self._connection.read(), WAIT)
+
     async def recv(self) -> Packet | None:
         """The next packet; None at the end of the stream."""
         while not self._received:
-            data = await asyncio.wait_for(self._connection.read(), WAIT)
+            data = await self._read()
             if not data:
                 return None
             self._received += self._reader.feed(data)
@@ -148,6 +156,32 @@ class Peer:
 
     async def gone(self) -> None:
         await self._connection.wait_closed()
+
+
+class SocketPeer(Peer):
+    """A Peer over TCP or TLS to a loopback port. Create it with `open`."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._stream = reader
+        self.writer = writer
+        self._begin(Version.MQTT_5)
+
+    @classmethod
+    async def open(cls, port: int, tls: ssl.SSLContext | None = None) -> Self:
+        return cls(*await asyncio.open_connection("127.0.0.1", port, ssl=tls))
+
+    def send_raw(self, data: bytes) -> None:
+        self.writer.write(data)
+
+    async def _read(self) -> bytes:
+        async with asyncio.timeout(SOCKET_WAIT):
+            return await self._stream.read(65536)
+
+    def drop(self) -> None:
+        self.writer.transport.abort()
+
+    async def gone(self) -> None:
+        await self.writer.wait_closed()
 
 
 async def settle(broker: Broker, client_id: str) -> None:
