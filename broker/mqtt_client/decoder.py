@@ -28,6 +28,7 @@ ACK_TYPES: Final[dict[int, type[Puback] | type[Pubrec] | type[Pubrel] | type[Pub
 }
 MAX_HEADER_BYTES: Final = 5
 MAX_PUBLISH_HEAD_BYTES: Final = MAX_HEADER_BYTES + 2 + 65535 + 2  # up to the end of the Packet Identifier
+MAX_CONTROL_BYTES: Final = 16 << 20  # any packet but PUBLISH, far above what a server needs
 
 
 class InvalidPublish(NamedTuple):
@@ -51,7 +52,8 @@ def _invalid_publish(first: int, body: bytes, error: MqttError) -> InvalidPublis
 class Decoder:
     """Buffers an unfinished packet. With *strict*, control characters make a PUBLISH invalid.
 
-    So does an unfinished one of more than *maximum_bytes*, of which only the head is kept.
+    So does an unfinished one of more than *maximum_bytes*, of which only the head is kept. Any other
+    packet that is too large raises PacketTooLarge as soon as its length is known.
     """
 
     def __init__(self, version: Version, strict: bool, maximum_bytes: int = MAXIMUM_PACKET_SIZE) -> None:
@@ -86,9 +88,9 @@ class Decoder:
             end = start + length
             if end > size:
                 self._needed = end - at
-                if self._needed > self._maximum_bytes:
-                    if first & 0xF0 != 0x30:
-                        raise self._too_large()
+                if first & 0xF0 != 0x30:
+                    self._check_control_size()
+                elif self._needed > self._maximum_bytes:
                     self._bytes_to_skip = end - size
                 break
             if first & 0xF0 == 0x30:
@@ -110,6 +112,15 @@ class Decoder:
             self._buffer.clear()
             packets.append(_invalid_publish(head[0], head[read_varint(head, 1)[1] :], self._too_large()))
         return data[count:]
+
+    def _check_control_size(self) -> None:
+        if self._needed > self._maximum_bytes:
+            raise self._too_large()
+        if self._needed > MAX_CONTROL_BYTES:
+            raise PacketTooLarge(
+                f"a packet of {self._needed} bytes is too large: only a PUBLISH may have more than "
+                f"{MAX_CONTROL_BYTES >> 20} MiB"
+            )
 
     def _too_large(self) -> PacketTooLarge:
         return PacketTooLarge(f"a packet of {self._needed} bytes is too large (limits.maximum_packet_size)")

@@ -117,6 +117,7 @@ async def scripted(answer):
         (encode(Connack(False, 0x87, {"reason_string": "no"}), V5), ConnectRefused, r"\(0x87\): 'no'"),
         (b"\xd0\x00", ConnectionEnded, "not CONNACK"),
         (b"\x20\x03\xff\x00\x00", ConnectionEnded, "invalid MQTT packet"),
+        (b"\x20\xff\xff\xff\x7f", ConnectionEnded, "only a PUBLISH may have more than 16 MiB"),
         (b"", TimeoutError, "within 0.1 s"),
     ],
 )

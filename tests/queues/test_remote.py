@@ -208,3 +208,13 @@ async def test_finish_lets_the_current_job_be_answered(is_remote, count):
         await fill(broker, "q", 1)
         async with broker.queues.subscribe("other", "q", group="g") as jobs:
             assert (await anext(jobs)).index == 2
+
+
+@run_async
+async def test_job_above_the_announced_packet_size_reaches_the_worker():
+    payload = bytes(17 << 20)
+    async with serve() as broker, RemoteQueues(broker.addresses[0]) as queues:
+        await broker.publish("$queue/q", payload, qos=1)
+        async with asyncio.timeout(60), queues.subscribe("w", "q") as session:
+            job = await anext(session)
+            assert len(job.message.payload) == len(payload)
