@@ -14,6 +14,7 @@ from broker.admin.routing import API, Field, Json, route
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.diagnostics import quote
+from broker.hook.login import is_known_user
 from broker.mqtt.client import Client
 from broker.mqtt.packet_text import describe_packet, describe_payload
 from broker.mqtt.refusal import describe
@@ -21,6 +22,7 @@ from broker.mqtt.server import MqttServer
 from broker.mqtt.tracing import Trace, Tracer
 from broker.packet.message import Message
 from broker.packet.packets import (
+    Connack,
     Connect,
     Packet,
     Puback,
@@ -113,6 +115,8 @@ class LiveTrace(Trace):
         text = describe_packet(packet, PAYLOAD_BYTES)
         if isinstance(packet, Connect):
             text += f" address={client.peer.address}"
+        elif isinstance(packet, Connack) and (user_name := _checked_user_name(client, packet)) is not None:
+            text += f" user={quote(user_name)}"
         self._add(client_id, "received" if is_incoming else "sent", text)
 
     def _concerns_topic(self, client: Client, packet: Packet, is_incoming: bool) -> bool:
@@ -190,6 +194,13 @@ class LiveTrace(Trace):
             self._pause(self)
             if self._filter:
                 self._connections.clear()  # their acknowledgements will be missed
+
+
+def _checked_user_name(client: Client, connack: Connack) -> str | None:
+    """Return the User Name of a client that is accepted, or that is refused although its user exists."""
+    info = client.cached_info
+    is_known = info is not None and is_known_user(info.login, info.attributes)
+    return client.user_name if is_known or not connack.reason_code else None
 
 
 def _with_topic_name(client: Client, packet: Publish, is_incoming: bool) -> Publish:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Literal, Protocol
@@ -12,6 +13,11 @@ Action = Literal["read", "write"]
 
 # A key in a client's attributes: its User Name is in a password file, so it is not a misplaced password.
 KNOWN_USER = "known_user"
+
+
+def is_known_user(login: Login | None, attributes: Mapping[str, object]) -> bool:
+    """Return True if a refused client's User Name may be shown. Any other may be a misplaced password."""
+    return login is not None or KNOWN_USER in attributes
 
 
 class LoginExpired(NotAuthorized):

@@ -22,7 +22,7 @@ from broker.config import MessageLog as Settings
 from broker.errors import ConfigError, ImplementationSpecificError, MqttError, QuotaExceeded, ReasonCode
 from broker.futures import fail, resolve
 from broker.hook.base import BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
-from broker.hook.login import KNOWN_USER
+from broker.hook.login import is_known_user
 from broker.message_log.line import NO_PUBLISHER, MessageRecord, Publisher, format_event, format_message
 from broker.message_log.names import KINDS
 from broker.message_log.recorder import Recorder, RecorderOptions
@@ -65,8 +65,7 @@ class LoggedConnection(Publisher):
     __slots__ = ("since",)
 
     def __init__(self, client: ClientInfo, number: int, since: int, is_refused: bool) -> None:
-        # An unknown name may be a password in the wrong field.
-        is_unknown = is_refused and client.login is None and KNOWN_USER not in client.attributes
+        is_unknown = is_refused and not is_known_user(client.login, client.attributes)
         user_name = None if is_unknown else client.user_name
         super().__init__(client.client_id, number, int(client.version), user_name)
         self.since = since  # from `MessageLog._elapsed`

@@ -91,7 +91,7 @@ def _connect_fields(packet: Connect) -> list[str]:
     words = [f"version={version}", f"keep_alive={packet.keep_alive}"]
     words += _flags(clean_start=packet.clean_start, bridge=packet.bridge)
     if packet.user_name is not None:
-        words.append(f"user={quote(packet.user_name)}")
+        words.append("user=(hidden)")  # until the login is checked, it may be a misplaced password
     if packet.password is not None:
         words.append("password=(hidden)")
     if packet.will is not None:

@@ -8,6 +8,7 @@ import pytest
 from broker.admin import trace
 from broker.packet.enums import Version
 from broker.packet.packets import Puback, Pubcomp, Publish, Pubrec, Pubrel
+from tests.auth.support import entry
 from tests.migration.support import Wire, wait_until
 
 
@@ -42,8 +43,8 @@ def test_client_is_followed_from_connect_to_close(site, version):
         a.send(Publish("u", b"\xff\xfe" * 100))
         a.ping()
     connect, connack, *others = reader.lines()
-    assert "user='ann' password=(hidden) address=127.0.0.1:" in connect and "secret" not in connect
-    assert connack.startswith("a sent CONNACK accepted")
+    assert "user=(hidden) password=(hidden) address=127.0.0.1:" in connect and "secret" not in connect
+    assert connack.startswith("a sent CONNACK accepted") and connack.endswith(" user='ann'")
     assert others == [
         "a received SUBSCRIBE id=1 't/#' qos=1",
         "a sent SUBACK id=1 granted qos=1",
@@ -67,6 +68,19 @@ def test_refused_client_shows_no_credentials(site):
     connect, connack, closed = reader.lines()
     assert "secret" not in connect and "authentication_method='m'" in connect
     assert "CONNACK bad authentication method (0x8C)" in connack and closed.startswith("a closed")
+
+
+@pytest.mark.parametrize(("user_name", "is_shown"), [("ann", True), ("misplaced-secret", False)])
+def test_refused_client_is_named_only_if_its_user_is_known(start, tmp_path, user_name, is_shown):
+    users = tmp_path / "users"
+    users.touch(0o600)
+    users.write_text(entry("ann"))
+    site = start(f"auth.password_file={users}", "auth.failure_delay=0")
+    reader = Reader(site, client="a")
+    Wire(site.port(), "a", user_name=user_name, password=b"wrong").close()
+    lines = reader.lines()
+    assert "CONNACK not authorized" in lines[1]
+    assert [user_name in line for line in lines] == [False, is_shown, is_shown]
 
 
 def test_topic_is_followed_across_clients_that_are_connected_already(site):

@@ -86,6 +86,14 @@ def test_log_names_users_filters_and_packets(tmp_path):
     assert "right" not in text and "payload" not in text
 
 
+def test_packet_log_omits_an_unknown_user_name(tmp_path):
+    with serve(tmp_path, "log.packets=true") as run:
+        Wire(run.port(), "c", user_name="misplaced-secret", password=b"ann").close()
+        wait_until(lambda: "CONNACK not authorized" in (tmp_path / "log").read_text())
+    text = (tmp_path / "log").read_text()
+    assert "user=(hidden)" in text and "misplaced-secret" not in text
+
+
 def test_documented_filter_counts_each_failed_login(tmp_path):
     pattern = re.search(r"(?m)^failregex = (.*)", DOCUMENT)[1].replace("<ADDR>", r"([0-9a-f:.]+)")
     forged = "x WARNING broker.client.login refused 192.0.2.1:1 "
