@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import ssl
 from collections.abc import Iterator
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
@@ -13,6 +13,9 @@ from broker.admin.routing import API
 from broker.errors import BrokerError, ConfigError
 
 TIMEOUT_SECONDS = 60
+MAX_RESULT_BYTES = 1600 << 20  # MQTT's largest payload, with each byte escaped as six characters of JSON
+MAX_OTHER_BYTES = 4 << 20  # an error, or the answer of a server that is not the admin API
+READ_BYTES = 64 << 10
 
 
 class RemoteBroker:
@@ -47,7 +50,7 @@ class RemoteBroker:
                 method, target, None if body is None else json.dumps(body), self._headers
             )
             response = self._connection.getresponse()
-            content = response.read()
+            content = self._read_body(response)
         except ssl.SSLCertVerificationError as error:
             raise BrokerError(f"cannot verify {self._url}: {error.verify_message}; see --cafile") from None
         except (OSError, HTTPException, UnicodeError) as error:
@@ -65,6 +68,26 @@ class RemoteBroker:
         if response.status == 401:
             reason = "the token is missing or wrong; set PYBROKER_HTTP_TOKEN, or use --config"
         raise BrokerError(reason)
+
+    def _read_body(self, response: HTTPResponse) -> bytes | bytearray:
+        """Raise BrokerError, and close the connection, as soon as the body is known to be too large."""
+        is_result = response.status == 200 and response.headers.get_content_type() == "application/json"
+        maximum = MAX_RESULT_BYTES if is_result else MAX_OTHER_BYTES
+        if response.length is None:
+            content = bytearray()
+            while len(content) <= maximum:
+                chunk = response.read(READ_BYTES)
+                if not chunk:
+                    return content
+                content += chunk
+        elif response.length <= maximum:
+            return response.read()
+        response.close()
+        self.close()
+        raise BrokerError(
+            f"{self._url} is not pybroker's admin API: its answer (HTTP {response.status}) has more than "
+            f"{maximum >> 20} MiB; check --url"
+        )
 
     def items(self, path: str, **query: object) -> Iterator[dict[str, Any]]:
         """Yield the items of every page of a list."""

@@ -2,11 +2,14 @@ import json
 import socket
 import subprocess
 import sys
+import threading
+from contextlib import closing, suppress
 
 import pytest
 import trustme
 
 from broker import Config, ConfigError, Http
+from broker.admin.remote import RemoteBroker
 from broker.cli.main import main
 from tests.admin.support import TOKEN
 from tests.end_to_end.process import daemon
@@ -96,6 +99,34 @@ def test_wrong_addresses(site, ctl):
         assert "--http" in ctl(unused.getsockname()[1], "clients", status=1)
     assert "cannot reach" in ctl(site.port(), "clients", status=1)
     assert "invalid URL" in ctl(site.url(), "clients", status=2)
+
+
+@pytest.mark.parametrize(
+    ("head", "body_mib", "limit"),
+    [
+        ("200 OK\r\nContent-Type: application/json\r\nContent-Length: 2000000000", 0, "1600 MiB"),
+        ("502 Bad Gateway\r\nContent-Type: application/json\r\nContent-Length: 5000000", 0, "4 MiB"),
+        ("200 OK\r\nContent-Type: video/mp4", 5, "4 MiB"),
+    ],
+)
+def test_oversized_answer_is_refused_before_it_ends(ctl, head, body_mib, limit):
+    def answer():
+        with server.accept()[0] as connection, suppress(OSError):
+            connection.recv(65536)
+            connection.sendall(f"HTTP/1.1 {head}\r\n\r\n".encode() + bytes(body_mib << 20))
+            connection.recv(1)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        thread = threading.Thread(target=answer, daemon=True)
+        thread.start()
+        assert f"more than {limit}; check --url" in ctl(server.getsockname()[1], "status", status=1)
+        thread.join()
+
+
+def test_large_result_is_read(site):
+    site.run(site.broker.publish("t", bytes(1 << 20), retain=True))  # 6 MiB as JSON
+    with closing(RemoteBroker(f"http://127.0.0.1:{site.http_port}")) as remote:
+        assert remote.call("GET", "/retained/t")["payload"] == "\0" * (1 << 20)
 
 
 def test_daemon_prints_the_dashboard_address(ctl):
