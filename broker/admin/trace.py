@@ -6,6 +6,7 @@ import re
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from broker.admin.drops import drop_causes
 from broker.admin.openapi import BOOLEAN, NUMBER, STRING, array, record
@@ -13,6 +14,7 @@ from broker.admin.routing import API, Field, Json, route
 from broker.core.source import Source
 from broker.core.state import Core
 from broker.diagnostics import quote
+from broker.hook.login import is_known_user
 from broker.mqtt.client import Client
 from broker.mqtt.packet_text import describe_packet, describe_payload
 from broker.mqtt.refusal import describe
@@ -20,6 +22,7 @@ from broker.mqtt.server import MqttServer
 from broker.mqtt.tracing import Trace, Tracer
 from broker.packet.message import Message
 from broker.packet.packets import (
+    Connack,
     Connect,
     Packet,
     Puback,
@@ -35,6 +38,7 @@ from broker.packet.packets import (
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, has_wildcard, split_share
 from broker.transport.http11 import HttpError
+from broker.unix_time import unix_time
 
 LIFETIME_SECONDS = 10  # after the last request
 MAX_TRACES = 8
@@ -64,7 +68,7 @@ class LiveTrace(Trace):
     """Follows a ClientID, a Topic Filter, or the topics of that filter for that client."""
 
     def __init__(self, core: Core, client_id: str, topic_filter: str, pause: Callable[[Trace], None]) -> None:
-        self._wall = core.wall
+        self._wall = partial(unix_time, core.store_time)
         self._drop_causes = drop_causes(core.config)
         self._client_id = client_id
         self._filter = topic_filter
@@ -111,6 +115,8 @@ class LiveTrace(Trace):
         text = describe_packet(packet, PAYLOAD_BYTES)
         if isinstance(packet, Connect):
             text += f" address={client.peer.address}"
+        elif isinstance(packet, Connack) and (user_name := _checked_user_name(client, packet)) is not None:
+            text += f" user={quote(user_name)}"
         self._add(client_id, "received" if is_incoming else "sent", text)
 
     def _concerns_topic(self, client: Client, packet: Packet, is_incoming: bool) -> bool:
@@ -188,6 +194,13 @@ class LiveTrace(Trace):
             self._pause(self)
             if self._filter:
                 self._connections.clear()  # their acknowledgements will be missed
+
+
+def _checked_user_name(client: Client, connack: Connack) -> str | None:
+    """Return the User Name of a client that is accepted, or that is refused although its user exists."""
+    info = client.cached_info
+    is_known = info is not None and is_known_user(info.login, info.attributes)
+    return client.user_name if is_known or not connack.reason_code else None
 
 
 def _with_topic_name(client: Client, packet: Publish, is_incoming: bool) -> Publish:

@@ -43,6 +43,7 @@ class Housekeeping(Service):
             yield Problem(f"{text}, and a restart would lose them", "capacity")
 
     async def stop(self) -> None:
+        self._core.store_time.now()  # the last commit includes a step since the latest sweep
         if self._task is not None:
             await cancel_and_wait([self._task])
         if self._core.pager is not None:
@@ -75,6 +76,7 @@ def begin_sweep(core: Core) -> list[asyncio.Task[None]]:
     if core.retained.rows is not None:
         core.retained.rows.sweep(now)
     core.journal.sweep(now)
+    core.store_time.now()  # notices a step of the system time
     if core.pager is not None:
         core.pager.sweep()
     tasks = []

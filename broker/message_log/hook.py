@@ -22,6 +22,7 @@ from broker.config import MessageLog as Settings
 from broker.errors import ConfigError, ImplementationSpecificError, MqttError, QuotaExceeded, ReasonCode
 from broker.futures import fail, resolve
 from broker.hook.base import BrokerApi, ClientInfo, Hold, HookBase, Origin, SessionState
+from broker.hook.login import is_known_user
 from broker.message_log.line import NO_PUBLISHER, MessageRecord, Publisher, format_event, format_message
 from broker.message_log.names import KINDS
 from broker.message_log.recorder import Recorder, RecorderOptions
@@ -33,8 +34,10 @@ from broker.message_log.segment import Disk
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import SubscribeRequest
+from broker.store_time import StoreTime
 from broker.system import is_out_of_space
 from broker.threads import acquire_in_thread, wait_despite_cancellation
+from broker.timing import monotonic
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter
 
@@ -61,9 +64,11 @@ class LoggedConnection(Publisher):
 
     __slots__ = ("since",)
 
-    def __init__(self, client: ClientInfo, number: int, since: int) -> None:
-        super().__init__(client.client_id, number, int(client.version), client.user_name)
-        self.since = since  # Unix microseconds
+    def __init__(self, client: ClientInfo, number: int, since: int, is_refused: bool) -> None:
+        is_unknown = is_refused and not is_known_user(client.login, client.attributes)
+        user_name = None if is_unknown else client.user_name
+        super().__init__(client.client_id, number, int(client.version), user_name)
+        self.since = since  # from `MessageLog._elapsed`
 
 
 class SyncGroup:
@@ -118,6 +123,7 @@ class MessageLog(HookBase):
         plain = self._logs_all_topics and redact is None and path.overflow == "drop"
         self._takes_runs = plain and path.deliveries in ("none", "dropped")
         self._store_path: str | None = None
+        self._store_time: StoreTime | None = None
         self._opening = threading.Lock()  # both writer threads may try to open the folder
         self._begin()
 
@@ -150,6 +156,11 @@ class MessageLog(HookBase):
     def give_way_to(self, store_path: str) -> None:
         """Leave room for this store if it is on the same volume. The broker calls this before `init`."""
         self._store_path = store_path
+
+    def use_store_time(self, store_time: StoreTime) -> None:
+        """Measure the age of segments in the broker's store time, unless this hook has its own *wall*."""
+        if self._now is _microseconds:
+            self._store_time = store_time
 
     async def init(self, broker: BrokerApi) -> None:
         """Recover the segments left by a crash and begin a new epoch. Raise ConfigError on failure."""
@@ -346,11 +357,11 @@ class MessageLog(HookBase):
         found = client.attributes.get(CONNECTION_ATTRIBUTE)
         return found if isinstance(found, LoggedConnection) else self._new_connection(client)
 
-    def _new_connection(self, client: ClientInfo) -> LoggedConnection:
+    def _new_connection(self, client: ClientInfo, is_refused: bool = False) -> LoggedConnection:
         self._connections += 1
         self._last = None, NO_PUBLISHER
         made = client.attributes[CONNECTION_ATTRIBUTE] = LoggedConnection(
-            client, self._connections, self._now()
+            client, self._connections, self._elapsed(), is_refused
         )
         return made
 
@@ -426,7 +437,7 @@ class MessageLog(HookBase):
         terms = Retention(settings.retention_seconds, settings.retention_bytes, settings.retention_hard)
         self._swept_at = self._wall()
         try:
-            removed = sweep(self._root, settings.node, terms, self._swept_at)
+            removed = sweep(self._root, settings.node, terms, self._store_time or self._swept_at)
         except OSError as error:
             log.error("message log %s: old segments cannot be removed: %s", self._root, error)
         else:
@@ -434,6 +445,10 @@ class MessageLog(HookBase):
                 log.info("message log %s: %d old segments removed", self._root, len(removed))
 
     # ---- events
+
+    def _elapsed(self) -> int:
+        """Return microseconds for measuring a duration. Only a replaced *wall* moves them."""
+        return int(monotonic() * 1_000_000) if self._now is _microseconds else self._now()
 
     def _given_time(self) -> int:
         return int(self._wall() * 1_000_000)
@@ -448,7 +463,7 @@ class MessageLog(HookBase):
         return self._live.get(client_id) or Publisher(client_id)
 
     def on_connack(self, client: ClientInfo, reason: int, session_present: bool) -> None:
-        connection = self._new_connection(client)
+        connection = self._new_connection(client, is_refused=reason != ReasonCode.SUCCESS)
         if reason == ReasonCode.SUCCESS:
             self._live[client.client_id] = connection
         fields: Fields = (
@@ -473,7 +488,7 @@ class MessageLog(HookBase):
         fields: Fields = (
             ("rc", int(reason)),
             ("by", by),
-            ("dur", max(0, self._now() - connection.since) // 1000),
+            ("dur", max(0, self._elapsed() - connection.since) // 1000),
             ("in", client.publish_received),
             ("out", None if self._takes_runs else client.publish_sent),  # the fast lane does not count them
             ("bin", client.bytes_received),

@@ -9,7 +9,7 @@ checkpoint has copied it into the database, which may have to grow for that. Thr
    is for what the broker cannot refuse, such as the state of a session that drains.
 
 When something else takes their room, offline backlogs may grow by at most half of the headroom before they
-continue in memory. They stop sooner if less than an eighth of the headroom would be left for connected clients.
+continue in memory. They stop sooner if less than an eighth of it would be left for connected clients.
 """
 
 from __future__ import annotations

@@ -5,23 +5,26 @@ import os
 import random
 import subprocess
 import sys
+import time
+import tracemalloc
 
 import pytest
 
-from broker import Config, HookBase, QuotaExceeded, system
+from broker import Config, HookBase, Limits, QuotaExceeded, system
 from broker.cli.main import main
-from broker.config import Capacity, MessageLog, Streams
+from broker.config import Bridge, Capacity, MessageLog, Streams
 from broker.mqtt_client import connect
 from broker.packet.codec import encode
 from broker.packet.enums import Version
 from broker.packet.message import Message
-from broker.packet.packets import Connect, Publish, SubscribeRequest
+from broker.packet.packets import Connect, Puback, Publish, Pubrec, SubscribeRequest
 from broker.queues.sink import StreamPublisher
 from tests.bridge.conftest import free_port, gauge, topic, wait_until
-from tests.bridge.remote import INVALID_PUBLISH
+from tests.bridge.remote import INVALID_PUBLISH, Remote
 from tests.end_to_end.mosquitto import READY, Subscriber
 from tests.end_to_end.paho import Paho
 from tests.end_to_end.process import ROOT
+from tests.support.peer import memory_broker, run_async
 from tests.support.tools import require_tool
 
 versions = pytest.mark.parametrize("version", ["3.1.1", "5"])
@@ -312,6 +315,37 @@ def test_an_invalid_property_does_not_block_incoming_messages(site):
     assert drops.reasons == ["refused"]
 
 
+@versions
+@pytest.mark.parametrize("qos", [0, 1, 2])
+def test_an_oversized_incoming_message_is_skipped_without_being_buffered(site, version, qos):
+    remote = site.scripted()
+    drops = Drops()
+    config = {"limits": Limits(maximum_packet_size=1 << 20)}
+    edge = site.bridged(remote.port, topic("t", "in"), hooks=[drops], config=config, version=version)
+    wait_until(lambda: gauge(edge, "connected"))
+    local = site.client(edge.port(), "t")
+    wire_version = Version.MQTT_5 if version == "5" else Version.MQTT_3_1_1
+    data = encode(Publish("t", bytes(30_000_000), qos, packet_id=qos), wire_version)
+
+    async def send():
+        for start in range(0, len(data), 1 << 18):
+            await remote.send(data[start : start + (1 << 18)])
+            await remote.drain()
+        await remote.send(Publish("t", b"good", 1, packet_id=7))
+
+    tracemalloc.start()
+    try:
+        site.thread.run(send())
+        assert local.payloads(1) == [b"good"]
+        assert tracemalloc.get_traced_memory()[1] < 10_000_000
+    finally:
+        tracemalloc.stop()
+    assert drops.reasons == ["refused"]
+    expected = [qos, 7] if qos else [7]
+    wait_until(lambda: [each.packet_id for each in remote.of_type(Puback | Pubrec)] == expected)
+    assert remote.connections == 1
+
+
 def test_a_message_without_room_for_the_loop_mark_does_not_block_the_rest(site):
     hub = site.serve(Config(listen=("tcp://127.0.0.1:0",)))
     remote = site.client(hub.port(), "t")
@@ -359,3 +393,26 @@ def test_the_fast_lane_changes_nothing(site, tmp_path, version, is_stored):
         wait_until(lambda remote=remote, count=count: len(remote.accepted) == count)
         results.append((answers, remote.of_type(Publish)))
     assert results[0] == results[1]
+
+
+@pytest.mark.parametrize("step", [30 * 86400, -30 * 86400])
+@run_async
+async def test_step_of_the_system_time_does_not_change_the_age_of_a_message(step):
+    remote = Remote()
+    remote.refuse_connect = lambda packet: 0x88
+    await remote.start()
+    delays = {"retry_delay": 0.05, "maximum_retry_delay": 0.1}
+    bridge = Bridge(
+        name="up", address=f"127.0.0.1:{remote.port}", topics=(topic("t"),), maximum_age=3600, **delays
+    )
+    ahead = {"clock": 0, "wall": 0}
+    clocks = {"clock": lambda: time.monotonic() + ahead["clock"], "wall": lambda: time.time() + ahead["wall"]}
+    async with memory_broker(Config(bridges=(bridge,)), **clocks) as broker:
+        await broker.publish("t", "old", qos=1)
+        ahead = {"clock": 7200, "wall": 7200}
+        await broker.publish("t", "young", qos=1)
+        ahead["wall"] += step
+        remote.refuse_connect = lambda packet: 0
+        await asyncio.to_thread(wait_until, lambda: remote.accepted)
+        assert remote.accepted == [b"young"]
+    await remote.close()
