@@ -32,7 +32,7 @@ async def wills_after_restart(folder, rules, hooks=()):
 
 def count_notes(folder):
     with closing(sqlite3.connect(folder / "broker.db")) as database:
-        return database.execute("SELECT count(*) FROM note").fetchone()[0]
+        return database.execute("SELECT count(*) FROM note WHERE key LIKE '$will/%'").fetchone()[0]
 
 
 @pytest.mark.parametrize(("rules", "expected"), [(WRITE, ["will"]), (READ, [])])

@@ -6,7 +6,7 @@ import pytest
 
 from broker import Config, QuotaExceeded
 from broker.cli.main import main
-from broker.config import Store
+from broker.config import Limits, Store
 from broker.errors import StoreError
 from broker.store.budget import DiskSpace
 from broker.store.sqlite import SqliteStore
@@ -93,7 +93,8 @@ def test_nothing_is_acknowledged_while_the_disk_is_full(site, tmp_path, monkeypa
         raise StoreError("disk full", full=True)
 
     port = site.mosquitto()
-    edge = site.bridged(port, topic("up"), topic("down", "in"), store=tmp_path / "broker.db")
+    refusing = {"limits": Limits(queue_full="refuse")}
+    edge = site.bridged(port, topic("up"), topic("down", "in"), store=tmp_path / "broker.db", config=refusing)
     local, remote = site.client(edge.port()), site.client(port, "up")
     local.publish("up", "before", 1)
     assert remote.payloads(1) == [b"before"]

@@ -210,15 +210,16 @@ def test_b14__own_retained_message_and_no_local(server: Server) -> None:
 @pytest.mark.parametrize("limit", [{"maximum_retained_messages": 1}, {"maximum_retained_bytes": 30}])
 @pytest.mark.parametrize("qos", [0, 1, 2])
 def test_b14__above_the_limit(serve: Serve, qos: int, limit: dict[str, int]) -> None:
-    """Refused and not routed; QoS 0 is dropped and counted; replacing and deleting goes on."""
+    """Refused and not routed; QoS 0 is only delivered, and counted; replacing and deleting goes on."""
     server = serve(**limit)
     publisher, watcher = server.connect("p"), server.watch("t/#")
     publisher.publish("t/1", b"x" * 10, 1, retain=True)
     watcher.drain()
     publisher.publish("t/2", b"x" * 20, qos, retain=True, reason=0x97)
-    watcher.expect_nothing()
     if qos == 0:
-        assert server.sys_value("dropped/refused") == "1"
+        watcher.expect_messages(("t/2", "x" * 20))
+        assert server.sys_value("dropped/retained_full") == "1"
+    watcher.expect_nothing()
     publisher.publish("t/1", b"y" * 10, qos, retain=True)
     publisher.publish("t/1", b"", qos, retain=True)
     publisher.publish("t/3", b"", qos, retain=True)
@@ -235,7 +236,11 @@ def test_b14__above_the_limit_in_3_1_1(serve: Serve, qos: int) -> None:
     publisher, watcher = server.connect("p3", 4), server.watch("t/2")
     publisher.publish("t/1", b"y", qos, retain=True)
     publisher.send(wire.publish("t/2", b"x", qos=qos, retain=True, version=4))
-    publisher.expect_close()
+    if qos:
+        publisher.expect_close()
+    else:  # it would not be sent again
+        publisher.expect_nothing()
+        watcher.expect_messages(("t/2", "x"))
     watcher.expect_nothing()
     assert server.retained("t/#") == [("t/1", b"y")]
     server.connect("p3", 4).publish("t/1", b"", qos, retain=True)

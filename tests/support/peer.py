@@ -197,7 +197,9 @@ def message_bytes(broker: Broker) -> int:
     """What messages take of the byte budget: without what sessions and connections take by being there."""
     core = broker._core
     connections = MemoryConnection.cost * len(broker._mqtt_server)
-    return core.budget.used - connections - sum(session.fixed_bytes for session in core.sessions)
+    note = core.notes.get(NOTE_KEY)  # written when the system time is set
+    fixed = 0 if note is None else core.notes._cost(NOTE_KEY, note)
+    return core.budget.used - connections - fixed - sum(session.fixed_bytes for session in core.sessions)
 
 
 __all__ = ["NO_PROPERTIES", "Clock", "Peer", "memory_broker", "message_bytes", "run_async", "settle"]
