@@ -17,6 +17,7 @@ from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
 from broker.core.absent_members import AbsentMembers, RemovedMembers
 from broker.core.access import Access
 from broker.core.admission import Admission
+from broker.core.distribution import LocalDistributor
 from broker.core.grants import Grants
 from broker.core.housekeeping import Housekeeping
 from broker.core.pending import PendingMessages
@@ -27,6 +28,7 @@ from broker.core.revocation import check_paged_messages
 from broker.core.router import DropCallback, Router
 from broker.core.service import Service
 from broker.core.sink import SinkRegistry
+from broker.core.slices import Slicer
 from broker.core.state import Core
 from broker.core.subscriptions import Subscriptions
 from broker.drop_reporter import DropReporter
@@ -200,6 +202,8 @@ def build_core(
     flush_pending = PendingMessages()
     sinks = SinkRegistry(tree.advance_generation)
     admission = Admission(config, hooks, access, sinks, clock)
+    notes = NoteStore(budget, journal, OBJECT_OVERHEAD_BYTES)
+    slicer = Slicer(journal)
     publishing = PublishPipeline(
         hooks=hooks,
         admission=admission,
@@ -207,6 +211,7 @@ def build_core(
         router=router,
         journal=journal,
         sessions=sessions,
+        distributor=LocalDistributor(router, journal, sessions, notes, slicer),
         drop_reporter=drop_reporter,
         flush_pending=flush_pending,
     )
@@ -227,11 +232,12 @@ def build_core(
         journal=journal,
         tree=tree,
         retained=retained,
-        notes=NoteStore(budget, journal, OBJECT_OVERHEAD_BYTES),
+        notes=notes,
         router=router,
         sessions=sessions,
         pager=pager,
         flow=flow,
+        slicer=slicer,
         dropped=dropped,
         drop_observers=drop_observers,
         flush_pending=flush_pending,

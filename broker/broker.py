@@ -313,7 +313,7 @@ class Broker:
             deadline.reschedule(asyncio.get_running_loop().time() + self.config.capacity.grace_time)
 
     async def stop(self) -> None:
-        """Stop accepting, send queued messages for up to `capacity.grace_time`, and close everything.
+        """Stop accepting, send acknowledgements and messages for up to `capacity.grace_time`, and close.
 
         MQTT 5.0 clients get DISCONNECT 0x8B. Wills of sessions that end with their connection are published.
         Do nothing unless the broker runs in this process. Cancelling this call skips only the grace time.
@@ -368,7 +368,8 @@ class Broker:
         async with contextlib.AsyncExitStack() as steps:
             for service in services:
                 steps.push_async_callback(service.stop)
-        late_tasks = tuple(self._core.background)  # from a sweep() that the program called meanwhile
+        self._core.slicer.drop_jobs()  # from a sweep() that the program called meanwhile
+        late_tasks = tuple(self._core.slicer.tasks)
         for task in late_tasks:
             cancel_task(task)
         await asyncio.gather(*late_tasks, return_exceptions=True)

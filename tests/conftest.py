@@ -94,3 +94,4 @@ def root_logger() -> Iterator[None]:
 def no_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that count tasks or loop iterations: a busy machine adds some by using up time slices."""
     monkeypatch.setattr("broker.mqtt.input.TIME_SLICE_SECONDS", 3600.0)
+    monkeypatch.setattr("broker.core.slices.SLICE_SECONDS", 3600.0)

@@ -16,6 +16,7 @@ from broker.cable.protocol import BROADCASTER
 from broker.cable.publications import RemoteDisconnect, parse_publication
 from broker.cable.sessions import Revocation
 from broker.cable.socket import CableSocket
+from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import BrokerError, ConfigError
 from broker.queue_storage import Logs
@@ -72,7 +73,7 @@ class CableService(WebService):
             self.hub.presence.clear()
             await self._running.aclose()
 
-    def sweep(self, now: float) -> Iterable[Coroutine[Any, Any, None]]:
+    def sweep(self, now: float) -> Iterable[Step]:
         self.hub.presence.expire(now)
         self.hub.sessions.sweep(now)
         return super().sweep(now)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 from uuid import uuid4
 
 from broker.channels.hub import REQUEST_TYPES, Hub, HubMember
@@ -33,11 +34,12 @@ class PingSchedule:
     def discard(self, socket: ChannelSocket) -> None:
         self._due.pop(socket, None)
 
-    def sweep(self, now: float) -> None:
+    def sweep(self, now: float) -> Iterator[None]:
         while self._due and next(iter(self._due.values())) <= now:
             socket = self._due.popitem(last=False)[0]
             self.add(socket, now)
             socket.ping()
+            yield
 
 
 class ChannelSocket(WebSocket):

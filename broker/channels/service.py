@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable
+from collections.abc import Iterable
 from functools import partial
-from typing import Any
 
 from broker.channels.bridge import Bridge
 from broker.channels.connection import ChannelSocket, PingSchedule
 from broker.channels.hub import Hub
 from broker.channels.presence import Presence
+from broker.core.slices import Step
 from broker.core.state import Core
 from broker.transport.websocket import Handler
 from broker.web.service import WebService
@@ -42,11 +42,11 @@ class ChannelService(WebService):
     async def start(self) -> None:
         await self._presence.start()
 
-    def sweep(self, now: float) -> Iterable[Coroutine[Any, Any, None]]:
-        self._pings.sweep(now)
+    def sweep(self, now: float) -> Iterable[Step]:
+        yield from self._pings.sweep(now)
         if self._bridge is not None:
             self._bridge.sweep()
-        return super().sweep(now)
+        yield from super().sweep(now)
 
     async def stop(self) -> None:
         if self._bridge is not None:

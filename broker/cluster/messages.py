@@ -58,7 +58,7 @@ class ClusterDistributor:
         self._congestion = congestion
         self._quota = quota
         self._router = core.router
-        self._local = LocalDistributor(core.router, core.journal, core.sessions)
+        self._local = LocalDistributor(core.router, core.journal, core.sessions, core.notes, core.slicer)
         self._overflowed = core.flow.overflowed
         self.live = Outbox(nats, core.budget, self._send_live, Tick(0, core.store_time.now))
         self.has_joined = False
@@ -91,12 +91,16 @@ class ClusterDistributor:
             self._quota.check_message(source, message)
 
     def distribute(
-        self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = ""
-    ) -> Receipt:
+        self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = "",
+        is_final: bool = False,
+    ) -> Receipt:  # fmt: skip
         if source.origin == "sys" or message.topic_name.startswith(LOCAL_PREFIX):
             return self._local.distribute(source, message, retain)
         hold = self._submit(message, retain, append_id)
         return MATCHED if hold is None else Receipt(hold=hold, message=message)
+
+    async def resume(self) -> None:
+        """Do nothing, because the log holds every message until all sessions have it."""
 
     def has_subscribers(self, topic_name: str) -> bool:
         return True  # other nodes may have some

@@ -9,7 +9,7 @@ The messages that a member has not acknowledged wait for it, unless its user can
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import Final
 
@@ -39,17 +39,16 @@ class AbsentMembers(Service):
                     if subscription.share_name:
                         self._waiting.setdefault(topic_filter, []).append(session)
 
-    def sweep(self, now: float) -> tuple[()]:
+    def sweep(self, now: float) -> Iterator[None]:
         if now >= self._check_at:
             self._check_at = now + RETURN_SECONDS
             for topic_filter in tuple(self._waiting):
                 if self._core.tree.group(topic_filter) is None:
-                    del self._waiting[topic_filter]
+                    self._waiting.pop(topic_filter, None)
                 elif has_connected_member(self._core, topic_filter):
-                    self._move(topic_filter, self._waiting.pop(topic_filter))
-        return ()
+                    yield from self._move(topic_filter, self._waiting.pop(topic_filter, []))
 
-    def _move(self, topic_filter: str, members: list[Session]) -> None:
+    def _move(self, topic_filter: str, members: list[Session]) -> Iterator[None]:
         absent = [each for each in members if not each.connected and topic_filter in each.subscriptions]
         if absent:
             log.info(
@@ -57,8 +56,10 @@ class AbsentMembers(Service):
                 quote(topic_filter), len(absent),
             )  # fmt: skip
         for session in absent:
-            self._core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
-            session.move_shared_later([topic_filter])
+            if not session.connected:  # it may have returned since the previous step
+                self._core.router.redistribute_shared(session, session.pop_queued_shared(topic_filter))
+                session.move_shared_later([topic_filter])
+            yield
 
 
 class RemovedMembers(Service):

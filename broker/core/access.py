@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from math import inf
 from typing import Any, Protocol
@@ -361,6 +361,10 @@ class Access:
 
     def end_invalid_logins(self) -> None:
         """Disconnect every client that fails `check_login`."""
+        for _ in self._check_logins():
+            pass
+
+    def _check_logins(self) -> Iterator[None]:
         self._next_expiry = inf
         clients: list[ConnectedClient] = [*self._mqtt_clients.values(), *self._gateway_clients.values()]
         for client in clients:
@@ -368,10 +372,12 @@ class Access:
                 self.check_login(client)
             except MqttError as error:
                 client.end(error.with_traceback(None))
+            yield
 
-    def end_expired_logins(self) -> None:
+    def end_expired_logins(self) -> Iterator[None]:
+        """Do the same if a login has expired, one client for each step."""
         if self._next_expiry <= self._wall():
-            self.end_invalid_logins()
+            yield from self._check_logins()
 
     def log_refusal(self, peer: Peer, client_id: str, reason: int, cause: str) -> None:
         """Write a rate-limited log line for a connection that ended before it was accepted."""

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from broker.core.fan_out import FanOut
+from broker.core.fan_out import FanOut, Progress, RecordedFanOut, RefusableFanOut
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
 from broker.core.router import Router
+from broker.core.slices import Slicer
 from broker.core.source import Source
 from broker.hook.base import Hold
 from broker.packet.message import Message
 from broker.session.manager import SessionManager
+from broker.session.session import Session
 from broker.store.journal import Journal
+from broker.store.notes import NoteStore
 from broker.topic.subscription import Subscription
 
 
@@ -23,13 +26,17 @@ class Distributor(Protocol):
         """Raise MqttError if the message cannot be distributed now."""
 
     def distribute(
-        self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = ""
-    ) -> Receipt:
+        self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = "",
+        is_final: bool = False,
+    ) -> Receipt:  # fmt: skip
         """Route a checked message, and with *retain* store it too. A failure is reported in the hold.
 
         *may_defer* allows serving very many offline sessions after the return. Of several messages with the
-        same *append_id*, only the first is routed.
+        same *append_id*, only the first is routed. A message that *is_final* can no longer be refused.
         """
+
+    async def resume(self) -> None:
+        """Finish the distribution that a crash has interrupted. Call this before any client connects."""
 
     def has_subscribers(self, topic_name: str) -> bool:
         """Return False if it is certain that no subscription matches."""
@@ -41,28 +48,63 @@ class Distributor(Protocol):
 class LocalDistributor:
     """Distributes messages within this process."""
 
-    def __init__(self, router: Router, journal: Journal, sessions: SessionManager) -> None:
+    def __init__(
+        self, router: Router, journal: Journal, sessions: SessionManager, notes: NoteStore, slicer: Slicer
+    ) -> None:
         self._router = router
         self._journal = journal
         self._sessions = sessions
+        self._notes = notes
+        self._slicer = slicer
 
     def check(self, source: Source, message: Message) -> None:
         """Accept every message."""
 
     def distribute(
-        self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = ""
-    ) -> Receipt:
+        self, source: Source, message: Message, retain: bool, may_defer: bool = False, append_id: str = "",
+        is_final: bool = False,
+    ) -> Receipt:  # fmt: skip
         router = self._router
         if retain:
             router.retain_builtin(message)
-        # The commit that a gated message waits for must include all of its deliveries.
-        matched = router.route(message, may_defer=may_defer and not self._journal.delivery_gate_batch)
+        matched = router.route(message, may_defer=may_defer)
         if router.deferred is None:
             return MATCHED if matched else UNMATCHED
-        subscriptions = router.deferred
+        served, remaining = router.deferred
         router.deferred = None
-        fan_out = FanOut(message, subscriptions, self._deliver_deferred, self._journal, router.fan_outs)
+        progress = None
+        if is_final and self._journal.has_store:
+            progress = Progress.begin(self._notes, self._journal, message)
+            progress.record(served)
+        fan_out = self._start_fan_out(message, remaining, progress)
         return Receipt(hold=Hold(fan_out.done, fan_out.done), message=message)
+
+    async def resume(self) -> None:
+        for progress, message, served in Progress.read_all(self._notes, self._journal):
+            remaining = []
+            for subscription in self._router.recipients(message.topic_name).direct:
+                session = subscription.subscriber
+                if served[session.client_id]:
+                    served[session.client_id] -= 1  # overlapping subscriptions may each get a copy
+                elif isinstance(session, Session):
+                    remaining.append(subscription)
+            if remaining:
+                await self._start_fan_out(message, remaining, progress).done
+            else:
+                progress.delete()
+
+    def _start_fan_out(
+        self, message: Message, remaining: list[Subscription], progress: Progress | None
+    ) -> FanOut:
+        deliver = self._deliver_deferred
+        unfinished = self._router.fan_outs
+        fan_out: FanOut
+        if progress is None:
+            fan_out = RefusableFanOut(message, remaining, deliver, self._journal, unfinished)
+        else:
+            fan_out = RecordedFanOut(message, remaining, deliver, self._journal, unfinished, progress)
+        fan_out.start(self._slicer)
+        return fan_out
 
     def _deliver_deferred(self, message: Message, subscription: Subscription) -> None:
         session = subscription.subscriber

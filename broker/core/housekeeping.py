@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from broker.core.service import Problem, Service
+from broker.core.slices import Step
 from broker.core.state import Core
 from broker.futures import cancel_and_wait
 from broker.store.retained_rows import MAX_DELAY_SECONDS
@@ -65,31 +66,21 @@ class Housekeeping(Service):
                 log.exception("unexpected error while looking at deadlines")
 
 
-def begin_sweep(core: Core) -> list[asyncio.Task[None]]:
-    """Act on every deadline that has passed. Return the tasks of the work that may have to wait."""
+def begin_sweep(core: Core) -> list[asyncio.Future[None]]:
+    """Begin to act on every deadline that has passed. Return futures for the ends of the jobs."""
     now = core.clock()
-    core.access.end_expired_logins()
     core.flow.sweep()
     core.shortage.sweep()
-    core.retained.clean_expired(now)
-    core.sessions.drop_expired_messages(now)
     if core.retained.rows is not None:
         core.retained.rows.sweep(now)
     core.journal.sweep(now)
     core.store_time.now()  # notices a step of the system time
     if core.pager is not None:
         core.pager.sweep()
-    tasks = []
-    for service in core.services:
-        for work in service.sweep(now):
-            task = asyncio.create_task(work)
-            core.background.add(task)
-            task.add_done_callback(core.background.discard)
-            task.add_done_callback(_log_failure)
-            tasks.append(task)
-    return tasks
-
-
-def _log_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and task.exception() is not None:
-        log.error("unexpected error in a will or another task that was due", exc_info=task.exception())
+    jobs: list[Iterable[Step]] = [
+        core.access.end_expired_logins(),
+        core.retained.expire_in_steps(now),
+        core.sessions.drop_expired_messages(now),
+        *(service.sweep(now) for service in core.services),
+    ]
+    return [core.slicer.add(job) for job in jobs if job]

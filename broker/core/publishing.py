@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, Final
 
 from broker.core.admission import Admission
-from broker.core.distribution import Distributor, LocalDistributor
+from broker.core.distribution import Distributor
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt, combine_receipts
 from broker.core.router import Router
 from broker.core.sink import NO_SINKS, SinkRegistry, Sinks, apply_retain_policy
@@ -53,6 +53,7 @@ class PublishPipeline:
         router: Router,
         journal: Journal,
         sessions: SessionManager,
+        distributor: Distributor,
         drop_reporter: DropReporter,
         flush_pending: Callable[[], None],
     ) -> None:
@@ -72,7 +73,7 @@ class PublishPipeline:
         self._has_store = journal.has_store
         # One future for each slowed publisher, however many messages it sends meanwhile.
         self._throttles: dict[Source, asyncio.Future[Any]] = {}
-        self.distributor: Distributor = LocalDistributor(router, journal, sessions)
+        self.distributor = distributor
 
     # ---- the whole path
 
@@ -224,8 +225,8 @@ class PublishPipeline:
             retain = routed.retain and not self._hook_retains
             if retain and not acknowledged and source.origin != "program":  # `commit` has not checked it
                 retain = self._has_retained_room(source, routed)
-            may_defer = is_refusable and not sinks and release is None
-            distributed = self.distributor.distribute(source, routed, retain, may_defer, append_id)
+            is_final = release is not None or not is_refusable
+            distributed = self.distributor.distribute(source, routed, retain, not sinks, append_id, is_final)
             receipt = combine_receipts(receipt, distributed) if sinks else distributed
             if retain and not routed.qos and (acknowledged or not is_refusable):
                 self._router.retained.hasten(routed.topic_name)  # a PUBACK or the end of a will relies on it

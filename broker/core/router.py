@@ -49,7 +49,8 @@ class Router:
         self._shared_choice: Choice = shared_choice
         self._has_delivery_hooks = hooks.inspects_delivery
         self._overflowed = set() if flow is None else flow.overflowed
-        self.deferred: list[Subscription] | None = None  # see `route`
+        # The subscriptions that `route` has served, and those that it has left to its caller.
+        self.deferred: tuple[tuple[Subscription, ...], list[Subscription]] | None = None
         self.fan_outs: dict[str, FanOut] = {}  # the unfinished ones, by topic
         self.directory: GroupDirectory | None = None  # set in a cluster
 
@@ -89,7 +90,7 @@ class Router:
                 self._deliver_to_group(group, message)
         if message.qos:
             message.forget_frames()
-            self.deferred = deferred
+            self.deferred = None if deferred is None else (direct, deferred)
         return route.size > 0
 
     def recipients(self, topic_name: str) -> Route[Any]:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
+    from broker.core.slices import Step
     from broker.transport.websocket import Handler
 
 
@@ -31,8 +32,11 @@ class Service:
         After a failed start this is called for every service whose `load` was called.
         """
 
-    def sweep(self, now: float) -> Iterable[Coroutine[Any, Any, None]]:
-        """Act on the deadlines that have passed. Each returned coroutine runs in a task of its own."""
+    def sweep(self, now: float) -> Iterable[Step]:
+        """Act on the deadlines that have passed. The result is a job for the Slicer.
+
+        If many can be due, yield after each. Yield a coroutine for work that may wait: it holds up no other.
+        """
         return ()
 
     def gauges(self) -> Mapping[str, int | str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -16,6 +15,7 @@ from broker.core.publishing import PublishPipeline
 from broker.core.router import DropCallback, Router
 from broker.core.service import Service
 from broker.core.sink import SinkRegistry
+from broker.core.slices import Slicer
 from broker.core.subscriptions import Subscriptions
 from broker.hook.hooks import Hooks
 from broker.packet.packets import Connect
@@ -61,13 +61,13 @@ class Core:
     sessions: SessionManager
     pager: Pager | None  # None without a store
     flow: FlowControl
+    slicer: Slicer  # runs all bulk work
     dropped: DropCallback  # logs and counts a dropped message, and calls the observers
     drop_observers: list[DropCallback]  # begins with the `on_dropped` hooks
     flush_pending: PendingMessages
     loop_iteration: LoopIteration  # lets front ends write once, after all ready sockets have been read
 
     services: list[Service] = field(default_factory=list)  # in the order in which they start
-    background: set[asyncio.Task[None]] = field(default_factory=set)  # tasks from `Service.sweep`
     # Called after CONNACK.
     on_session_attached: list[Callable[[Session, Connect], None]] = field(default_factory=list)
     on_session_detached: list[Callable[[Session], None]] = field(default_factory=list)

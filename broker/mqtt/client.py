@@ -92,6 +92,7 @@ class ClientContext(OutputContext):
     # Revokes a message that could not be stored, and returns the negative acknowledgement.
     reject_unstored: Callable[[Client, bytes, Message | None, Exception], bytes | None]
     promise_storage: Callable[[str], bool] = lambda topic_name: False  # see `SinkRegistry.promise_storage`
+    hasten_cleanup: Callable[[Client], bool] = lambda client: False  # see `MqttServer.hasten_cleanup`
     on_delivered: Callable[[str, Message, int], None] | None = None
     coarse_time: float = -inf  # see `Client.record_activity`
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from broker.core.rate_limits import limits_input
 from broker.core.service import Service
+from broker.core.slices import SlicedQueue, Step
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, QuotaExceeded, ServerShuttingDown
 from broker.hook.cancellation import cancel_task
@@ -25,7 +26,7 @@ from broker.mqtt.handlers.publish import handle_publish, reject_unstored_publish
 from broker.mqtt.input import handle_input
 from broker.mqtt.output import Flusher
 from broker.mqtt.pacing import paced
-from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_tasks, finish_departure
+from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_steps, finish_departure
 from broker.mqtt.state import MqttState
 from broker.mqtt.sweep_schedule import SweepSchedule
 from broker.packet.enums import Version
@@ -56,7 +57,10 @@ class MqttServer(Service):
         self._context = build_client_context(core, names, lane, read, self._serve)
         self._precheck = lane.precheck
         core.flush_pending.register(lane.precheck.flush_pending)
-        self._tasks: dict[Client, asyncio.Task[bool] | None] = {}
+        self._tasks: dict[Client, asyncio.Task[Any] | None] = {}
+        self.departing = SlicedQueue(core.slicer, self._serve_departure)  # ended, but not yet cleaned up
+        self._is_out_of_time = False  # a stop can no longer wait for slices
+        self._context.hasten_cleanup = self.hasten_cleanup
         self._schedule = SweepSchedule()
         self._context.watch_client = self._schedule.watch
         core.sessions.context.watch_client = self._schedule.watch
@@ -84,55 +88,79 @@ class MqttServer(Service):
     def start_accepting(self) -> None:
         """Accept clients. The Flusher is replaced, because the old one may belong to a closed event loop."""
         self.accepting = True
+        self._is_out_of_time = False
         self._core.departures.clear()
         self._context.flusher = Flusher(self.loop_iteration)
 
     async def start(self) -> None:
+        await self._core.publishing.distributor.resume()
         await detach_restored_sessions(self._core, self.interrupted_sessions)
         self.interrupted_sessions.clear()
 
     async def stop(self) -> None:
-        """Close every connection. Abort those that remain after `capacity.grace_time`."""
-        grace_time = self._core.config.capacity.grace_time
-        for fan_out in tuple(self._core.router.fan_outs.values()):
-            fan_out.finish()
-        await self._core.journal.drain(grace_time)
-        deadline = asyncio.get_running_loop().time() + grace_time
-        pending = {asyncio.create_task(_close_gracefully(client)) for client in self}
-        pending |= self._core.background
+        """Close every connection.
+
+        Connections that remain after `capacity.grace_time` are aborted.
+        """
+        core = self._core
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + core.config.capacity.grace_time
+        begun = core.slicer.unfinished()
         try:
-            await _wait_until(deadline, pending)
-            pending |= self.tasks()
-            await _wait_until(deadline, pending)
-            pending |= self._core.leaving
-            await _wait_until(deadline, pending)
+            await core.journal.drain(core.config.capacity.grace_time)
+            clients = list(self)
+            await _wait_until(deadline, {core.slicer.add(map(_begin_closing, clients))})
+            for client in clients:
+                if not client.blocked:
+                    _close(client)  # if the time is over, it is still told why
+            closed = asyncio.create_task(_wait_closed(clients))
+            core.leaving.add(closed)
+            closed.add_done_callback(core.leaving.discard)
+            while pending := self._unfinished_work(begun):
+                await _wait_until(deadline, pending)
+                if loop.time() >= deadline:
+                    break
         finally:
-            for task in pending - self.tasks():
+            for fan_out in tuple(core.router.fan_outs.values()):
+                fan_out.finish()
+            core.slicer.drop_jobs()
+            others = (core.slicer.tasks | core.leaving) - self.tasks()
+            for task in others:
                 cancel_task(task)
             self.abort_all("the grace time is over")
-            pending |= self._core.hooks.caller.spare_task.retire()
-        await asyncio.gather(*pending, *self.tasks(), return_exceptions=True)
+            others |= core.hooks.caller.spare_task.retire()
+        await asyncio.gather(*others, *self.tasks(), return_exceptions=True)
 
-    def sweep(self, now: float) -> list[Coroutine[Any, Any, None]]:
-        limits = self._core.config.limits
+    def _unfinished_work(self, begun: set[asyncio.Future[None]]) -> set[asyncio.Future[None]]:
+        """Return what a stop waits for. Of the sweeps, that is only those which had *begun* before it."""
+        fan_outs = {fan_out.done for fan_out in self._core.router.fan_outs.values()}
+        work = begun | fan_outs | self.departing.unfinished() | self.tasks() | self._core.leaving
+        return {each for each in work if not each.done()}
+
+    def sweep(self, now: float) -> Iterator[Step]:
         for client in self._schedule.due(now):
-            check_deadlines(client, limits, now)
-            if is_at_rest(client):
-                self._schedule.unwatch(client)
-                if client.options.keep_alive:
-                    self._schedule.park(client, keep_alive_deadline(client))
-                continue
-            session = client.session
-            if session is None or session.client is not client:
-                continue
-            if session.backlog_bytes:
-                self._core.flow.observe(session)
-            if session.disconnect_slow:
-                session.disconnect_slow = False
-                client.end(QuotaExceeded("the session's queue is full"))
+            if client is not None:
+                self._check_client(client, now)
+            yield None
         self._core.hooks.caller.spare_task.retire()
-        self.backlogs.sweep(now)
-        return due_session_tasks(self._core, now)
+        yield from due_session_steps(self._core, now)
+        yield from self.backlogs.sweep(now)
+
+    def _check_client(self, client: Client, now: float) -> None:
+        check_deadlines(client, self._core.config.limits, now)
+        if is_at_rest(client):
+            self._schedule.unwatch(client)
+            if client.options.keep_alive:
+                self._schedule.park(client, keep_alive_deadline(client))
+            return
+        session = client.session
+        if session is None or session.client is not client:
+            return
+        if session.backlog_bytes:
+            self._core.flow.observe(session)
+        if session.disconnect_slow:
+            session.disconnect_slow = False
+            client.end(QuotaExceeded("the session's queue is full"))
 
     def gauges(self) -> dict[str, int | str]:
         connected = len(self._core.clients)
@@ -148,9 +176,17 @@ class MqttServer(Service):
 
     async def wait_for_cleanup(self, client: Client) -> None:
         """Wait until a closed client has left its session, unless the caller is one of its own hooks."""
+        self.hasten_cleanup(client)
         task = self.task_for(client)
         if task is not None and not self._is_hook_of(client):
             await asyncio.wait([task], timeout=self._core.config.capacity.grace_time)
+
+    def hasten_cleanup(self, client: Client) -> bool:
+        """Clean up a connection ahead of the others that are departing. Return False if it is not one."""
+        is_departing = self.departing.remove(client)
+        if is_departing:
+            self._start_task(client)
+        return is_departing
 
     def _is_hook_of(self, client: Client) -> bool:
         """Return True if the caller is a hook that the client's cleanup has to wait for."""
@@ -158,7 +194,7 @@ class MqttServer(Service):
         connections = [client, *self._core.departures.get(client.client_id, ())]
         return any(caller in (self.task_for(each), each.optional.connect_hooks_task) for each in connections)
 
-    def task_for(self, client: Client) -> asyncio.Task[bool] | None:
+    def task_for(self, client: Client) -> asyncio.Task[Any] | None:
         """Return the task that is serving the client, if any."""
         return self._tasks.get(client)
 
@@ -218,6 +254,9 @@ class MqttServer(Service):
 
     def abort_all(self, reason: str) -> None:
         """Abort every connection, and cancel cleanups that are in progress."""
+        self._is_out_of_time = True
+        for client in self.departing.pop_all():
+            self._start_task(client)
         for client, task in tuple(self._tasks.items()):
             if client.read_finished and task is not None:
                 cancel_task(task)
@@ -248,14 +287,18 @@ class MqttServer(Service):
         """Run the client's read loop.
 
         Creating a task costs more than handling most packets, so unless it *is_deferred*, the loop starts in
-        this call and moves to a task only if it suspends.
+        this call and moves to a task only if it suspends. An idle client is deferred when its connection
+        ends, which can happen to a whole fleet at once.
         """
-        work = serve_client(self._core, client, pause)
+        if is_deferred and client.session is not None and not self._is_out_of_time:
+            self.departing.add(client)
+            return
         caller = self._core.hooks.caller
         needs_task = self._core.hooks.has_async_hooks
         if is_deferred or (needs_task and not caller.spare_task.enter(client)):
-            self._track(client, asyncio.create_task(work))
+            self._start_task(client, pause)
             return
+        work = serve_client(self._core, client, pause)
         was_outside_task = caller.outside_task
         caller.outside_task = not needs_task
         try:
@@ -274,6 +317,25 @@ class MqttServer(Service):
             task = caller.spare_task.take_over(rest) if needs_task else asyncio.create_task(rest)
             self._track(client, task)
             client.task = None if client.read_finished else task
+
+    async def _serve_departure(self, client: Client) -> None:
+        """Run the read loop in a worker of the Slicer, which is the client's own task if this suspends."""
+        self._tasks[client] = asyncio.current_task()
+        try:
+            is_open = await serve_client(self._core, client, None)
+        except asyncio.CancelledError:
+            self._forget(client)
+            raise
+        except Exception as error:
+            self._on_task_failed(client, error)
+            return
+        if is_open:
+            self._tasks[client] = None
+        else:
+            self._forget(client)
+
+    def _start_task(self, client: Client, pause: Pause | None = None) -> None:
+        self._track(client, asyncio.create_task(serve_client(self._core, client, pause)))
 
     def _track(self, client: Client, task: asyncio.Task[bool]) -> None:
         self._tasks[client] = task
@@ -305,15 +367,29 @@ class MqttServer(Service):
             self._core.access.invalidate(client.info)
 
 
-async def _close_gracefully(client: Client) -> None:
+def _begin_closing(client: Client) -> Step:
+    if client.blocked:
+        return _close_later(client)
+    _close(client)
+    return None
+
+
+async def _close_later(client: Client) -> None:
     await client.output.wait_drained()
+    _close(client)
+
+
+def _close(client: Client) -> None:
     client.end(ServerShuttingDown("the broker is shutting down"), flush=True)
-    await client.wait_closed()
 
 
-async def _wait_until(deadline: float, tasks: set[asyncio.Task[Any]]) -> None:
-    if tasks:
-        await asyncio.wait(tasks, timeout=max(0.0, deadline - asyncio.get_running_loop().time()))
+async def _wait_closed(clients: list[Client]) -> None:
+    for client in clients:
+        await client.wait_closed()
+
+
+async def _wait_until(deadline: float, futures: set[asyncio.Future[None]]) -> None:
+    await asyncio.wait(futures, timeout=max(0.0, deadline - asyncio.get_running_loop().time()))
 
 
 def _host(peer: Peer) -> str:

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Iterable
-from typing import Any
+from collections.abc import Iterable, Iterator
 
 from broker.core.absent_members import has_connected_member
 from broker.core.revocation import mark_restored_session
+from broker.core.slices import Step
 from broker.core.source import Sender
 from broker.core.will_permissions import restore_will_permissions, save_will_permission
 from broker.diagnostics import log_event, quote
@@ -34,6 +34,7 @@ from broker.packet.packets import Connect
 from broker.session.context import NEVER
 from broker.session.session import Session
 from broker.session.will import will_deadline
+from broker.timing import sleep
 
 log = logging.getLogger("broker.client")
 
@@ -52,7 +53,7 @@ async def clean_up_connection(core: MqttState, client: Client) -> None:
     if core.clients.get(session.client_id) is client and client.optional.detach_task is None:
         # Go before new connections: they may hold the lock while they wait for this `on_disconnect`.
         async with core.turns.lock(session.client_id, first=True):
-            await detach_session(core, client)
+            await detach_session(core, client, is_own_cleanup=True)
     else:  # a takeover has started the detach and holds the lock
         await detach_session(core, client)
     if client.optional.connect_hooks_task is not None:
@@ -112,18 +113,18 @@ def _detach_may_wait(core: MqttState, client: Client, session: Session) -> bool:
     return session.will is not None and not client.disconnected_normally
 
 
-async def detach_session(core: MqttState, client: Client) -> None:
+async def detach_session(core: MqttState, client: Client, *, is_own_cleanup: bool = False) -> None:
     """Take the session from a closed connection, and then end it or keep it for later.
 
-    Both the connection and a takeover call this. The work is done once, and continues if the caller is
-    cancelled.
+    Both the connection and a takeover call this, and the work is done once. It continues if a takeover is
+    cancelled. The connection's own cleanup needs no task for that, because only a stop cancels it.
     """
     session = client.session
     if session is None:
         return
     task = client.optional.detach_task
     if task is None:
-        if not _detach_may_wait(core, client, session):
+        if is_own_cleanup or not _detach_may_wait(core, client, session):
             await _detach(core, client, session)
             return
         task = asyncio.create_task(_detach(core, client, session))
@@ -217,6 +218,8 @@ async def end_session(core: MqttState, session: Session, state: SessionState = "
     await publish_will(core, session)
     if has_will:
         session.save()  # a crash before this line repeats the will, but cannot lose it
+    if core.journal.has_store:
+        session.recorder = None  # ends a reference cycle, which would wait for a full garbage collection
     if core.hooks.on_session_ended.is_handled:
         await core.hooks.on_session_ended(session.client_id)
 
@@ -258,23 +261,32 @@ async def publish_will(core: MqttState, session: Session) -> None:
 
 async def detach_restored_sessions(core: MqttState, connected: Iterable[Session]) -> None:
     """Treat the sessions that were *connected* when the broker crashed as if their clients had just left."""
-    now = core.clock()
+    await core.slicer.add(_restoring_steps(core, connected, core.clock()))
+
+
+def _restoring_steps(core: MqttState, connected: Iterable[Session], now: float) -> Iterator[Step]:
     restore_will_permissions(core)
     for session in core.sessions:
         mark_restored_session(core, session)
+        yield None
     for session in connected:
-        async with core.turns.lock(session.client_id):
-            if session.state_recorder is None:
-                await end_session(core, session)
-            else:
-                await _keep_session(core, session, now)
+        yield _detach_restored_session(core, session, now)
 
 
-def due_session_tasks(core: MqttState, now: float) -> list[Coroutine[Any, Any, None]]:
-    """Return a coroutine for each will that is due and each session that has expired."""
-    wills = [_publish_due_will(core, session, now) for session in core.sessions.pop_due_wills(now)]
-    expiries = [_end_expired_session(core, session, now) for session in core.sessions.clean_expired(now)]
-    return [*wills, *expiries]
+async def _detach_restored_session(core: MqttState, session: Session, now: float) -> None:
+    async with core.turns.lock(session.client_id):
+        if session.state_recorder is None:
+            await end_session(core, session)
+        else:
+            await _keep_session(core, session, now)
+
+
+def due_session_steps(core: MqttState, now: float) -> Iterator[Step]:
+    """Yield a coroutine for each will that is due and each session that has expired."""
+    for session in core.sessions.pop_due_wills(now):
+        yield None if session is None else _publish_due_will(core, session, now)
+    for session in core.sessions.pop_expired(now):
+        yield None if session is None else _end_expired_session(core, session, now)
 
 
 async def _publish_due_will(core: MqttState, session: Session, now: float) -> None:
@@ -285,7 +297,7 @@ async def _publish_due_will(core: MqttState, session: Session, now: float) -> No
 
 async def _end_expired_session(core: MqttState, session: Session, now: float) -> None:
     async with core.turns.lock(session.client_id):
-        if session.expires_at <= now:
+        if session.expires_at <= now and core.sessions.get(session.client_id) is session:
             core.stats.sessions_expired += 1
             await end_session(core, session, "expired")
 
@@ -301,15 +313,24 @@ async def take_over_session(core: MqttState, client: Client, packet: Connect) ->
     previous = core.clients.get(packet.client_id)
     if previous is None:
         return None
+    was_departing = previous.context.hasten_cleanup(previous)
+    if was_departing:
+        await sleep(0)  # its read loop finds out why the connection has ended
+    if not (was_departing and previous.is_closing):
+        _close_for_takeover(core, client, previous)
+    await detach_session(core, previous)
+    return previous.optional.connect_hooks_task
+
+
+def _close_for_takeover(core: MqttState, client: Client, previous: Client) -> None:
     check_session_owner(core, previous.user_name, client.user_name, is_connected=True)
     _check_takeover_rate(core, client, previous)
     address = client.peer.address
-    log.info("session %s: %s takes over from %s", quote(packet.client_id), address, previous.peer.address)
+    log.info("session %s: %s takes over from %s", quote(previous.client_id), address, previous.peer.address)
     if previous.session is not None:
-        core.hooks.on_session(packet.client_id, "taken_over", previous.session.queued_count)
+        core.hooks.on_session(previous.client_id, "taken_over", previous.session.queued_count)
     previous.end(SessionTakenOver(f"taken over by {address}"))
-    await detach_session(core, previous)
-    return previous.optional.connect_hooks_task
+    previous.context.hasten_cleanup(previous)  # the hooks of the new connection wait for it
 
 
 def _check_takeover_rate(core: MqttState, client: Client, previous: Client) -> None:

@@ -9,6 +9,8 @@ Packets do not move a parked client: when its time comes, it is checked and park
 from __future__ import annotations
 
 import heapq
+from collections import OrderedDict
+from collections.abc import Iterator
 
 from broker.mqtt.client import Client
 
@@ -21,6 +23,7 @@ class SweepSchedule:
 
     def __init__(self) -> None:
         self._watched: dict[Client, None] = {}
+        self._unchecked: OrderedDict[Client, None] = OrderedDict()  # by the sweeps in progress
         self._parked: dict[int, list[list[Client]]] = {}  # groups of clients, by second
         self._seconds: list[int] = []  # a heap of the keys of `_parked`
 
@@ -50,15 +53,23 @@ class SweepSchedule:
             client.parked_in.remove(client)
             client.parked_in = None
 
-    def due(self, now: float) -> list[Client]:
-        """Return the clients to check. They stay watched until `unwatch`."""
-        self._watched = dict.fromkeys(list(self._watched))  # a dictionary does not shrink by itself
+    def due(self, now: float) -> Iterator[Client | None]:
+        """Yield the clients to check, and None between other steps. They stay watched until `unwatch`."""
         while self._seconds and self._seconds[0] <= now:
-            for group in self._parked.pop(heapq.heappop(self._seconds)):
-                for client in group:
-                    client.parked_in = None
-                    self._watched[client] = None
-        return list(self._watched)
+            groups = self._parked[self._seconds[0]]
+            for client in groups.pop():
+                client.parked_in = None
+                self._watched[client] = None
+            if not groups:
+                del self._parked[heapq.heappop(self._seconds)]
+            yield None
+        self._watched = dict.fromkeys(list(self._watched))  # a dictionary does not shrink by itself
+        # A sweep that overlaps with the previous one shares its queue, so that the work cannot pile up.
+        self._unchecked.update(self._watched)
+        while self._unchecked:
+            client = self._unchecked.popitem(last=False)[0]
+            yield client if client in self._watched else None
+        self._unchecked.clear()
 
     def unwatch(self, client: Client) -> None:
         self._watched.pop(client, None)

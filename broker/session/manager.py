@@ -15,7 +15,6 @@ from broker.session.context import NEVER, SessionContext
 from broker.session.directory import SessionDirectory
 from broker.session.session import Session
 
-MAX_MESSAGES_PER_SWEEP = 10_000  # after scanning this many for expiry, a sweep starts on no further queue
 SESSION_OVERHEAD_BYTES = 900  # budgeted for a session object, its tables and its store record
 ALPHABET = string.digits + string.ascii_letters  # of assigned client IDs
 
@@ -46,14 +45,14 @@ class DeadlineHeap:
             self._sequence += 1
             heapq.heappush(self._heap, (deadline, self._sequence, session))
 
-    def pop_due(self, now: float) -> list[Session]:
-        """Remove and return the sessions that are due, without duplicates."""
-        due: dict[Session, None] = {}
+    def pop_due(self, now: float) -> Iterator[Session | None]:
+        """Remove one due entry for each step. Yield its session, or None if the entry is stale.
+
+        A session that has several entries comes again unless the caller has dealt with its deadline by then.
+        """
         while self._heap and self._heap[0][0] <= now:
             _, _, session = heapq.heappop(self._heap)
-            if self._deadline_of(session) <= now:
-                due[session] = None
-        return list(due)
+            yield session if self._deadline_of(session) <= now else None
 
 
 class SessionManager:
@@ -120,27 +119,25 @@ class SessionManager:
     def _schedule_queue_expiry(self, session: Session) -> None:
         self._queue_deadlines.schedule(session, self._sessions.values())
 
-    def pop_due_wills(self, now: float) -> list[Session]:
-        """Return the sessions whose will has come due since the previous call."""
-        return [session for session in self._will_deadlines.pop_due(now) if session.will is not None]
+    def pop_due_wills(self, now: float) -> Iterator[Session | None]:
+        """Yield the sessions whose will has come due, and None for each step that finds none."""
+        for session in self._will_deadlines.pop_due(now):
+            yield None if session is None or session.will is None else session
 
-    def drop_expired_messages(self, now: float) -> None:
-        """Drop expired messages from queues. If there are many, leave some queues for the next call."""
-        scanned = 0
+    def drop_expired_messages(self, now: float) -> Iterator[None]:
+        """Drop the expired messages from one queue for each step."""
         for session in self._queue_deadlines.pop_due(now):
-            if scanned < MAX_MESSAGES_PER_SWEEP:
-                scanned += len(session.queue)
+            if session is not None:
                 session.ensure_backlog().drop_expired()
-            else:
-                self._schedule_queue_expiry(session)
+            yield
 
-    def clean_expired(self, now: float) -> list[Session]:
-        """Return the sessions that have expired since the previous call [MQTT-4.1.0-2].
+    def pop_expired(self, now: float) -> Iterator[Session | None]:
+        """Yield the sessions that have expired [MQTT-4.1.0-2], and None for each step that finds none.
 
         The caller ends and deletes each one while holding the lock of its client ID.
         """
-        due = self._session_deadlines.pop_due(now)
-        return [session for session in due if self._sessions.get(session.client_id) is session]
+        for session in self._session_deadlines.pop_due(now):
+            yield session if session is not None and self.get(session.client_id) is session else None
 
 
 def _backlog_deadline(session: Session) -> float:

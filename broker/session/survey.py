@@ -14,7 +14,8 @@ from broker.session.manager import SessionManager
 from broker.session.session import Session
 
 MAX_LARGEST: Final = 20
-SESSIONS_PER_STEP: Final = 20_000
+SESSIONS_PER_STEP: Final = 500
+MAX_REFRESHED_SESSIONS: Final = 20_000
 PAUSE_SECONDS: Final = 10.0  # between two passes
 
 
@@ -43,15 +44,18 @@ class BacklogSurvey:
         self._remaining: Iterator[Session] | None = None
         self._resume_at = -inf
 
-    def sweep(self, now: float) -> None:
-        if now >= self._resume_at and self._step():
+    def sweep(self, now: float) -> Iterator[None]:
+        if now >= self._resume_at:
             self._resume_at = now + PAUSE_SECONDS
+            while not self._step():
+                yield
 
     def refresh(self) -> None:
-        """Bring `result` up to date if one step is enough for that."""
-        if len(self._sessions) < SESSIONS_PER_STEP:
+        """Bring `result` up to date unless that would take long."""
+        if len(self._sessions) < MAX_REFRESHED_SESSIONS:
             self._remaining = None
-            self._step()
+            while not self._step():
+                pass
 
     def largest(self) -> list[Session]:
         """Return the sessions in `result` that still have a backlog, by its present size."""

@@ -296,14 +296,19 @@ class MemoryRetainedStore:
 
     def clean_expired(self, now: float) -> int:
         """Delete the expired messages, without visiting the others. Return how many were deleted."""
-        deleted = 0
+        count = len(self)
+        for _ in self.expire_in_steps(now):
+            pass
+        return count - len(self)
+
+    def expire_in_steps(self, now: float) -> Iterator[None]:
+        """Delete the expired messages, one for each step."""
         while self._deadlines and self._deadlines[0][0] <= now:
             _, sequence, topic_name = heapq.heappop(self._deadlines)
             entry = self._index.get(topic_name)
             if entry is not None and entry[0] == sequence:
                 self.delete(topic_name)
-                deleted += 1
-        return deleted
+            yield
 
 
 def _store_full_error(setting: str, value: int) -> QuotaExceeded:

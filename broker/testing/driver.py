@@ -190,7 +190,9 @@ class Driver:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SETTLE_TIMEOUT_SECONDS
         await self._read_sockets()
-        while loop.time() < deadline and (server.tasks() or any(client.is_closing for client in server)):
+        while loop.time() < deadline and (
+            server.tasks() or server.departing or any(client.is_closing for client in server)
+        ):
             await sleep(SETTLE_POLL_SECONDS)
 
     async def _read_sockets(self) -> None:

@@ -24,6 +24,8 @@ READ: Final = 0x1  # EPOLLIN, which exists only on Linux
 # broker and its clients would alternate instead of working in parallel.
 BATCH_CONNECTIONS = 64
 BATCH_BYTES = READ_BYTES
+# Noting the end of a connection is cheap. When a crowd leaves, other clients' input is behind all of those.
+MAX_DEPARTURE_POLLS: Final = 8
 SAMPLED_WAKEUPS: Final = 512
 RECENT_WAKEUPS: Final = 64  # the load is classified this often
 # Polling for replies pays with a few clients that wait for each other. With a crowd it only burns CPU.
@@ -151,6 +153,7 @@ class EpollPoller:
         """Read the *ready* connections, look for more until *left* have been read, and then write."""
         connections = self._connections
         room = BATCH_BYTES
+        extra_polls = MAX_DEPARTURE_POLLS
         self._iteration.is_reading = True
         try:
             while ready:
@@ -169,6 +172,9 @@ class EpollPoller:
                     except Exception:
                         log.exception("%s: unexpected error, connection dropped", connection.peer.address)
                         connection.abort()
+                if len(ready) == MAX_EVENTS and extra_polls and BATCH_BYTES - room < MAX_EVENTS:
+                    extra_polls -= 1  # most had nothing to read, so they have ended
+                    left = 1
                 ready = self._poll() if left > 0 and room > 0 and not self.epoll.closed else ()
         finally:
             self._iteration.end()

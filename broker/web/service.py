@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
 
 from broker.core.service import Service
+from broker.core.slices import Step
 from broker.errors import ConfigError, MqttError, QuotaExceeded, ReasonCode
 from broker.hook.cancellation import cancel_task
 from broker.store.order import Action
@@ -74,14 +74,18 @@ class WebService(SocketGroup, Service):
         core.stats.refuse(core.clock(), peer.address, "", QuotaExceeded(f"limit reached ({setting})"))
         raise HttpError(503, "The broker cannot accept the connection now.", detail=setting)
 
-    def sweep(self, now: float) -> Iterable[Coroutine[Any, Any, None]]:
+    def sweep(self, now: float) -> Iterable[Step]:
         for socket in tuple(self.timed):
-            socket.check_deadlines(now)
-        return ()
+            if socket in self.timed:
+                socket.check_deadlines(now)
+            yield None
 
     async def stop(self) -> None:
         for socket in tuple(self.sockets):
             socket.on_stop()
+        self.is_stopping = True
+        for socket in self.departing.pop_all():
+            socket.start_reading()
         self.flush()
         try:
             await self._wait_for_tasks(max(self.core.config.capacity.grace_time, MINIMUM_GRACE_SECONDS))
@@ -90,6 +94,7 @@ class WebService(SocketGroup, Service):
                 for task in self.tasks:
                     cancel_task(task)
                 await self._wait_for_tasks(MINIMUM_GRACE_SECONDS)
+            self.is_stopping = False
 
     async def _wait_for_tasks(self, seconds: float) -> None:
         clock = asyncio.get_running_loop().time

@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 from broker.core.access import GatewayClient
 from broker.core.rate_limits import InputRate, limits_input
+from broker.core.slices import SlicedQueue
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import MqttError, ReasonCode
@@ -62,6 +63,11 @@ class SocketGroup:
         self.timed: set[WebSocket] = set()  # sockets with blocked output or an unfinished message
         self.tasks: set[asyncio.Task[None]] = set()
         self.unflushed: list[WebSocket] = []
+        # Idle sockets whose stream has ended. A stop does not let them wait for their turn.
+        self.departing: SlicedQueue[WebSocket] = SlicedQueue(
+            core.slicer, lambda socket: asyncio.wait([socket.start_reading()])
+        )
+        self.is_stopping = False
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run *work* in a task that the broker waits for when it stops."""
@@ -237,9 +243,16 @@ class WebSocket:
         asyncio.get_running_loop().call_soon(self._resume)
 
     def _resume(self) -> None:
-        if not self.read_state:
-            self.read_state = True
-            self._group.spawn(self._read_in_task(None))
+        if self.read_state:
+            return
+        self.read_state = True
+        if self._group.is_stopping:
+            self.start_reading()
+        else:
+            self._group.departing.add(self)
+
+    def start_reading(self) -> asyncio.Task[None]:
+        return self._group.spawn(self._read_in_task(None))
 
     async def _read_in_task(self, waiting: Awaitable[None] | None) -> None:
         try:

@@ -36,13 +36,12 @@ from broker.packet.packets import (
     Will,
 )
 from broker.session.inflight import MAX_PACKET_ID
-from broker.session.manager import MAX_MESSAGES_PER_SWEEP
 from broker.session.session import Session
 from broker.topic.subscription import Subscription
 from broker.transport.memory import MemoryConnection
 from tests.session.make import Bench
 from tests.support.peer import Clock, Peer, memory_broker, message_bytes, run_async, settle
-from tests.support.wire import Most, turns, until
+from tests.support.wire import Most, counted_slices, turns, until
 from tests.topic.make import CountedIndex
 
 V3, V5 = Version.MQTT_3_1_1, Version.MQTT_5
@@ -288,13 +287,11 @@ async def test_queues_that_expire_all_at_once_are_swept_in_slices() -> None:
         for number in range(1000):
             await broker.publish("t", b"", qos=1, properties={"message_expiry_interval": 5 + number % 2})
         clock.now += 10
-        sweeps, before = 0, 0
-        while message_bytes(broker):
-            await broker.sweep()
-            dropped = broker.stats.dropped["expired"]
-            assert before < dropped <= before + MAX_MESSAGES_PER_SWEEP + 1000
-            before, sweeps = dropped, sweeps + 1
-        assert (before, sweeps) == (30_000, 3)
+        with counted_slices(steps=10):
+            async with Most(lambda: broker.stats.dropped["expired"]) as work:
+                await broker.sweep()
+        assert work.most <= 11_000
+        assert (broker.stats.dropped["expired"], message_bytes(broker)) == (30_000, 0)
         assert not any(session.queue for session in sessions)
 
 

@@ -292,7 +292,7 @@ class Scene:
         self.clock.now += FOR_EVER
         for _ in range(3):
             await broker.sweep()
-        await until(lambda: not (core.leaving or core.background), "work goes on")
+        await until(lambda: not (core.leaving or core.slicer.unfinished()), "work goes on")
         addresses = dict(broker._mqtt_server._addresses)
         tables = (core.tree.count, [*core.sessions], core.clients, dict(core.access.users), addresses)
         assert tables == (0, [], {}, {}, {}), f"tables are not empty: {tables}"

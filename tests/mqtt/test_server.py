@@ -29,7 +29,7 @@ from tests.support.peer import Peer, memory_broker, run_async, settle
 from tests.support.wire import Most, Wire, until
 
 CONNECT = encode(Connect("c"), Version.MQTT_5)
-SERVING = {"serve_client", "ResumedCoroutine", "_detach_and_wait"}
+SERVING = {"serve_client", "ResumedCoroutine", "_detach_and_wait", "Slicer._work"}
 
 
 def count_tasks() -> list[str]:
@@ -77,7 +77,7 @@ async def test_an_end_without_disconnect_gets_one() -> None:
         await peer.connect("c")
         peer.drop()
         await settle(broker, "c")
-        assert tasks == ["serve_client"]
+        assert tasks == ["Slicer._work"]
 
 
 @pytest.mark.usefixtures("no_time_slice")

@@ -40,6 +40,14 @@ def will_at(manager: SessionManager, client_id: str, when: float) -> Session:
     return session
 
 
+def expired_at(manager: SessionManager, now: float) -> list[Session]:
+    return list(dict.fromkeys(filter(None, manager.pop_expired(now))))
+
+
+def wills_due_at(manager: SessionManager, now: float) -> list[Session]:
+    return list(dict.fromkeys(filter(None, manager.pop_due_wills(now))))
+
+
 def names(sessions: list[Session]) -> list[str]:
     return [session.client_id for session in sessions]
 
@@ -89,11 +97,11 @@ def test_expired_sessions_are_returned_once_and_uncleared() -> None:
     for client_id, when in (("a", 30), ("b", 10), ("c", 20)):
         session = end_at(manager, client_id, when)
         session.subscribe(Subscription("t"))
-    assert manager.clean_expired(9.999) == []
-    due = manager.clean_expired(20)
+    assert expired_at(manager, 9.999) == []
+    due = expired_at(manager, 20)
     assert names(due) == ["b", "c"], "in the order of their deadlines; the exact time counts"
     assert all(session.subscriptions for session in due)
-    assert manager.clean_expired(20) == []
+    assert expired_at(manager, 20) == []
     assert names(list(manager)) == ["a", "b", "c"], "they stay until they are deleted"
 
 
@@ -113,13 +121,13 @@ def test_latest_deadline_applies(moves: list[float], expired_at_15: bool) -> Non
     manager = manager_with("a", "b")
     for when in moves:
         end_at(manager, "a", when)
-    expired = manager.clean_expired(15)
+    expired = expired_at(manager, 15)
     assert names(expired) == (["a"] if expired_at_15 else [])
     for session in expired:
         manager.delete(session)
-    assert names(manager.clean_expired(15)) == []
+    assert names(expired_at(manager, 15)) == []
     last = moves[-1]
-    assert names(manager.clean_expired(1000)) == (["a"] if not expired_at_15 and last != NEVER else [])
+    assert names(expired_at(manager, 1000)) == (["a"] if not expired_at_15 and last != NEVER else [])
 
 
 def test_a_session_that_was_deleted_or_replaced_does_not_expire() -> None:
@@ -128,7 +136,7 @@ def test_a_session_that_was_deleted_or_replaced_does_not_expire() -> None:
     manager.delete(gone)
     end_at(manager, "b", 10)
     manager.create("b")
-    assert manager.clean_expired(100) == []
+    assert expired_at(manager, 100) == []
     assert names(list(manager)) == ["b"]
 
 
@@ -139,10 +147,10 @@ def test_due_wills_are_returned_once() -> None:
     manager = manager_with(*"abc")
     for client_id, when in (("a", 30), ("b", 10), ("c", 20)):
         will_at(manager, client_id, when)
-    assert manager.pop_due_wills(9.999) == []
-    assert names(manager.pop_due_wills(20)) == ["b", "c"]
-    assert manager.pop_due_wills(20) == []
-    assert names(manager.pop_due_wills(30)) == ["a"]
+    assert wills_due_at(manager, 9.999) == []
+    assert names(wills_due_at(manager, 20)) == ["b", "c"]
+    assert wills_due_at(manager, 20) == []
+    assert names(wills_due_at(manager, 30)) == ["a"]
 
 
 @pytest.mark.parametrize("moves", [[10, 10], [20, 10], [5, NEVER, 5], [20, 5, 10, 15]])
@@ -150,25 +158,25 @@ def test_rescheduled_will_is_returned_once(moves: list[float]) -> None:
     manager = manager_with("a")
     for when in moves:
         will_at(manager, "a", when)
-    assert names(manager.pop_due_wills(100)) == ["a"]
-    assert manager.pop_due_wills(100) == []
+    assert names(wills_due_at(manager, 100)) == ["a"]
+    assert wills_due_at(manager, 100) == []
 
 
 def test_session_without_a_will_is_not_due() -> None:
     manager = manager_with("a")
     session = will_at(manager, "a", 10)
     session.will = None
-    assert manager.pop_due_wills(100) == []
+    assert wills_due_at(manager, 100) == []
 
 
 def test_will_and_session_deadlines_are_independent() -> None:
     manager = manager_with("a")
     session = will_at(manager, "a", 10)
     end_at(manager, "a", 20)
-    assert manager.clean_expired(15) == []
-    assert manager.pop_due_wills(15) == [session]
-    assert manager.pop_due_wills(25) == []
-    assert manager.clean_expired(25) == [session]
+    assert expired_at(manager, 15) == []
+    assert wills_due_at(manager, 15) == [session]
+    assert wills_due_at(manager, 25) == []
+    assert expired_at(manager, 25) == [session]
 
 
 # ---- what deadlines cost
@@ -186,8 +194,8 @@ def test_rescheduling_keeps_the_heap_small() -> None:
         if number % 97 == 0:
             largest = max(largest, len(manager._session_deadlines._heap))
     assert largest <= 2 * 100 + 1001
-    assert manager.clean_expired(1e6) == []
-    assert sorted(names(manager.clean_expired(2e6)), key=int) == [str(number) for number in range(100)]
+    assert expired_at(manager, 1e6) == []
+    assert sorted(names(expired_at(manager, 2e6)), key=int) == [str(number) for number in range(100)]
 
 
 def test_stale_deadlines_of_connected_clients_are_removed() -> None:
@@ -196,7 +204,7 @@ def test_stale_deadlines_of_connected_clients_are_removed() -> None:
         end_at(manager, "a", 1e6 + number)
         end_at(manager, "a", NEVER)
     assert len(manager._session_deadlines._heap) <= 1002
-    assert manager.clean_expired(2e6) == []
+    assert expired_at(manager, 2e6) == []
 
 
 def test_sweep_visits_only_due_sessions() -> None:
@@ -213,9 +221,9 @@ def test_sweep_visits_only_due_sessions() -> None:
     for number, session in enumerate(manager):
         end_at(manager, session.client_id, 1000 + number)
     asked = 0
-    assert manager.clean_expired(999) == []
+    assert expired_at(manager, 999) == []
     assert asked == 0
-    assert names(manager.clean_expired(1002)) == ["0", "1", "2"]
+    assert names(expired_at(manager, 1002)) == ["0", "1", "2"]
     assert asked == 3
 
 
@@ -233,7 +241,7 @@ def test_deadlines_agree_with_a_dictionary(steps: list[tuple[str, float]]) -> No
     for name, when in steps:
         if name == "clock":
             due = {client_id for client_id, end in model.items() if end <= when}
-            found = names(manager.clean_expired(when))
+            found = names(expired_at(manager, when))
             assert sorted(found) == sorted(due)
             for client_id in due:
                 model[client_id] = NEVER

@@ -15,7 +15,7 @@ from broker.core.state import Core
 from broker.mqtt.session_lifecycle import (
     _keep_session,
     detach_restored_sessions,
-    due_session_tasks,
+    due_session_steps,
     end_session,
     publish_will,
 )
@@ -193,12 +193,12 @@ class World:
         core, now = self.core, self.clock()
 
         async def all_of_it() -> None:
-            for work in due_session_tasks(core, now):
+            for work in filter(None, due_session_steps(core, now)):
                 await work
 
         self.run(all_of_it())
         core.retained.clean_expired(now)
-        core.sessions.drop_expired_messages(now)
+        list(core.sessions.drop_expired_messages(now))
 
     # ---- what is there
 

@@ -133,7 +133,8 @@ class Machine:
     def _copy(self) -> None:
         """What is in the files at this moment, and nothing of what a process has in memory."""
         journal = journal_of(self.broker)
-        assert not journal._busy or "write" in vars(journal.store), "a commit is under way"
+        is_held = "write" in vars(journal.store) or "submit" in getattr(journal._writer, "__dict__", ())
+        assert not journal._busy or is_held, "a commit is under way"
         after = self._folder / f"{len(self._brokers) + 1}.db"
         for suffix in ("", "-wal"):
             file = Path(f"{self.path}{suffix}")

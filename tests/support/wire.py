@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from unittest import mock
 
+from broker.core import slices
 from broker.transport.base import Octets, Reader
 from broker.transport.memory import MEMORY, MemoryConnection
 
@@ -128,6 +132,12 @@ async def until(condition: Callable[[], object], what: str = "") -> None:
             return
         await asyncio.sleep(0)
     raise AssertionError(what or "it never happens")
+
+
+def counted_slices(steps: int) -> AbstractContextManager[object]:
+    """Make a slice of bulk work end after *steps*, however fast or busy the machine is."""
+    ticks = itertools.count(1)
+    return mock.patch.object(slices, "monotonic", lambda: next(ticks) * slices.SLICE_SECONDS / (steps - 0.5))
 
 
 class Most:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from broker.cable.hub import Hub
 from broker.cable.service import CableService
@@ -16,6 +15,7 @@ from broker.cluster.cable.revocations import Revocations
 from broker.cluster.cable.sessions import ClusterSessions
 from broker.cluster.cable.streams import ClusterStreams
 from broker.cluster.node import Node
+from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import ConfigError, ReasonCode
 from broker.queue_storage import Logs
@@ -105,7 +105,7 @@ class ClusterCableService(CableService):
         self.hub.presence.clear()
         self.hub.presence.writer.discard()
 
-    def sweep(self, now: float) -> Iterable[Coroutine[Any, Any, None]]:
+    def sweep(self, now: float) -> Iterable[Step]:
         is_idle = self._cleanup is None or self._cleanup.done()
         if is_idle and self._node.is_available and self._node.members.is_first():
             self._start_cleanup(now)
