@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
 from operator import attrgetter
@@ -45,6 +46,7 @@ REFILL_BYTES: Final = 4 << 20  # each read waits for the writer thread, so a dra
 REFILL_BELOW_MESSAGES: Final = 16_384
 DELETION_STEP_BYTES: Final = 16 << 20
 MAX_CONCURRENT_READS: Final = 4  # reads share the writer thread, so a commit waits behind this many at most
+MAX_OFFLINE_TASKS: Final = 64  # while this many tasks exist, offline sessions wait for one to end
 MIN_EXPIRY_INTERVAL_SECONDS: Final = 1.0
 
 T = TypeVar("T")
@@ -62,6 +64,7 @@ class Pager:
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._is_running = False
         self._tasks: dict[Session, asyncio.Task[None]] = {}
+        self._waiting_for_task: OrderedDict[Session, None] = OrderedDict()
         self._waiting_for_sweep: set[Session] = set()
         self._ended: set[Session] = set()  # those whose rows are being deleted
         # The core sets these two. The first drops the queued messages that a session may no longer read.
@@ -189,7 +192,12 @@ class Pager:
         if not self._is_running:
             self._waiting_for_sweep.add(session)
         elif session not in self._tasks:
-            self._tasks[session] = asyncio.create_task(self._work(session))
+            # Postponed messages take memory, and must not wait behind tasks that wait for the disk.
+            if len(self._tasks) < MAX_OFFLINE_TASKS or session.connected or session.postponed_bytes:
+                self._waiting_for_task.pop(session, None)
+                self._tasks[session] = asyncio.create_task(self._work(session))
+            else:
+                self._waiting_for_task[session] = None
 
     async def _work(self, session: Session) -> None:
         try:
@@ -206,6 +214,8 @@ class Pager:
             log.exception("unexpected error in the queue of client %s", quote(session.client_id))
         finally:
             del self._tasks[session]
+            if self._waiting_for_task and len(self._tasks) < MAX_OFFLINE_TASKS:
+                self.wake(self._waiting_for_task.popitem(last=False)[0])
 
     async def _step(self, session: Session, disk_queue: DiskQueue) -> bool:
         """Do the most urgent piece of work. Return False if there is none that can be done now."""
@@ -241,7 +251,9 @@ class Pager:
         backlog = session.ensure_backlog()
         backlog.qos_0_count -= disk_queue.qos_0_count  # 0 unless the store is damaged
         backlog.disk = None
-        self._ended.discard(session)
+        if session in self._ended:
+            self._ended.remove(session)
+            session.release_idle_state()  # ends a reference cycle
         self._recent.compactor.forget(session)
         self._context.flow.drained(session, 0)
         if session.connected:
