@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -30,9 +31,11 @@ from broker.mqtt.session_lifecycle import detach_restored_sessions, due_session_
 from broker.mqtt.state import MqttState
 from broker.mqtt.sweep_schedule import SweepSchedule
 from broker.packet.enums import Version
+from broker.packet.packets import Disconnect, Packet, Pingreq, Puback, Pubcomp, Pubrec
 from broker.packet.reader import Readers, TopicNames
 from broker.session.session import Session
 from broker.session.survey import BacklogSurvey
+from broker.timing import sleep
 from broker.transport.base import Connection, Peer
 
 if TYPE_CHECKING:
@@ -44,6 +47,10 @@ log = logging.getLogger("broker")
 ACKS_AND_PINGS = re.compile(rb"(?:\x40\x02..|\xc0\0)++", re.DOTALL)
 # This many connections above the maximum are still read, so that a CONNACK can explain the refusal.
 MAX_OVERFLOW_CONNECTIONS = 64
+# A stopping broker still handles these, so that it neither repeats a delivery nor publishes a withdrawn will.
+WHILE_STOPPING = frozenset({Puback, Pubrec, Pubcomp, Pingreq, Disconnect})
+PUBLISH_ACKS = (0x40, 0x50, 0x70)  # the first bytes of PUBACK, PUBREC and PUBCOMP
+STOP_POLL_SECONDS = 0.01
 
 
 class MqttServer(Service):
@@ -98,28 +105,30 @@ class MqttServer(Service):
         self.interrupted_sessions.clear()
 
     async def stop(self) -> None:
-        """Close every connection.
+        """Take no more messages, acknowledge those taken, and close every connection.
 
         Connections that remain after `capacity.grace_time` are aborted.
         """
         core = self._core
         loop = asyncio.get_running_loop()
         deadline = loop.time() + core.config.capacity.grace_time
+        core.flush_pending()
         begun = core.slicer.unfinished()
         try:
-            await core.journal.drain(core.config.capacity.grace_time)
-            clients = list(self)
-            await _wait_until(deadline, {core.slicer.add(map(_begin_closing, clients))})
-            for client in clients:
-                if not client.blocked:
-                    _close(client)  # if the time is over, it is still told why
-            closed = asyncio.create_task(_wait_closed(clients))
-            core.leaving.add(closed)
-            closed.add_done_callback(core.leaving.discard)
-            while pending := self._unfinished_work(begun):
-                await _wait_until(deadline, pending)
-                if loop.time() >= deadline:
-                    break
+            with _ignoring_requests(self._context):
+                await core.journal.drain(core.config.capacity.grace_time)
+                clients = list(self)
+                await _wait_until(deadline, {core.slicer.add(map(_begin_closing, clients))})
+                for client in clients:
+                    if not client.blocked:
+                        _close(client)  # if the time is over, it is still told why
+                closed = asyncio.create_task(_wait_closed(clients))
+                core.leaving.add(closed)
+                closed.add_done_callback(core.leaving.discard)
+                while pending := self._unfinished_work(begun):
+                    await _wait_until(deadline, pending)
+                    if loop.time() >= deadline:
+                        break
         finally:
             for fan_out in tuple(core.router.fan_outs.values()):
                 fan_out.finish()
@@ -367,8 +376,26 @@ class MqttServer(Service):
             self._core.access.invalidate(client.info)
 
 
+@contextmanager
+def _ignoring_requests(context: ClientContext) -> Iterator[None]:
+    """Leave every packet that would need an acknowledgement unhandled, as if it had not been read."""
+    dispatch = context.dispatch
+    fast_lane = context.fast_lane
+
+    def dispatch_while_stopping(client: Client, packet: Packet) -> Awaitable[None] | None:
+        return dispatch(client, packet) if type(packet) in WHILE_STOPPING else None
+
+    context.dispatch = dispatch_while_stopping
+    context.fast_lane = no_fast_lane
+    try:
+        yield
+    finally:
+        context.dispatch = dispatch
+        context.fast_lane = fast_lane
+
+
 def _begin_closing(client: Client) -> Step:
-    if client.blocked:
+    if client.blocked or _awaits_acknowledgement(client):
         return _close_later(client)
     _close(client)
     return None
@@ -376,7 +403,15 @@ def _begin_closing(client: Client) -> Step:
 
 async def _close_later(client: Client) -> None:
     await client.output.wait_drained()
+    while _awaits_acknowledgement(client):
+        await sleep(STOP_POLL_SECONDS)
     _close(client)
+
+
+def _awaits_acknowledgement(client: Client) -> bool:
+    """Return True if a reply to the client waits for a commit, a hook or a fan-out."""
+    output = client.output
+    return output.corked or any(entry.data[0] in PUBLISH_ACKS for entry in output.gate or ())
 
 
 def _close(client: Client) -> None:
