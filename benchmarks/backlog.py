@@ -82,15 +82,15 @@ class Server:
 
     def __init__(self, peer: peers.Daemon, folder: Path, more_settings: str = "") -> None:
         self._peer = peer
-        self._folder = Path(tempfile.mkdtemp(dir=folder))
+        self.folder = Path(tempfile.mkdtemp(dir=folder))
         self._more_settings = more_settings
         self.port = 0
         self.pid = 0
         self.start_seconds = 0.0
 
     def _command(self) -> list[str]:
-        file = self._folder / "broker.conf"
-        names = {"port": self.port, "dir": self._folder, "conf": file}
+        file = self.folder / "broker.conf"
+        names = {"port": self.port, "dir": self.folder, "conf": file}
         file.write_text(f"{self._peer.settings or ''}\n{self._more_settings}\n".format(**names))
         return ["sh", "-c", f"exec taskset -c {BROKER_CORE} {self._peer.command.format(**names)}"]
 
@@ -100,12 +100,12 @@ class Server:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.port = probe.getsockname()[1]
         command = self._command()
-        log = self._folder / "log"
+        log = self.folder / "log"
         began = time.perf_counter()
         with log.open("w") as output:
             environment = os.environ | self._peer.env
             process = subprocess.Popen(
-                command, stdout=output, stderr=output, cwd=self._folder, env=environment
+                command, stdout=output, stderr=output, cwd=self.folder, env=environment
             )
         try:
             while not compare.answers(self.port):

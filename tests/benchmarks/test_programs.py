@@ -114,6 +114,13 @@ def test_small_machine_measures_each_part(command: str, row_count: int) -> None:
     assert all(float(cell) >= 0 for row in body for cell in row[1:])
 
 
+@pytest.mark.full
+def test_crowds_measures_each_event_for_both_trees() -> None:
+    _, _, *body = rows(run("crowds", "--scale", "0.02", "--release", str(BENCHMARKS.parent)))
+    assert [row[0] for row in body] == ["wills", "wills", "expiry", "expiry", "fan-out", "fan-out"]
+    assert all(float(row[4]) >= 1 for row in body)
+
+
 def test_the_generator_sees_a_server_that_speaks_something_else() -> None:
     """Plain MQTT where WebSocket is wanted: an answer of the generator's own, and exit status 2."""
     done = subprocess.run(

@@ -278,6 +278,43 @@ def stored_bytes(site):
     return site.cluster.server.api("STREAM.INFO.MQ_STATE").get("state", {}).get("bytes", 0)
 
 
+def drop_fleet_with_wills(site, count=1500):
+    """Each will is published once."""
+    watcher = site.client("will-watcher")
+    watcher.subscribe(("status/#", 0))
+    with connect_fleet(SimpleNamespace(port=lambda: site.daemon.port), count, has_wills=True):
+        pass
+    topics = [watcher.expect("PUBLISH").topic_name for _ in range(count)]
+    assert sorted(topics) == sorted(f"status/{number}" for number in range(count))
+    assert watcher.fence() == []
+
+
+def expire_fleet(site, count=800):
+    """The sessions have an unacknowledged message, and expire together."""
+    brief = {"clean_start": False, "properties": {"session_expiry_interval": 1}}
+    lines = [site.client(f"device-{number}", "fleet/notice", **brief) for number in range(count)]
+    assert publish(site.client("publisher"), "fleet/notice", b"notice") == 0
+    for line in lines:
+        line.close()
+    until(lambda: site.gauge("clients/expired") == count)
+
+
+def release_to_fleet(site, count=1100):
+    site.leave_sessions(count, "fleet/notice")
+    publisher = site.client("sender", **PERSISTENT)
+    publisher.send(wire.publish("fleet/notice", b"notice", qos=2, packet_id=1), wire.pubrel(1))
+    publisher.expect("PUBREC")
+    publisher.expect("PUBCOMP")
+
+
+def receive_notice_once(site, count=1100):
+    for number in (*range(0, count, count // 10), count - 1):
+        line = site.client(f"device-{number}", **PERSISTENT)
+        assert line.expect("PUBLISH").payload == b"notice"
+        assert site.api("GET", f"sessions/device-{number}")["queued"] == 0
+        assert line.fence() == []
+
+
 def kill_node_with_wills(site, count):
     """All of its devices return, and each will is published once."""
     doomed = site.cluster.daemon()
@@ -425,6 +462,9 @@ SHORTAGES = {
         partial(broadcast_long_array, count=300_000, status=413), settings=BROADCASTS, place="none"
     ),
     "broadcast of many objects": Shortage(broadcast_many_objects, settings=BROADCASTS, place="none"),
+    "a fleet with wills drops": Shortage(drop_fleet_with_wills, settings=("store.fsync=never",)),
+    "a fleet expires": Shortage(expire_fleet, settings=("store.fsync=never",)),
+    "one QoS 2 message for a fleet": Shortage(release_to_fleet, receive_notice_once, ("store.fsync=never",)),
     "cluster, wills": in_cluster(
         partial(kill_node_with_wills, count=50), do_nothing, "capacity.grace_time=1", link=DISTANT, quick=True
     ),
