@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass
 from sys import getsizeof
 
@@ -107,8 +108,9 @@ class Presence:
         self._joined.clear()
         self._deadlines.clear()
 
-    def expire(self, now: float) -> None:
+    def expire(self, now: float) -> Iterator[None]:
         while self._deadlines and next(iter(self._deadlines.values())) <= now:
             digest, _ = self._deadlines.popitem(last=False)
             for topic_name in tuple(self._joined.get(digest, ())):
                 self.leave(digest, topic_name)
+            yield

@@ -74,9 +74,9 @@ class CableService(WebService):
             await self._running.aclose()
 
     def sweep(self, now: float) -> Iterable[Step]:
-        self.hub.presence.expire(now)
+        yield from self.hub.presence.expire(now)
         self.hub.sessions.sweep(now)
-        return super().sweep(now)
+        yield from super().sweep(now)
 
     def gauges(self) -> Mapping[str, int | str]:
         hub = self.hub
