@@ -368,7 +368,9 @@ class Broker:
         async with contextlib.AsyncExitStack() as steps:
             for service in services:
                 steps.push_async_callback(service.stop)
-        self._core.slicer.drop_jobs()  # from a sweep() that the program called meanwhile
+        # The program may have called publish() or sweep() meanwhile.
+        self._core.router.finish_fan_outs()
+        self._core.slicer.drop_jobs()
         late_tasks = tuple(self._core.slicer.tasks)
         for task in late_tasks:
             cancel_task(task)

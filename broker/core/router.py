@@ -93,6 +93,11 @@ class Router:
             self.deferred = None if deferred is None else (direct, deferred)
         return route.size > 0
 
+    def finish_fan_outs(self) -> None:
+        """Make all deferred deliveries now, because the broker is stopping."""
+        for fan_out in tuple(self.fan_outs.values()):
+            fan_out.finish()
+
     def recipients(self, topic_name: str) -> Route[Any]:
         """Return the matching subscribers that may receive the topic."""
         route = self.tree.match(topic_name)

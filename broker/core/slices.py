@@ -25,6 +25,7 @@ SLICE_SECONDS = 0.005  # writing the resulting packets and encoding the rows can
 MAX_WORKERS = 32  # new ones in one turn, which limits the coroutines that begin to wait in it
 # The journal encodes a batch in one step, and keeps its objects alive until the commit.
 MAX_BATCH_CHANGES = 1024
+SUSPENDED_STEP_CHANGES = 8  # an estimate, because its changes mix with those of other tasks
 DISK_POLL_SECONDS = 0.001
 
 T = TypeVar("T")
@@ -126,7 +127,9 @@ class Slicer:
             self._batch = journal.open_batch
             self._batch_changes = 0
         is_writing = journal.has_store and journal.ready and journal.failure is None
-        return self._batch_changes >= MAX_BATCH_CHANGES and is_writing
+        return (
+            self._batch_changes >= MAX_BATCH_CHANGES and is_writing and journal.pending_batch == self._batch
+        )
 
     async def _work(self, turn: int) -> None:
         task = asyncio.current_task()
@@ -136,10 +139,11 @@ class Slicer:
         while self._jobs and (is_first_step or monotonic() < self._deadline) and not self._is_ahead_of_disk():
             is_first_step = False
             changes = self._journal.change_count
+            self._batch_changes += SUSPENDED_STEP_CHANGES
             await self._take_step(self._jobs[0])
             if turn != self._turn or task.cancelling():
                 return  # others know this task as that of the step, and may wait for its end or cancel it
-            self._batch_changes += self._journal.change_count - changes
+            self._batch_changes += self._journal.change_count - changes - SUSPENDED_STEP_CHANGES
         self._has_free_worker = True
 
     async def _take_step(self, job: Job) -> None:
@@ -174,7 +178,7 @@ class SlicedQueue(Generic[T]):
         return len(self._items)
 
     def add(self, item: T) -> None:
-        if not self._items:
+        if not self._items or self._job is None or self._job.done():
             self._job = self._slicer.add(self._steps())
         self._items[item] = None
 

@@ -130,8 +130,7 @@ class MqttServer(Service):
                     if loop.time() >= deadline:
                         break
         finally:
-            for fan_out in tuple(core.router.fan_outs.values()):
-                fan_out.finish()
+            core.router.finish_fan_outs()
             core.slicer.drop_jobs()
             others = (core.slicer.tasks | core.leaving) - self.tasks()
             for task in others:

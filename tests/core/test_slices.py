@@ -175,10 +175,15 @@ async def test_wills_that_wait_in_a_hook_hold_up_no_other(tmp_path, prepare):
         await until(lambda: len(wills) == wills.total() == FLEET)
 
 
+async def suspend(client_id):
+    await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("hooks", [[], [hook(on_session_ended=suspend)]], ids=["no hook", "waiting hook"])
 @run_async
-async def test_bulk_work_waits_for_the_disk_but_not_for_one_that_fails(tmp_path, monkeypatch):
+async def test_bulk_work_waits_for_the_disk_but_not_for_one_that_fails(tmp_path, monkeypatch, hooks):
     monkeypatch.setattr(slices, "MAX_BATCH_CHANGES", 20)
-    async with Machine(tmp_path, Config()) as machine:
+    async with Machine(tmp_path, Config(), hooks=hooks) as machine:
         broker = machine.broker
         await leave_fleet(broker)
         async with slow_disk(broker):
