@@ -271,7 +271,7 @@ class Journal:
         self._open[table][number] = (encode, source)
         self.change_count += 1
         self.pending_batch = self.open_batch
-        if table not in PACED_TABLES:
+        if table not in PACED_TABLES and not self._pacer.may_delay(table):
             self._is_urgent = True
         if self._hand_over_scheduled or self._busy:
             return

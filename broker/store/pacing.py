@@ -40,6 +40,7 @@ MAX_FLEET_WAITS = 8  # by one waiter in one sample
 
 DELIVERY_TABLES = (Table.DELIVERY, Table.PART)
 PACED_TABLES = frozenset({Table.MESSAGE, Table.RETAINED, Table.RUN, Table.BACKLOG, *DELIVERY_TABLES})
+LOG_TABLES = frozenset({Table.LOG, Table.CHUNK, Table.CURSOR})
 
 
 class CommitPacer:
@@ -61,6 +62,10 @@ class CommitPacer:
     @property
     def waits_for_quiet_subscribers(self) -> bool:
         return not self._batches_to_skip
+
+    def may_delay(self, table: Table) -> bool:
+        """Return True if a change outside PACED_TABLES may wait too: that of a queue which a fleet fills."""
+        return self.serves_fleet and self.is_sustained and table in LOG_TABLES
 
     def record_quiet_wait(self, in_time: bool) -> None:
         """Record whether subscribers completed the deliveries of a batch that waited for them."""
