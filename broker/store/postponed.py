@@ -35,6 +35,7 @@ class Postponed:
         self.is_behind = False  # the disk has turned a message away since there were last none
         self._holders: OrderedDict[Holder, int] = OrderedDict()  # with the number of their messages
         self._reported_at: float | None = None
+        self._reported_count = 0
 
     def adjust(self, holder: Holder, count: int, size: int, is_routine: bool = False) -> None:
         """Add *count* messages of *size* bytes together. Negative numbers remove them.
@@ -71,9 +72,11 @@ class Postponed:
         return f"{self.count} messages ({self.size} bytes) are only in memory"
 
     def report(self, now: float) -> None:
-        """Log how much is waiting once a minute, and log when it has all gone."""
-        if self.is_blocked and (self._reported_at is None or now - self._reported_at >= REPORT_SECONDS):
+        """Log how much is waiting once a minute or when it has doubled, and log when it has all gone."""
+        is_due = self._reported_at is None or now - self._reported_at >= REPORT_SECONDS
+        if self.is_blocked and (is_due or self.count >= 2 * self._reported_count):
             self._reported_at = now
+            self._reported_count = self.count
             log.warning("%s until the disk takes them, and a restart would lose them", self.describe())
         elif not self.count and self._reported_at is not None:
             self._reported_at = None
