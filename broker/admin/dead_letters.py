@@ -18,6 +18,7 @@ DEAD_LETTER = record(
     consumer=STRING,
     reason=STRING,
     time=DATE_TIME,
+    topic=STRING,
     payload=STRING,
     encoding=STRING,
     size=INTEGER,
@@ -32,6 +33,7 @@ def _describe(letter: DeadLetter) -> Json:
         "consumer": letter.consumer,
         "reason": letter.reason,
         "time": letter.timestamp.isoformat(timespec="seconds"),
+        "topic": letter.message.topic_name,
         **describe_payload(payload[:PREVIEW_BYTES], len(payload)),
     }
 

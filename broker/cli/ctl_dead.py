@@ -14,7 +14,7 @@ from broker.cli.ctl_capacity import Table
 if TYPE_CHECKING:
     from broker.admin.remote import RemoteBroker
 
-COLUMNS = ("index", "consumer", "reason", "time", "size", "payload")
+COLUMNS = ("index", "consumer", "reason", "time", "topic", "size", "payload")
 
 
 def add_actions(add_action: AddAction, table: Table) -> None:

@@ -169,7 +169,7 @@ def test_dead_letters_and_consumers(site, ctl):
 
     assert len(listed()) == 6 and len(listed("--limit", 2)) == 2
     row = ctl(port, "dead", "a/b?").splitlines()[1].split()
-    assert row[:3] + row[4:] == ["1", "$share/mailers", "rejected", "4", r"\x1b[2J"]
+    assert row[:3] + row[4:] == ["1", "$share/mailers", "rejected", "$queue/a/b?", "4", r"\x1b[2J"]
     assert "message 3 of $queue/a/b? is a dead letter" in ctl(port, "status")
     assert "no such dead letter" in ctl(port, "dead", "a/b?", "--retry", 9, status=1)
     assert "moved 1 " in ctl(port, "dead", "a/b?", "--retry", 2, "--consumer", "$share/audit")
