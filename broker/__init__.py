@@ -56,6 +56,7 @@ from broker.errors import (
     TopicNameInvalid,
 )
 from broker.hook.base import AuthStep, ClientInfo, HookBase, LoginHook
+from broker.hook.restrictions import Permissions
 from broker.lazy import import_on_access
 from broker.packet.enums import QoS, Version
 from broker.packet.message import Message
@@ -70,7 +71,9 @@ __path__ += [
 
 if TYPE_CHECKING:
     from broker.acl.hook import AclFile
+    from broker.app.remote import RemoteBroker
     from broker.background import BackgroundBroker
+    from broker.background_remote import BackgroundRemoteBroker
     from broker.broadcast import BroadcastQueue
     from broker.embedding.blocking import BlockingSubscription
     from broker.hook.dedup import Dedup
@@ -81,10 +84,12 @@ else:  # type checkers would accept any name from a module that has __getattr__
     _LAZY_CLASSES = {
         "AclFile": "broker.acl.hook",
         "BackgroundBroker": "broker.background",
+        "BackgroundRemoteBroker": "broker.background_remote",
         "BlockingSubscription": "broker.embedding.blocking",
         "BroadcastQueue": "broker.broadcast",
         "Dedup": "broker.hook.dedup",
         "MessageLog": "broker.message_log.hook",
+        "RemoteBroker": "broker.app.remote",
         "RemoteQueues": "broker.queues.remote",
         "SessionInfo": "broker.management",
         "SubscriptionInfo": "broker.management",
@@ -107,6 +112,7 @@ __all__ = [
     "Auth",
     "AuthStep",
     "BackgroundBroker",
+    "BackgroundRemoteBroker",
     "BadUserNameOrPassword",
     "BlockingSubscription",
     "BroadcastConfig",
@@ -139,6 +145,7 @@ __all__ = [
     "MessageLogConfig",
     "MqttError",
     "NotAuthorized",
+    "Permissions",
     "Protocol",
     "ProtocolError",
     "Proxy",
@@ -146,6 +153,7 @@ __all__ = [
     "Queues",
     "QuotaExceeded",
     "ReasonCode",
+    "RemoteBroker",
     "RemoteQueues",
     "SessionActive",
     "SessionInfo",

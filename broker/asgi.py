@@ -49,6 +49,10 @@ class AsgiApplication:
 
     def __init__(self, broker: Lifecycle, core: Core, mqtt_server: MqttServer) -> None:
         self._broker = broker
+        self._bind(core, mqtt_server)
+
+    def _bind(self, core: Core, mqtt_server: MqttServer) -> None:
+        """Serve the parts that the broker has built for its next start."""
         self._mqtt_server = mqtt_server
         self._options = websocket_options(core.config)
         self._log = LogLimiter(log, core.clock)

@@ -24,6 +24,7 @@ from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
 from broker.core.rate_limits import TakeoverLimiter
 from broker.core.read_permissions import ReadPermissions
+from broker.core.replies import ReplyTopics
 from broker.core.revocation import check_paged_messages
 from broker.core.router import DropCallback, Router
 from broker.core.service import Service
@@ -32,10 +33,10 @@ from broker.core.slices import Slicer
 from broker.core.state import Core
 from broker.core.subscriptions import Subscriptions
 from broker.drop_reporter import DropReporter
-from broker.errors import BrokerError
-from broker.hook.base import HookBase
+from broker.hook.base import HookBase, LoginHook
 from broker.hook.hooks import Hooks
 from broker.hook.inspection import check_hooks
+from broker.hook.login import REPLY_PREFIX
 from broker.hook.payload_limit import PayloadLimit
 from broker.listeners import Listeners
 from broker.mqtt.client import Client
@@ -201,6 +202,8 @@ def build_core(
     )
     flush_pending = PendingMessages()
     sinks = SinkRegistry(tree.advance_generation)
+    if not REPLY_PREFIX.startswith(config.protocol.dollar_topics):  # which makes them ordinary topics
+        sinks.add(ReplyTopics())
     admission = Admission(config, hooks, access, sinks, clock)
     notes = NoteStore(budget, journal, OBJECT_OVERHEAD_BYTES)
     slicer = Slicer(journal)
@@ -253,6 +256,7 @@ def access_hooks(config: Config, user_hooks: Sequence[HookBase]) -> list[HookBas
     logins += [auth for hook in user_hooks if isinstance(auth := getattr(hook, "settings", None), Auth)]
     has_login_rules = any(auth.jwt.enabled or auth.http.url for auth in logins)
     has_login_rules = has_login_rules or (config.cable.enabled and bool(config.cable.token_secret))
+    has_login_rules = has_login_rules or any(isinstance(hook, LoginHook) for hook in user_hooks)
     paths = dict.fromkeys(acl.file for acl in (config.acl, *config.listener_acls))
     if not any(paths):
         return [Grants({"": None}, "", has_login_rules)] if has_login_rules else []
@@ -312,7 +316,7 @@ def make_journal(config: Config, clock: Callable[[], float]) -> Journal:
 async def open_store(core: Core) -> list[Session]:
     """Restore the stored state. Return the sessions that were connected when the broker last ended.
 
-    Raise StoreError. A second call raises BrokerError, because the file may be newer than memory by then.
+    Raise StoreError. Call this once for each Core, because the file may be newer than memory afterwards.
     """
     journal = core.journal
     hooks = core.hooks
@@ -322,8 +326,6 @@ async def open_store(core: Core) -> list[Session]:
     from broker.session.restore import Restore
     from broker.store.backlog_queries import read_restored_contents, read_totals
 
-    if journal.started:
-        raise BrokerError("a broker with a store starts once; make another one for the same file")
     if core.config.store.import_from:
         from broker.migration.stored_data import import_once
 

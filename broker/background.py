@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
-import concurrent.futures.thread  # noqa: F401  its exit handler must be older than ours; see `_stop_all`
 import inspect
 import os
 import threading
@@ -12,12 +10,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
+from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, F
 from broker.broker import Broker
 from broker.config import Config
-from broker.embedding.arguments import check_callable, make_config
+from broker.embedding.arguments import check_callable
 from broker.embedding.blocking import BlockingSubscription, CallbackThread
 from broker.embedding.program import DEFAULT_MAXIMUM
-from broker.embedding.thread import BrokerThread
+from broker.embedding.thread import BrokerThread, stop_at_exit
 from broker.errors import BrokerError
 from broker.hook.base import HookBase
 from broker.packet.message import Message
@@ -25,8 +24,6 @@ from broker.timing import monotonic
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_running: set[BackgroundBroker] = set()
 
 
 def _blocking(
@@ -47,13 +44,13 @@ class BackgroundBroker:
     Use it in a `with` block, or call `start`. Any thread may call its methods, and they block until they are
     done. It stops when the program's main thread ends.
 
-    The arguments are those of `Broker`. So are the methods `publish`, `send`, `disconnect`, `list_sessions`,
-    `delete_session`, `list_subscriptions`, `subscribe_client`, `unsubscribe_client`, `list_retained`,
-    `get_retained`, `delete_retained` and `reload`, except that they are not awaited. They raise BrokerError
-    unless the broker is running.
+    The arguments are those of `Broker`. So are the methods `publish`, `request`, `send`, `disconnect`,
+    `disconnect_user`, `list_sessions`, `delete_session`, `list_subscriptions`, `subscribe_client`,
+    `unsubscribe_client`, `list_retained`, `get_retained`, `delete_retained` and `reload`, except that they
+    are not awaited. They raise BrokerError unless the broker is running.
 
     Attributes:
-        broker (Broker): The underlying broker, for its other features. Starting again replaces it.
+        broker (Broker): The underlying broker, for its other features.
     """
 
     def __init__(
@@ -64,11 +61,10 @@ class BackgroundBroker:
         listen: str | Sequence[str] | None = None,
         store: str | os.PathLike[str] | None = None,
     ) -> None:
-        self._create_broker = partial(Broker, make_config(config, listen, store), hooks=hooks)
-        self.broker = self._create_broker()
-        self._is_used = False
+        self.broker = Broker(config, hooks=hooks, listen=listen, store=store)
+        self._has_run = False
         self._thread: BrokerThread | None = None
-        self._serving: asyncio.Task[None] | None = None  # lets a hook call `request_stop`
+        self._serving: asyncio.Future[None] | None = None  # lets a hook call `request_stop`
         self._callback_threads: list[CallbackThread] = []
         self._changing = threading.Lock()  # held while starting or stopping
 
@@ -85,35 +81,56 @@ class BackgroundBroker:
         """The URLs that the broker listens on, with the bound ports."""
         return self.broker.addresses
 
+    def on(
+        self,
+        topic: str,
+        *,
+        name: str | None = None,
+        concurrency: int = DEFAULT_CONCURRENCY,
+        attempts: int = DEFAULT_ATTEMPTS,
+    ) -> Callable[[F], F]:
+        """Like `Broker.on`."""
+        return self.broker.on(topic, name=name, concurrency=concurrency, attempts=attempts)
+
+    def login(self, function: F) -> F:
+        """Like `Broker.login`."""
+        return self.broker.login(function)
+
     # ---- starting and stopping
 
-    def start(self) -> None:
-        """Start the broker, and return when it accepts connections.
+    def start(self, *, wait: float = 0) -> None:
+        """Start the broker, and return when it accepts connections. *wait* is as in `Broker.start`.
 
         Raise OSError, ConfigError, StoreError or the error of a hook's `init`, and leave nothing open.
         Raise BrokerError if it is running already.
         """
+        if self.broker._is_lent:
+            return
         if (thread := self._thread) is not None:
             thread.check_caller()
         with self._changing:
             if self.running:
                 raise BrokerError("the broker is started already")
             self._close_thread()
-            if self._is_used:
-                self.broker = self._create_broker()
-            self._is_used = True
-            _running.add(self)
+            if self._has_run:  # begin with no state but that of the store
+                self._has_run = False
+                self.broker._assemble(self.broker._recipe)
+            stop_at_exit.add(self)
             thread = self._thread = BrokerThread("pybroker")
             thread.start()
             try:
-                thread.call(self._start_serving)
+                thread.call(partial(self._start_serving, wait))
             except BaseException:
                 self._close_thread()
                 raise
 
-    async def _start_serving(self) -> None:
-        await self.broker.start()
+    async def _start_serving(self, wait: float) -> None:
+        await self.broker.start(wait=wait)
+        self._has_run = True
         self._serving = asyncio.create_task(self.broker.serve())
+        for reader in self._callback_threads:
+            if reader.ident is None:  # it was added before the start, when it could not use the broker
+                reader.start()
 
     def stop(self) -> None:
         """Stop as `Broker.stop` does, and end the thread. Do nothing unless it runs in this process.
@@ -124,7 +141,7 @@ class BackgroundBroker:
 
     def _stop(self, close_thread: bool) -> None:
         thread = self._thread
-        if thread is None or thread.is_forked_copy:
+        if thread is None or thread.is_forked_copy or self.broker._is_lent:
             return
         thread.check_caller()
         deadline = monotonic() + self.broker.config.capacity.grace_time
@@ -149,7 +166,7 @@ class BackgroundBroker:
         thread, self._thread = self._thread, None
         if thread is not None:
             thread.close()
-        _running.discard(self)
+        stop_at_exit.discard(self)
 
     def __enter__(self) -> Self:
         self.start()
@@ -188,6 +205,8 @@ class BackgroundBroker:
         return thread
 
     publish = _blocking(Broker.publish)
+    request = _blocking(Broker.request)
+    disconnect_user = _blocking(Broker.disconnect_user)
     send = _blocking(Broker.send)
     disconnect = _blocking(Broker.disconnect)
     list_sessions = _blocking(Broker.list_sessions)
@@ -213,35 +232,34 @@ class BackgroundBroker:
 
         With *callback*, a thread of the subscription reads them instead and calls `callback(message)` for
         each, in order. The callback may block and may use the broker. Its errors are logged.
+
+        A subscription that is made before the first `start` also gets the wills that the start publishes.
         """
         if callback is not None:
             check_callable("callback", callback)
             if inspect.iscoroutinefunction(callback):
                 raise TypeError("callback must be a plain function; in a coroutine, use Broker.subscribe")
 
-        async def open_subscription() -> BlockingSubscription:
-            if not self.broker._mqtt_server.accepting:  # nothing would ever end the subscription
-                raise BrokerError("the broker is stopping")
+        def open_subscription() -> BlockingSubscription:
             local = self.broker.subscribe(topic_filter, qos=qos, retained=retained, maximum=maximum)
-            subscription = BlockingSubscription(local, thread.check_caller)
+            subscription = BlockingSubscription(local, self._check_caller)
             if callback is not None:
                 reader = CallbackThread(subscription, topic_filter, callback)
-                reader.start()
-                self._callback_threads = [*filter(CallbackThread.is_alive, self._callback_threads), reader]
+                if self.running:
+                    reader.start()
+                unfinished = [each for each in self._callback_threads if each.is_alive() or not each.ident]
+                self._callback_threads = [*unfinished, reader]
             return subscription
 
-        thread = self._running_thread()
-        return thread.call(open_subscription)
+        async def open_in_thread() -> BlockingSubscription:
+            if not self.broker._mqtt_server.accepting:  # nothing would ever end the subscription
+                raise BrokerError("the broker is stopping")
+            return open_subscription()
 
+        if self._thread is None and not self._has_run:
+            return open_subscription()
+        return self._call(open_in_thread)
 
-def _stop_all() -> None:
-    """Stop the brokers that the program has left running.
-
-    Stopping needs worker threads, which `concurrent.futures` refuses by the time that `atexit` runs. Closing
-    a loop starts a thread, which Python 3.12 refuses here, so the loops are left to end with the process.
-    """
-    for broker in tuple(_running):
-        broker._stop(close_thread=False)
-
-
-getattr(threading, "_register_atexit", atexit.register)(_stop_all)
+    def _check_caller(self) -> None:
+        if (thread := self._thread) is not None:
+            thread.check_caller()

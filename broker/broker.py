@@ -4,30 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import os
-import signal
-import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from broker import system
+from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, Application, F
+from broker.app.requests import DEFAULT_TIMEOUT_SECONDS, Requests
+from broker.app.service import HandlerService
 from broker.assembly import build_core, build_services, open_store
 from broker.broadcast_service import BroadcastService
 from broker.config import Config
-from broker.config.schema import with_absolute_paths
 from broker.core.housekeeping import begin_sweep
 from broker.core.reload import prepare_all
 from broker.core.revocation import refresh_permissions
 from broker.core.service import Service
 from broker.core.source import PROGRAM
-from broker.embedding.arguments import check_callable, make_config, make_hooks, wrong_type
+from broker.embedding.arguments import check_callable, check_text, make_config, wrong_type
 from broker.embedding.local import LocalSubscription
+from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
-from broker.errors import BrokerError, MqttError, ReasonCode
+from broker.embedding.recipe import Recipe, make_recipe
+from broker.embedding.signals import stop_on_signals
+from broker.errors import BrokerError, MqttError, ReasonCode, StoreInUse
 from broker.hook.base import HookBase, Notes
 from broker.hook.cancellation import cancel_task
 from broker.listeners import Listeners
@@ -36,6 +39,7 @@ from broker.mqtt.server import MqttServer
 from broker.mqtt.session_lifecycle import delete_session
 from broker.packet.message import Message
 from broker.packet.packets import Properties
+from broker.queues.policy import QueuePolicy
 from broker.queues.service import QueueService
 from broker.stats import Stats
 from broker.store.notes import ScopedNotes
@@ -48,13 +52,13 @@ from broker.threads import (
     runs_in_other_thread,
     wait_despite_cancellation,
 )
-from broker.timing import sleep
+from broker.timing import monotonic, sleep
 from broker.transport.base import Listener
 
 if TYPE_CHECKING:
     from broker.asgi import AsgiApplication
     from broker.broadcast import BroadcastQueue
-    from broker.cable.service import CableApi
+    from broker.cable.service import CableApi, CableService
     from broker.management import Management, SessionInfo, SubscriptionInfo
     from broker.queues.api import Queues, Streams
 
@@ -66,6 +70,7 @@ T = TypeVar("T")
 # The most that the program publishes before the event loop gets to run.
 BURST_MESSAGES = 64
 BURST_BYTES = 64 * 1024
+START_RETRY_SECONDS = 0.2
 
 
 class StartInterrupted(BrokerError):
@@ -103,19 +108,10 @@ class Broker:
     ) -> None:
         for name, function in (("clock", clock), ("wall", wall)):
             check_callable(name, function)
-        config = make_config(config, listen, store)
-        self.config = config
-        self._core = build_core(with_absolute_paths(config), make_hooks(hooks, config), clock, wall)
-        self._admin = None
-        if config.http.listen or config.cluster.enabled:
-            from broker.admin.service import AdminService
-
-            self._admin = AdminService(self._core, self)
-            self._core.services.append(self._admin)
-        self._core.services.extend(build_services(self._core))
-        self._mqtt_server = self._service(MqttServer)
-        self._listeners = self._service(Listeners).bound
-        self._locals = LocalSubscriptions(self._core, self._current_loop)
+        self._application = Application()
+        self._login: Callable[..., object] | None = None
+        self._queue_policies: dict[str, QueuePolicy] = {}
+        self._is_lent = False  # the test kit starts and stops it
         self._loop: asyncio.AbstractEventLoop | None = None  # set from start until stopped
         self._process_id = 0  # of the process in which that loop runs
         self._start_deadline: asyncio.Timeout | None = None  # set while a start can be interrupted
@@ -125,6 +121,51 @@ class Broker:
         self._stopping: asyncio.Event | None = None
         self._stop: asyncio.Task[None] | None = None  # shared by all callers of stop()
         self._burst_bytes = 0
+        self._assemble(make_recipe(make_config(config, listen, store), hooks, clock, wall))
+
+    def _assemble(self, recipe: Recipe) -> None:
+        """Build new parts, and point the objects that the program may hold at them."""
+        config = recipe.config
+        hooks = [*recipe.hooks, *recipe.added_hooks]
+        if self._login is not None:
+            from broker.app.login import FunctionLogin
+
+            hooks.insert(len(recipe.hooks), FunctionLogin(self._login, config, recipe.clock))
+        self._core = build_core(recipe.resolved_config, hooks, recipe.clock, recipe.wall)
+        self._recipe = recipe
+        self.config = config
+        self._admin = None
+        if config.http.listen or config.cluster.enabled:
+            from broker.admin.service import AdminService
+
+            self._admin = AdminService(self._core, self)
+            self._core.services.append(self._admin)
+        self._core.services.extend(build_services(self._core))
+        queues = self._service(QueueService)
+        queues.policies.update(self._queue_policies | queues.policies)
+        self._queue_policies = queues.policies
+        self._core.services.append(HandlerService(queues, self._application, self.publish))
+        self._mqtt_server = self._service(MqttServer)
+        self._listeners = self._service(Listeners).bound
+        self._locals = LocalSubscriptions(self._core, self._current_loop)
+        self._rebind_features(queues)
+
+    def _rebind_features(self, queues: QueueService) -> None:
+        cached = vars(self)
+        for name in ("_management", "_requests", "broadcast"):
+            cached.pop(name, None)
+        for name in cached.keys() & {"queues", "streams"}:
+            cached[name]._bind(queues)
+        if "cable" in cached:
+            self.cable._bind(self._cable_service())
+        if "asgi_app" in cached:
+            self.asgi_app._bind(self._core, self._mqtt_server)
+
+    def _renew_if_spent(self) -> None:
+        """Forget the state of an earlier run with a store, because the file may be newer by now."""
+        if self._loop is None and self._core.journal.has_store and self._core.journal.started:
+            self._locals.close_all()
+            self._assemble(self._recipe)
 
     def _service(self, kind: type[S]) -> S:
         return next(service for service in self._core.services if isinstance(service, kind))
@@ -153,9 +194,14 @@ class Broker:
     @cached_property
     def cable(self) -> CableApi:
         """Action Cable."""
-        from broker.cable.service import CableApi, CableService
+        from broker.cable.service import CableApi
 
-        return CableApi(self._service(CableService) if self.config.cable.enabled else None)
+        return CableApi(self._cable_service())
+
+    def _cable_service(self) -> CableService | None:
+        from broker.cable.service import CableService
+
+        return self._service(CableService) if self.config.cable.enabled else None
 
     @cached_property
     def asgi_app(self) -> AsgiApplication:
@@ -172,6 +218,82 @@ class Broker:
         from broker.management import Management
 
         return Management(self._core)
+
+    @cached_property
+    def _requests(self) -> Requests:
+        from broker.app.local_inbox import LocalInbox
+
+        inbox = LocalInbox(self._core)
+        requests = Requests(inbox, self._publish)
+        inbox.on_message = requests.receive
+        return requests
+
+    # ---- the application
+
+    def on(
+        self,
+        topic: str,
+        *,
+        name: str | None = None,
+        concurrency: int = DEFAULT_CONCURRENCY,
+        attempts: int = DEFAULT_ATTEMPTS,
+    ) -> Callable[[F], F]:
+        """Return a decorator that makes a function the handler of the messages on *topic*.
+
+        A plain function runs in a thread, and a coroutine function in the event loop. With a store, each
+        acknowledged message is handled at least once. See [the guide](applications.md#handlers).
+
+        Args:
+            topic: A Topic Filter. `{name}` matches one level and `{name:path}` the rest, and the function
+                gets them in the parameters of those names. Its other parameter gets the payload.
+            name: Identifies the handler's waiting messages across restarts. The default is the function's.
+            concurrency: How many topics are handled at once. Those of one topic are handled in order.
+            attempts: How often a message is tried before it becomes a dead letter.
+
+        Raises:
+            ValueError: If the topic is invalid, or has another handler of this name.
+            TypeError: If a parameter or its annotation cannot be served.
+        """
+        return self._application.on(topic, name, concurrency, attempts)
+
+    def login(self, function: F) -> F:
+        """Decorate the function that admits clients, by returning `Permissions` or True.
+
+        It takes any of `user_name`, `password`, `client_id` and `client`. A plain function runs in a thread.
+        Raise BrokerError if the broker has a login function already, has started or has a subscription.
+        """
+        if self._login is not None:
+            raise BrokerError("the broker has a login function already")
+        if self._loop is not None or self._locals:
+            raise BrokerError("define the login function before you start the broker or subscribe")
+        self._login = function
+        try:
+            self._assemble(self._recipe)
+        except TypeError:
+            self._login = None
+            raise
+        return function
+
+    async def request(
+        self,
+        topic_name: str,
+        payload: Payload = b"",
+        *,
+        json: Any = ...,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        reply_topic: str | None = None,
+        properties: Properties | None = None,
+    ) -> Message:
+        """Publish at QoS 1 with a Response Topic, and return the first answer.
+
+        For an MQTT 3 device, *reply_topic* names the topic on which it answers. Requests with the same
+        *reply_topic* take turns. The other arguments and errors are those of `publish`.
+
+        Raise TimeoutError after *timeout* seconds, when the request also expires, or at once if the topic
+        has no subscriber.
+        """
+        message = build_message(topic_name, payload, 1, False, properties, json)
+        return await self._in_loop(lambda: self._requests.request(message, timeout, reply_topic))
 
     # ---- starting and stopping
 
@@ -190,15 +312,30 @@ class Broker:
         """The running listeners."""
         return tuple(self._listeners)
 
-    async def start(self) -> None:
+    async def start(self, *, wait: float = 0) -> None:
         """Open the store, initialise the hooks, bind every address and accept clients.
 
-        Raises OSError, ConfigError, StoreError. After an error nothing is left open.
+        If another process has the store or a port, keep trying for *wait* seconds. A broker that has stopped
+        can start again. Raises OSError, ConfigError, StoreError. After an error nothing is left open.
         """
+        deadline = monotonic() + wait
+        while not self._is_lent:
+            try:
+                await self._start()
+                return
+            except (StoreInUse, OSError) as error:
+                is_busy = not isinstance(error, OSError) or error.errno == errno.EADDRINUSE
+                if not is_busy or self._stop_requested or monotonic() >= deadline:
+                    raise
+                log.info("waiting to start: %s", error)
+            await sleep(START_RETRY_SECONDS)
+
+    async def _start(self) -> None:
         if self._current_loop() is running_loop() and self._stop is not None:
             await asyncio.wait([self._stop])
         if self._loop is not None:
             raise BrokerError("the broker is started already")
+        self._renew_if_spent()
         self._mqtt_server.start_accepting()
         self._stop = None
         self._stopping = asyncio.Event()
@@ -267,12 +404,7 @@ class Broker:
                 self.request_stop()
 
         asyncio.get_running_loop().call_soon(stop_if_requested)
-        with contextlib.ExitStack() as handlers:
-            if threading.current_thread() is threading.main_thread():
-                for number in system.stop_signals():
-                    if signal.getsignal(number) is signal.SIG_DFL:
-                        system.add_signal_handler(number, lambda _: self.request_stop())
-                        handlers.callback(system.remove_signal_handler, number)
+        with stop_on_signals(self.request_stop):
             await self.serve()
 
     async def serve(self) -> None:
@@ -318,13 +450,17 @@ class Broker:
         MQTT 5.0 clients get DISCONNECT 0x8B. Wills of sessions that end with their connection are published.
         Do nothing unless the broker runs in this process. Cancelling this call skips only the grace time.
         """
+        if not self._is_lent:
+            await self._stop_now()
+
+    async def _stop_now(self) -> None:
         if self._is_forked_copy():
             return
         if self._loop is None:
             await sleep(0)  # let a serve() task that was just created begin
         if loop := self._other_loop():
             try:
-                await await_in_loop(loop, self.stop())
+                await await_in_loop(loop, self._stop_now())
             except BrokerError:
                 if self._loop is not None:  # otherwise the loop ended because the broker had stopped
                     raise
@@ -344,7 +480,7 @@ class Broker:
             await asyncio.wait([stop])
             if stop.cancelled() and self._stop is stop and self._loop is not None:
                 self._stop = None  # a closing loop cancelled the task before its first step
-                await self.stop()
+                await self._stop_now()
             raise
 
     async def _stop_in_order(self) -> None:
@@ -429,8 +565,9 @@ class Broker:
     async def publish(
         self,
         topic_name: str,
-        payload: bytes | str = b"",
+        payload: Payload = b"",
         *,
+        json: Any = ...,
         qos: int = 0,
         retain: bool = False,
         properties: Properties | None = None,
@@ -438,17 +575,20 @@ class Broker:
         """Publish as the program itself: no hook is asked for permission, and `$` topics are allowed.
 
         Return 0x00, or 0x10 if no subscription matched. The message is then in every matching session, and
-        at QoS 1 and 2 it is as durable as the store promises. A string *payload* is encoded as UTF-8.
+        at QoS 1 and 2 it is as durable as the store promises. A string or a number is sent as UTF-8 text.
+        Instead of a *payload*, pass any value, dataclass or pydantic model as *json*.
         *properties* are MQTT 5 properties by name, such as `{"content_type": "text/plain"}`.
 
         Raise TopicNameInvalid, ProtocolError for an invalid QoS or property, QuotaExceeded if there is no
         room for the message, StoreUnavailable if it cannot be stored, and BrokerError if the broker has a
         store and is not running.
         """
+        message = build_message(topic_name, payload, qos, retain, properties, json)
         if loop := self._other_loop():
-            call = self.publish(topic_name, payload, qos=qos, retain=retain, properties=properties)
-            return await await_in_loop(loop, call)
-        message = build_message(topic_name, payload, qos, retain, properties)
+            return await await_in_loop(loop, self._publish(message))
+        return await self._publish(message)
+
+    async def _publish(self, message: Message) -> int:
         receipt = await self._core.publishing.publish(PROGRAM, message)
         await self._yield_now_and_then(message)
         return ReasonCode.SUCCESS if receipt.matched else ReasonCode.NO_MATCHING_SUBSCRIBERS
@@ -469,6 +609,7 @@ class Broker:
         filter joins its group. When *maximum* messages are waiting, further ones are dropped. If *maximum* is
         omitted and the program keeps reading, QoS 1 and 2 messages slow their publishers instead.
         """
+        self._renew_if_spent()
         subscribe = partial(self._locals.open, topic_filter, qos, retained, maximum)
         if (loop := self._current_loop()) and runs_in_other_thread(loop):
             return block_on_loop(loop, subscribe)
@@ -518,6 +659,29 @@ class Broker:
         if isinstance(client, Client):
             await self._mqtt_server.wait_for_cleanup(client)
         return True
+
+    async def disconnect_user(self, user_name: str, *, delete_sessions: bool = False) -> int:
+        """Close all connections of a user, including logins in progress. Return their number.
+
+        With *delete_sessions*, also end the user's sessions, so that no message is kept for them. The user
+        can connect again unless the login refuses it, so withdraw the credentials first.
+        """
+        if loop := self._other_loop():
+            return await await_in_loop(loop, self.disconnect_user(user_name, delete_sessions=delete_sessions))
+        check_text("user_name", user_name)
+        core = self._core
+        core.flush_pending()
+        connected = filter(None, map(core.access.find, core.access.client_ids()))
+        clients = [each for each in {*self._mqtt_server, *connected} if each.user_name == user_name]
+        for client in clients:
+            client.end(MqttError("disconnected by the broker's program", ReasonCode.ADMINISTRATIVE_ACTION))
+        if delete_sessions:
+            client_ids = [each.client_id for each in core.sessions if each.user_name == user_name]
+            await asyncio.gather(*map(self.delete_session, client_ids))
+        for client in clients:
+            if isinstance(client, Client):
+                await self._mqtt_server.wait_for_cleanup(client)
+        return len(clients)
 
     async def reload(self) -> None:
         """Read the password files, access rules, keys, certificates and revocation lists again.
@@ -594,8 +758,9 @@ class Broker:
         self,
         client_id: str,
         topic_name: str,
-        payload: bytes | str = b"",
+        payload: Payload = b"",
         *,
+        json: Any = ...,
         qos: int = 0,
         properties: Properties | None = None,
     ) -> bool:
@@ -605,7 +770,7 @@ class Broker:
         offline session. Return False if there is no session, or if the message was dropped or may not be
         read. The arguments and errors are otherwise those of `publish`.
         """
-        message = build_message(topic_name, payload, qos, False, properties)
+        message = build_message(topic_name, payload, qos, False, properties, json)
         was_sent = await self._in_loop(self._management.send, client_id, message)
         await self._yield_now_and_then(message)
         return was_sent

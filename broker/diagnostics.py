@@ -45,7 +45,15 @@ class LogLimiter:
         self._clock = clock
         self._intervals: dict[Hashable, _Interval] = {}
 
-    def log(self, level: int, cause: Hashable, subject: Hashable, template: str, *args: object) -> None:
+    def log(
+        self,
+        level: int,
+        cause: Hashable,
+        subject: Hashable,
+        template: str,
+        *args: object,
+        error: BaseException | None = None,
+    ) -> None:
         """Log the line, or count it. The next line with the same cause reports the count."""
         interval = self._intervals.get(cause)
         if interval is None:
@@ -62,4 +70,4 @@ class LogLimiter:
             template += " (%d similar lines were suppressed)"
             args = (*args, interval.suppressed)
             interval.suppressed = 0
-        self._logger.log(level, template, *args)
+        self._logger.log(level, template, *args, exc_info=error)

@@ -75,6 +75,10 @@ class StoreError(BrokerError):
         self.full = full
 
 
+class StoreInUse(StoreError):
+    """Another broker has the store open."""
+
+
 class MqttError(BrokerError):
     """An error that is reported to the client as a Reason Code. A hook raises it to refuse a request.
 

@@ -12,11 +12,11 @@ from typing import Any
 from urllib.parse import urlencode
 
 from broker.auth.http import NoAnswer, WebService
-from broker.auth.restrictions import read_expiry, read_rules
 from broker.config import HttpAuth
 from broker.errors import MqttError, NotAuthorized, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.hook.login import Login
+from broker.hook.restrictions import read_expiry, read_rules
 from broker.transport.base import host_of
 
 MAX_REQUESTS = 16  # in progress at once

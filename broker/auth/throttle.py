@@ -16,10 +16,11 @@ import os
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from broker.diagnostics import LogLimiter
 from broker.errors import MqttError, NotAuthorized, ReasonCode
-from broker.hook.login import Login, LoginExpired
+from broker.hook.login import LoginExpired
 from broker.slots import Slots
 from broker.timing import sleep
 from broker.transport.base import host_of
@@ -35,7 +36,7 @@ MAX_WAITING_PER_ADDRESS = 2_000
 MAX_WAITING = 10_000
 LONG_WAIT_SECONDS = 5.0
 
-Verify = Callable[[], Awaitable[Login]]
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -56,7 +57,14 @@ class Failures:
 
 
 class LoginThrottle:
-    def __init__(self, maximum_delay: float, timeout: float, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        maximum_delay: float,
+        timeout: float,
+        clock: Callable[[], float],
+        timeout_setting: str = "limits.authentication_timeout",
+    ) -> None:
+        self._timeout_setting = timeout_setting
         self._maximum_delay = maximum_delay
         self._timeout = timeout
         self._clock = clock
@@ -67,7 +75,9 @@ class LoginThrottle:
         self._failures: OrderedDict[str, Failures] = OrderedDict()  # by address, oldest first
         self._refused: OrderedDict[bytes, None] = OrderedDict()  # digests of names and of credentials
 
-    async def run(self, address: str, user_name: str, password: bytes, verify: Verify) -> Login:
+    async def run(
+        self, address: str, user_name: str, password: bytes, verify: Callable[[], Awaitable[T]]
+    ) -> T:
         """Call *verify* when *address* has a free slot. Raise its error, or MqttError 0x89 under overload."""
         source = _source(address)
         user = self._digest(f"{source} {user_name}".encode())
@@ -88,7 +98,7 @@ class LoginThrottle:
                 await self._acquire(slots, source)
                 return await self._run_in_slot(line, slots, user, credentials, verify)
         except TimeoutError:
-            cause = f"the login waited for {self._timeout:g} s (limits.authentication_timeout)"
+            cause = f"the login waited for {self._timeout:g} s ({self._timeout_setting})"
             raise MqttError(cause, ReasonCode.SERVER_BUSY) from None
         finally:
             self._total_waiting -= 1
@@ -104,8 +114,8 @@ class LoginThrottle:
                 self._warnings.log(logging.WARNING, "waiting", "", text, source, seconds, self._total_waiting)
 
     async def _run_in_slot(
-        self, line: Line, slots: Slots, user: bytes, credentials: bytes, verify: Verify
-    ) -> Login:
+        self, line: Line, slots: Slots, user: bytes, credentials: bytes, verify: Callable[[], Awaitable[T]]
+    ) -> T:
         hold_seconds = 0.0
         line.size += 1  # the slot can outlast this call
         try:

@@ -8,11 +8,11 @@ from functools import partial
 from math import inf, isnan
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from broker.auth.restrictions import read_expiry, read_rules
 from broker.auth.workers import Workers
 from broker.config import JwtAuth
 from broker.errors import ConfigError, NotAuthorized
 from broker.hook.login import Login, LoginExpired, TopicRules
+from broker.hook.restrictions import read_expiry, read_rules
 
 try:
     import jwt

@@ -15,7 +15,9 @@ T = TypeVar("T")
 class Workers:
     """A bounded pool that starts on first use. The loop's default pool stays free for the store and hooks."""
 
-    def __init__(self, name: str, threads: int) -> None:
+    def __init__(self, name: str, threads: int, prepare: Callable[[], object] | None = None) -> None:
+        """Each thread calls *prepare* first."""
+        self._prepare = prepare
         self._name = name
         self._threads = threads
         self._slots = Slots(threads)
@@ -27,7 +29,7 @@ class Workers:
         await slots.acquire()
         try:
             if self._pool is None:
-                self._pool = ThreadPoolExecutor(self._threads, self._name)
+                self._pool = ThreadPoolExecutor(self._threads, self._name, self._prepare)
             running = asyncio.get_running_loop().run_in_executor(self._pool, function)
         except BaseException:
             slots.release()

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from broker.auth.authenticator import TOKEN
-from broker.auth.restrictions import read_rules
 from broker.cable.controller import Connection
 from broker.cable.hub import Hub
 from broker.cable.sessions import Session
@@ -16,6 +15,7 @@ from broker.cable.tokens import Token
 from broker.core.access import GatewayClient, check_user_name
 from broker.errors import MqttError, NotAuthorized
 from broker.hook.login import LoginExpired, TopicRules
+from broker.hook.restrictions import read_rules
 from broker.packet.packets import Connect
 from broker.transport.base import Peer
 from broker.transport.http11 import Request

@@ -101,6 +101,13 @@ class CableApi:
     def __init__(self, service: CableService | None) -> None:
         self._service = service
 
+    def _bind(self, service: CableService | None) -> None:
+        """Use the service that the broker has built for its next start, with the same controller."""
+        previous = self._service
+        self._service = service
+        if previous and service and not (previous.hub.settings.rpc_url or service.hub.settings.rpc_url):
+            self.controller = previous.hub.controller
+
     @property
     def _hub(self) -> Hub:
         if self._service is None:

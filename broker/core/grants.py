@@ -55,7 +55,7 @@ class Grants(HookBase):
         self._files = files
         self._default = Grant(None, files[default_path])
         self._by_listener: dict[str, Grant] = {}  # by bound URL
-        self._has_login_rules = has_login_rules
+        self.has_login_rules = has_login_rules
 
     def add_listener(self, url: str, path: str) -> None:
         self._by_listener[url] = Grant(None, self._files[path])
@@ -87,7 +87,7 @@ class Grants(HookBase):
     def _may_be_allowed(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool:
         """Return True if the client could have the permission, on some listener or through its login."""
         grants = self._by_listener.values() or [Grant(None, file) for file in self._files.values()]
-        return self._has_login_rules or any(
+        return self.has_login_rules or any(
             grant.allows(action, user_name, client_id, topic_name) for grant in grants
         )
 
@@ -95,8 +95,8 @@ class Grants(HookBase):
         return prepare_all(self._files.values())
 
     def describe_access(self) -> Iterator[str]:
-        if self._has_login_rules:
-            yield "a token or the HTTP callback may set a client's topics"
+        if self.has_login_rules:
+            yield "a login may set a client's topics"
         for path, file in self._files.items():
             if file is None:
                 yield "without an ACL file: every topic"

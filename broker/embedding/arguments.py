@@ -64,10 +64,8 @@ def _base_config(config: object) -> Config:
     raise wrong_type("config", expected, config)
 
 
-def make_hooks(hooks: HookBase | Iterable[HookBase], config: Config) -> list[HookBase]:
-    """Return the program's hook or hooks, followed by those that *config* names."""
-    if isinstance(hooks, HookBase) or not isinstance(hooks, Iterable):
-        hooks = [hooks]
+def make_hooks(hooks: Iterable[HookBase], config: Config) -> list[HookBase]:
+    """Return *hooks*, followed by those that *config* names."""
     if not config.hooks:
         return list(hooks)
     from broker.hook.loading import load_hooks

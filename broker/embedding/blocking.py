@@ -114,13 +114,14 @@ class CallbackThread(threading.Thread):
     def join_all(threads: Iterable[CallbackThread], deadline: float) -> None:
         """Wait for *threads* to finish. At *deadline*, discard the messages that they have not handled."""
         for thread in threads:
-            if thread is threading.current_thread():
+            if thread is threading.current_thread() or thread.ident is None:
                 continue
             thread.join(max(WAIT_STEP_SECONDS, deadline - monotonic()))
             if thread.is_alive():
                 thread._subscription.close()
                 log.warning(
                     "the callback for %s was still busy when the broker stopped (capacity.grace_time); "
-                    "its remaining messages are discarded",
+                    "its remaining %d messages are discarded. A handler (@broker.on) would keep them",
                     quote(thread._topic_filter),
+                    thread._subscription._local.waiting_count,
                 )

@@ -70,6 +70,11 @@ class LocalSubscription:
         return self._has_read and not self._closed
 
     @property
+    def waiting_count(self) -> int:
+        """The number of messages that have not been read."""
+        return len(self._waiting)
+
+    @property
     def limit_bytes(self) -> int:
         """The backlog above which publishers are slowed."""
         return 0 if self._flow is None else self._flow.limit_bytes

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, count
+from typing import Any
 
 from broker.core.state import Core
 from broker.embedding.arguments import check_qos, check_text, wrong_type
 from broker.embedding.local import LocalSubscription
+from broker.embedding.payloads import Payload, encode_payload
 from broker.errors import ProtocolError
 from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
@@ -22,21 +24,17 @@ class DefaultMaximum(int):
 
 
 DEFAULT_MAXIMUM = DefaultMaximum(10_000)
-PAYLOAD_TYPES = (bytes, str, bytearray, memoryview)
 
 
 def build_message(
-    topic_name: str, payload: bytes | str, qos: int, retain: bool, properties: Properties | None
+    topic_name: str, payload: Payload, qos: int, retain: bool, properties: Properties | None, json: Any = ...
 ) -> Message:
     """Make a Message from the arguments of `Broker.publish`. Raise TypeError or ProtocolError."""
     check_text("topic_name", topic_name)
     if qos not in (0, 1, 2):
         raise ProtocolError(f"qos is 0, 1 or 2, not {qos!r}")
     forwarded = forwarded_properties(properties) if properties else NO_PROPERTIES
-    if not isinstance(payload, PAYLOAD_TYPES):
-        raise TypeError(f"payload is bytes or str, not {type(payload).__name__}")
-    data = payload.encode() if isinstance(payload, str) else bytes(payload)
-    return Message(topic_name, data, qos, retain, forwarded)
+    return Message(topic_name, encode_payload(payload, json), qos, retain, forwarded)
 
 
 def forwarded_properties(properties: Properties) -> Properties:
@@ -50,6 +48,8 @@ def forwarded_properties(properties: Properties) -> Properties:
             **forwarded,
             "user_property": list(pairs.items() if isinstance(pairs, Mapping) else pairs),
         }
+    if isinstance(correlation := forwarded.get("correlation_data"), str):
+        forwarded = {**forwarded, "correlation_data": correlation.encode()}
     try:
         property_block(forwarded, Place.PUBLISH)
     except (ValueError, TypeError, AttributeError, KeyError) as error:
@@ -95,6 +95,9 @@ class LocalSubscriptions:
     def _remove(self, local: LocalSubscription) -> None:
         self._core.subscriptions.remove(local, self._filters.pop(local))
         self._core.flow.program_backlogs.discard(local)
+
+    def __len__(self) -> int:
+        return len(self._filters)
 
     def close_all(self) -> None:
         for local in tuple(self._filters):

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
+import concurrent.futures.thread  # noqa: F401  its exit handler must be older than ours; see `_stop_all`
 import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from contextlib import suppress
+from typing import Any, Protocol, TypeVar
 
 from broker.errors import BrokerError
 from broker.threads import other_process_error, submit, wait_for_result
@@ -81,7 +84,10 @@ class BrokerThread(threading.Thread):
         if self.is_forked_copy:
             raise other_process_error(self._process_id)
         if threading.current_thread() is self:
-            raise BrokerError("a hook cannot wait for its own thread; use the broker passed to init()")
+            raise BrokerError(
+                "a hook cannot wait for its own thread; use the broker passed to init(). "
+                "An async handler must await the calls of `broker.broker` instead"
+            )
 
     def submit(self, work: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
         """Start `work()` in the loop. Raise BrokerError if the loop has stopped."""
@@ -98,3 +104,24 @@ class BrokerThread(threading.Thread):
         """Cancel the remaining tasks, and wait for this thread and the loop's worker threads to end."""
         self.loop.call_soon_threadsafe(self._closing.set)
         self.join()
+
+
+class Stoppable(Protocol):
+    def _stop(self, close_thread: bool) -> None: ...
+
+
+stop_at_exit: set[Stoppable] = set()
+
+
+def _stop_all() -> None:
+    """Stop the brokers that the program has left running.
+
+    Stopping needs worker threads, which `concurrent.futures` refuses by the time that `atexit` runs. Closing
+    a loop starts a thread, which Python 3.12 refuses here, so the loops are left to end with the process.
+    """
+    for broker in tuple(stop_at_exit):
+        broker._stop(close_thread=False)
+
+
+with suppress(RuntimeError):  # the module is imported while the interpreter shuts down
+    getattr(threading, "_register_atexit", atexit.register)(_stop_all)

@@ -12,6 +12,7 @@ from broker.errors import MqttError, NotAuthorized, ReasonCode, StoreError
 from broker.hook.context import ContextOwner
 from broker.hook.eager import await_fully
 from broker.hook.login import Login
+from broker.hook.restrictions import Permissions, restrict_login
 from broker.packet.enums import Version
 from broker.packet.message import Message
 from broker.packet.packets import Connect, Properties, SubscribeRequest
@@ -384,7 +385,7 @@ class HookBase:
 
 
 class LoginHook(HookBase, ABC):
-    """Base class for hooks that check credentials. A client is admitted only if `authenticate` returns True.
+    """Base class for hooks that check credentials. Only True or `Permissions` admits a client.
 
     A subclass can override every other event except `on_connect`.
     """
@@ -396,21 +397,30 @@ class LoginHook(HookBase, ABC):
 
     @abstractmethod
     def authenticate(self, client: ClientInfo, packet: Connect) -> object:
-        """Return True to admit the client. This can be a plain function or `async def`.
+        """Return True to admit the client, or `Permissions` to admit it to some topics.
 
-        Any other result refuses it. Raise a MqttError to choose the Reason Code.
+        Any other result refuses it. Raise a MqttError to choose the Reason Code. This can be a plain function
+        or `async def`. Either runs in the event loop; for a function that blocks, use `Broker.login`.
         """
 
     async def on_connect(self, client: ClientInfo, packet: Connect) -> bool:
         result = await await_fully(self.authenticate(client, packet))
+        if isinstance(result, Permissions):
+            client.login = restrict_login(client.login, client.user_name or "", result)
+            return True
         if result is True:
             return True
         if isinstance(result, MqttError):
             raise result.with_traceback(None)
-        name = f"{self.id or type(self).__name__}.authenticate"
-        if result is None or result is False:
-            raise NotAuthorized(f"{name} returned {result}")
-        raise NotAuthorized(f"{name} returned a value of type {type(result).__name__}; only True admits")
+        raise login_refusal(f"{self.id or type(self).__name__}.authenticate", result)
+
+
+def login_refusal(name: str, result: object) -> NotAuthorized:
+    """Return the error for a *result* of the login function *name* that does not admit the client."""
+    if result is None or result is False:
+        return NotAuthorized(f"{name} returned {result}")
+    kind = type(result).__name__
+    return NotAuthorized(f"{name} returned a value of type {kind}; only True admits, or Permissions")
 
 
 EVENTS = tuple(

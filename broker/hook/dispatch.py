@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from types import CoroutineType
 from typing import Any, Final, Generic, TypeVar, TypeVarTuple
 
-from broker.diagnostics import quote
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import AcknowledgeOnly, BadAuthenticationMethod, MqttError
 from broker.hook.base import AuthStep, ClientInfo, Hold, HookBase, Origin
 from broker.hook.cancellation import wait_for_hook
@@ -21,6 +22,7 @@ from broker.hook.context import HookContext, HookContexts
 from broker.hook.eager import StartedCoroutine, as_coroutine, await_fully
 from broker.hook.spare_task import SpareTask
 from broker.hook.validation import (
+    SLOW_CALL_SECONDS,
     FailureObserver,
     HookMethod,
     check_denial,
@@ -31,12 +33,13 @@ from broker.hook.validation import (
     drop_stale_encoding,
     hook_failure_error,
     log_hook_failure,
+    note_slow_call,
     validate_auth_step,
     validate_hold,
     validate_message,
 )
 from broker.packet.message import Message
-from broker.timing import sleep
+from broker.timing import monotonic, sleep
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -54,10 +57,21 @@ class HookCaller:
         self.failure_observers: list[FailureObserver] = []
         self.outside_task = False  # true while the broker runs in an I/O callback instead of a task
         self.spare_task = SpareTask()
+        self._warnings = LogLimiter(logging.getLogger("broker.hook"))
+
+    def check_duration(self, method: HookMethod, started_at: float) -> None:
+        """Report a handler that has kept the event loop since *started_at*."""
+        seconds = monotonic() - started_at
+        if seconds > SLOW_CALL_SECONDS:
+            note_slow_call(method, seconds, self._warnings)
 
     def call_now(self, method: HookMethod, args: tuple[Any, ...] = ()) -> Any:
         """Return the result of a handler that must not wait."""
-        result = self.contexts.select(args[0] if args else None).run(method.call, *args)
+        started_at = monotonic()
+        try:
+            result = self.contexts.select(args[0] if args else None).run(method.call, *args)
+        finally:
+            self.check_duration(method, started_at)
         return result if result is None or result is True else _reject_coroutine(method, result)
 
     def notify_now(self, method: HookMethod, args: tuple[Any, ...]) -> None:
@@ -70,10 +84,13 @@ class HookCaller:
     async def call(self, method: HookMethod, *args: Any) -> Any:
         """Return the result of a handler that may wait. One that never suspends needs no timeout."""
         context = self.contexts.select(args[0] if args else None)
+        started_at = monotonic()
         try:
             result = context.run(self.start, context.run(method.call, *args), context)
         except asyncio.CancelledError as error:
             raise RuntimeError("the hook raised CancelledError, but its task was not cancelled") from error
+        finally:
+            self.check_duration(method, started_at)
         return await self.wait(result) if isinstance(result, StartedCoroutine) else result
 
     def start(self, result: Any, context: HookContext) -> Any:
@@ -391,6 +408,7 @@ class AllMustPass(Event[*Args]):
     def __call__(self, *args: *Args) -> bool | None:
         """Return True only if every handler returns True, and None if one fails."""
         for method in self.handlers:
+            started_at = monotonic()
             try:
                 result = self._contexts.initial.copy().run(method.call, *args)
             except MqttError:
@@ -398,6 +416,8 @@ class AllMustPass(Event[*Args]):
             except (Exception, asyncio.CancelledError):
                 log_hook_failure(method)
                 return None
+            finally:
+                self._caller.check_duration(method, started_at)
             if result is not True:
                 check_denial(method, result)
                 return False

@@ -20,6 +20,7 @@ from broker.hook.base import EVENTS, BrokerApi, ClientInfo, HookBase, Origin
 from broker.hook.context import HookContext
 from broker.hook.eager import PendingResult, StartedCoroutine, await_fully
 from broker.hook.validation import (
+    SLOW_CALL_SECONDS,
     HookMethod,
     check_verdict,
     drop_stale_encoding,
@@ -166,6 +167,7 @@ class Hooks:
         deadline = message.expires_at
         interval = None if deadline is None else message.properties.get(dispatch.EXPIRY_INTERVAL)
         for method in methods:
+            started_at = monotonic()
             try:
                 result = method.call(client, message)
                 if in_place or type(result) is not CoroutineType:
@@ -182,6 +184,8 @@ class Hooks:
                 raise
             except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
                 raise hook_failure_error(method) from error
+            if monotonic() - started_at > SLOW_CALL_SECONDS:
+                self.caller.check_duration(method, started_at)
             if type(result) is StartedCoroutine:
                 rest = self._inspect_later(methods, method, result, client, message, interval, deadline)
                 return PendingResult(result, rest)

@@ -11,6 +11,8 @@ from broker.errors import NotAuthorized
 
 Action = Literal["read", "write"]
 
+REPLY_PREFIX = "$reply/"  # of the Response Topics that `request` makes up
+
 # A key in a client's attributes: its User Name is in a password file, so it is not a misplaced password.
 KNOWN_USER = "known_user"
 

@@ -8,8 +8,9 @@ import logging
 import sys
 from collections.abc import Callable, Sequence
 from math import isfinite
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
+from broker.diagnostics import LogLimiter
 from broker.errors import AcknowledgeOnly, ImplementationSpecificError, MqttError, NotAuthorized, ReasonCode
 from broker.hook.base import AuthStep, Hold, HookBase
 from broker.packet.message import Message
@@ -18,6 +19,9 @@ from broker.packet.properties import Place, property_block
 from broker.topic.name import check_topic_name
 
 log = logging.getLogger("broker.hook")
+
+SLOW_CALL_SECONDS: Final = 0.05
+BLOCKED_WARNING_SECONDS: Final = 0.5
 
 T = TypeVar("T")
 Future = asyncio.Future[None]
@@ -28,8 +32,8 @@ class HookMethod:
     """One hook's handler for one event."""
 
     __slots__ = (
-        "call", "event", "hook", "observers", "position", "returned_none", "returned_verdict",
-        "transforms", "usual_verdict", "warned",
+        "blocked_seconds", "call", "event", "hook", "observers", "position", "returned_none",
+        "returned_verdict", "transforms", "usual_verdict", "warned",
     )  # fmt: skip
 
     def __init__(
@@ -41,10 +45,22 @@ class HookMethod:
         self.event = event
         self.call: Callable[..., Any] = getattr(hook, event)
         self.transforms = event == "on_publish_received"  # its result replaces the message
+        self.blocked_seconds = 0.0  # in slow calls since the last warning; see `note_slow_call`
         self.warned = False  # an unexpected result has been logged
         self.returned_none = False
         self.returned_verdict = False
         self.usual_verdict: object = NotImplemented  # None or True once it has passed `check_verdict`
+
+
+def note_slow_call(method: HookMethod, seconds: float, warnings: LogLimiter) -> None:
+    """Warn once a handler's slow calls add up. A single one may be the fault of a busy machine."""
+    method.blocked_seconds += seconds
+    if method.blocked_seconds < BLOCKED_WARNING_SECONDS:
+        return
+    method.blocked_seconds = 0.0
+    remedy = "@broker.login" if method.event == "on_connect" else "a handler or asyncio.to_thread"
+    text = "hook %s blocked all clients for %.2f s in %s: hooks run in the event loop; use %s for slow work"
+    warnings.log(logging.WARNING, "slow", method, text, method.hook, seconds, method.event, remedy)
 
 
 def log_hook_failure(method: HookMethod) -> None:

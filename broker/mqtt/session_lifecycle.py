@@ -15,6 +15,7 @@ from broker.core.absent_members import has_connected_member
 from broker.core.revocation import mark_restored_session
 from broker.core.slices import Step
 from broker.core.source import Sender
+from broker.core.stored_rules import delete_login_rules, restore_login_rules
 from broker.core.will_permissions import restore_will_permissions, save_will_permission
 from broker.diagnostics import log_event, quote
 from broker.errors import (
@@ -209,6 +210,7 @@ async def end_session(core: MqttState, session: Session, state: SessionState = "
         return
     if core.hooks.has_hooks:
         core.hooks.on_session(session.client_id, state, session.queued_count)
+        delete_login_rules(core, session)
     if not session.is_empty:
         core.subscriptions.remove_session(session)
     session.clear()
@@ -266,6 +268,7 @@ async def detach_restored_sessions(core: MqttState, connected: Iterable[Session]
 
 def _restoring_steps(core: MqttState, connected: Iterable[Session], now: float) -> Iterator[Step]:
     restore_will_permissions(core)
+    restore_login_rules(core)
     for session in core.sessions:
         mark_restored_session(core, session)
         yield None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from json import loads
 from math import ceil
 from typing import Any, Final
 
@@ -154,6 +155,20 @@ class Message:
         self._preset = None
         self._left = None
         self._ages_at = 0.0
+
+    @property
+    def topic(self) -> str:
+        """The same as `topic_name`, under the name that paho-mqtt and aiomqtt use."""
+        return self.topic_name
+
+    @property
+    def text(self) -> str:
+        """The payload decoded as UTF-8."""
+        return self.payload.decode()
+
+    def json(self) -> Any:
+        """Return the payload parsed as JSON. Raise ValueError if it is not JSON."""
+        return loads(self.payload)
 
     @property
     def size(self) -> int:

@@ -43,6 +43,10 @@ class LogAdministration:
     _is_queues: bool
 
     def __init__(self, service: QueueService) -> None:
+        self._bind(service)
+
+    def _bind(self, service: QueueService) -> None:
+        """Use the service that the broker has built for its next start."""
         self._service = service
         self._logs = service.logs
 

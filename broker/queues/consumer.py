@@ -20,9 +20,11 @@ from broker.packet.message import Message
 from broker.queue_storage import Cursor, Lease, Logs, Record
 from broker.queues.attempts import SUSPECT_AFTER_LOSSES, AttemptHistory, Attempts, chances_left
 from broker.queues.backlog import CursorBacklog
+from broker.queues.handler_names import SHARED, handler_filter
 from broker.queues.messages import MessageBuilder, dead_letter, delayed, read_retry, retry_copy
 from broker.queues.names import GROUP, QUEUE, Target, dead_log_name, delay_log_name
 from broker.queues.policy import DEFAULT_POLICY, QueuePolicy
+from broker.queues.topic_order import TopicOrder
 
 MAX_SKIPS_PER_TAKE = 256  # expired or refused records passed over before the event loop gets a turn
 MAX_RESTING_RECORDS = 10_000  # with this many waiting for a retry, no new record is delivered
@@ -130,6 +132,9 @@ class Consumer:
         self._is_retry_turn = True
         self._is_exhausted = False  # the backlog has run empty since it last reported new records
         self._known_oldest = 0
+        has_workers = self.log.name.startswith(SHARED) and handler_filter(self.log.name)
+        self._order = TopicOrder[Member]() if has_workers else None
+        self._next: Record | None = None  # a new record that waits for the member that has its topic
         self._generation = 0  # grows when earlier assignments can no longer be acknowledged
 
     @replaceable
@@ -156,6 +161,8 @@ class Consumer:
         del self.members[member]
         member.consumer = None
         self.withdraw(list(member.assigned.values()))
+        if self._order is not None:
+            self.wake()  # the others take over its topics
         if member.progress is not None:
             member.progress = Progress()
 
@@ -176,6 +183,10 @@ class Consumer:
                 share = self._backlog.size // (BACKLOG_SHARE * self.count_workers())
                 window = min(window, 1 + share + progress.extra_jobs)
         return window - len(member.assigned)
+
+    def is_held_back(self, member: Member) -> bool:
+        """Return True if jobs wait only because the backlog is too short for *member* to get ahead."""
+        return self._backlog.size > 0 and self.room(member) <= 0 and len(member.assigned) < member.window
 
     def is_assigned(self, offset: int) -> bool:
         return offset in self._assigned
@@ -209,6 +220,7 @@ class Consumer:
         for offset in (*self._due, *(offset for _, offset in self._resting)):
             if offset in self.cursor.outstanding:
                 self._backlog.put_back(offset)
+        self._next = None
         self._due.clear()
         self._resting.clear()
         self._backlog.close()
@@ -227,13 +239,16 @@ class Consumer:
         for _ in range(MAX_SKIPS_PER_TAKE):
             if self.room(member) <= 0 or member.is_draining:
                 return None
-            record = self._pop_in_turns() if self._due or self._resting else self._backlog.pop()
+            record = self._pop()
             if record is None:
                 self._is_exhausted = True
                 return None
-            if record.offset in self.cursor.outstanding and member.assigned and self._must_go_alone(record):
+            if self._order is not None and not self._keeps_order(self._order, member, record):
+                return None
+            if member.assigned and self._must_go_alone(member, record):
                 self._backlog.put_back(record.offset)
-                self._wake_idle()
+                if self._order is None:  # otherwise no other member may have it
+                    self._wake_idle()
                 return None
             assignment = self._assign(member, record)
             if assignment is not None:
@@ -245,6 +260,8 @@ class Consumer:
     def peek_run(self, member: Member, limit: int) -> list[Record]:
         """Return new records that `assign_run` may give to *member* together, or none if `take` decides."""
         if self._due or self._resting or self._known_oldest != self.log.oldest or member.is_draining:
+            return []
+        if self._order is not None:
             return []
         if len(self.members) > 1 and self._backlog.size < member.window * len(self.members):
             return []  # the members take turns
@@ -265,6 +282,35 @@ class Consumer:
         member.assigned.update(assigned)
         return list(assigned.values())
 
+    def _pop(self) -> Record | None:
+        if self._next is not None:
+            record = self._backlog.pop(only_returned=True)
+            if record is None and not self._backlog.has_returned:
+                record = self._next
+                self._next = None
+            return record
+        return self._pop_in_turns() if self._due or self._resting else self._backlog.pop()
+
+    def _keeps_order(self, order: TopicOrder[Member], member: Member, record: Record) -> bool:
+        """Return True if *member* may have the record. Otherwise leave it at the head of the queue."""
+        if len(self.members) == 1:
+            return True
+        workers = [
+            (each.client_id, each)
+            for each in self.members
+            if each.may_read(self.log.name) and not each.is_draining
+        ]
+        chosen = order.choose(record.message.topic_name, workers)
+        if chosen is member:
+            return True
+        if record.offset in self.cursor.outstanding:
+            self._backlog.put_back(record.offset)
+        else:
+            self._next = record
+        if chosen is not None:
+            chosen.wake(chosen)
+        return False
+
     def _pop_in_turns(self) -> Record | None:
         """Alternate between retries and other records, so that neither keeps the workers to itself."""
         due = self._due
@@ -283,10 +329,10 @@ class Consumer:
             if not member.assigned:
                 member.wake(member)
 
-    def _must_go_alone(self, record: Record) -> bool:
+    def _must_go_alone(self, member: Member, record: Record) -> bool:
         """Return True if the next failure of *record* must not be mistaken for that of another."""
         deliveries = self.cursor.outstanding.get(record.offset, 0)
-        if not deliveries or self._is_stream:
+        if not deliveries or self._is_stream or member.is_internal:
             return False
         attempts = self._context.attempts.get(self.cursor, record.offset)
         left = self._chances_left(deliveries, attempts)
@@ -307,7 +353,7 @@ class Consumer:
 
     def _assign(self, member: Member, record: Record) -> Assignment | None:
         offset = record.offset
-        goes_alone = offset in self.cursor.outstanding and self._must_go_alone(record)
+        goes_alone = offset in self.cursor.outstanding and self._must_go_alone(member, record)
         earlier = self.cursor.deliver(self.lease, offset) - 1
         if record.message.properties and (retry := read_retry(record.message)):
             if retry.consumer != self.cursor.client_name:
@@ -330,6 +376,8 @@ class Consumer:
         if member.progress is not None and not member.assigned:
             member.progress.oldest_since = self._core.clock()
         self._assigned[offset] = member.assigned[offset] = assignment
+        if self._order is not None:
+            self._order.hold(record.message.topic_name, offset, member)
         if (earlier or not is_readable) and (reason := self._dead_reason(assignment, is_readable)):
             self.dead_letter(assignment, reason)
             return None
@@ -373,6 +421,8 @@ class Consumer:
         if assignment is not None:
             member = assignment.member
             del member.assigned[offset]
+            if self._order is not None:
+                self._order.release(assignment.record.message.topic_name, offset)
             context = self._context
             if context.deadlines:
                 context.deadlines.pop(assignment, None)
@@ -416,7 +466,7 @@ class Consumer:
         for assignment in assignments:
             offset = assignment.record.offset
             is_usual = member.assigned.get(offset) is assignment and offset in self.cursor.outstanding
-            if is_usual and not assignment.redelivered:
+            if is_usual and not assignment.redelivered and self._order is None:
                 del member.assigned[offset], self._assigned[offset]
                 offsets.append(offset)
             else:

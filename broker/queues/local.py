@@ -126,6 +126,20 @@ class QueueDelivery(StreamRecord):
         self._check_open()
         return self._assignment.consumer.reject(self._assignment, True, seconds)
 
+    async def _give_back(self) -> None:
+        """Return a job that was never started, without counting its delivery."""
+        self._assignment.consumer.release(self._assignment)
+
+    def _discard_if_outdated(self) -> bool:
+        """Return True, and forget the job, if it has expired or was deleted after it had been read."""
+        assignment = self._assignment
+        core = self._service.core
+        expires_at = self.message.expires_at
+        if assignment.is_current and expires_at is not None and expires_at <= core.clock():
+            core.dropped(self._feed.client_id, self.message, "expired")
+            assignment.consumer.ack(assignment)
+        return not assignment.is_current
+
     @in_broker_loop
     async def extend(self) -> bool:
         """Start `ack_wait` again. Return False if the message has been acknowledged or has timed out."""
@@ -136,7 +150,9 @@ class QueueDelivery(StreamRecord):
 class LocalFeed(Feed):
     """The part of a Python subscription that lives in the broker's event loop."""
 
-    def __init__(self, service: QueueService, client_id: str, ack_wait: float) -> None:
+    def __init__(
+        self, service: QueueService, client_id: str, ack_wait: float, is_internal: bool = False
+    ) -> None:
         super().__init__(client_id)
         self.service = service
         self.is_closed = False
@@ -145,6 +161,7 @@ class LocalFeed(Feed):
         # A message waits here for its reader, so that cancelling a read from another thread loses nothing.
         self.taken: deque[Assignment] = deque()
         self._ack_wait = ack_wait
+        self._is_internal = is_internal
         self._members: dict[str, Member] = {}  # by log name
         self._changed = asyncio.Event()
         self._reads = 0
@@ -160,7 +177,9 @@ class LocalFeed(Feed):
             raise BrokerError("the subscription has ended; create a new one")
         members = [
             self._members.get(target.log_name)
-            or Member(target, self.client_id, self.wake, ack_wait=self._ack_wait)
+            or Member(
+                target, self.client_id, self.wake, ack_wait=self._ack_wait, is_internal=self._is_internal
+            )
             for target in targets
         ]
         journal = self.service.core.journal

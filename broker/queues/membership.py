@@ -15,6 +15,7 @@ from broker.extension import replaceable
 from broker.queue_storage import Cursor, Leases, Log, QueueClient
 from broker.queues.consumer import Consumer, ConsumerContext, Member
 from broker.queues.feed import PROGRAM, Feed
+from broker.queues.handler_names import handler_filter
 from broker.queues.names import (
     GROUP,
     NEWEST,
@@ -158,6 +159,8 @@ class Membership(ABC):
 
     def _may_resume(self, member: Member) -> bool:
         log_name = member.target.log_name
+        if handler_filter(log_name):  # only its subscription can define it again
+            return True
         return log_name in self._logs or member.cursor is None or not log_name.startswith(QUEUE)
 
     def _check_client(self, feed: Feed, member: Member) -> None:

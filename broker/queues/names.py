@@ -18,6 +18,7 @@ from broker.errors import (
     WildcardSubscriptionsNotSupported,
 )
 from broker.packet.packets import Properties
+from broker.queues.handler_names import EMBEDDED, HANDLER_GROUP, HANDLER_PREFIXES, handler_filter
 from broker.topic.name import has_wildcard, split_share
 
 QUEUE = "$queue/"
@@ -89,7 +90,8 @@ def bad_option(name: str, value: object, expected: str) -> MqttError:
 
 def queue_log_name(name: str, error: type[MqttError] = TopicNameInvalid) -> str:
     """Return the name of the log of queue *name*. Raise *error* if the name is invalid."""
-    if not QUEUE_NAME.fullmatch(name):
+    is_handler = (QUEUE + name).startswith(HANDLER_PREFIXES)
+    if not QUEUE_NAME.fullmatch(name.replace("@", "_", 1) if is_handler else name):
         raise refusal(error, f"invalid queue name {name!r:.60}: expected {QUEUE_NAME_RULE}")
     return QUEUE + name
 
@@ -109,13 +111,19 @@ def parse_queue_topic(topic_name: str) -> tuple[str, ...]:
     names = topic_name.removeprefix(QUEUE).split(",", MAX_QUEUES_PER_PUBLISH)
     if len(names) > MAX_QUEUES_PER_PUBLISH:
         raise refusal(QuotaExceeded, f"more than {MAX_QUEUES_PER_PUBLISH} queues in one publish")
-    return tuple(queue_log_name(name) for name in dict.fromkeys(names))
+    log_names = tuple(queue_log_name(name) for name in dict.fromkeys(names))
+    if any(name.startswith(HANDLER_PREFIXES) for name in log_names):
+        raise refusal(
+            TopicNameInvalid, "the queue of a handler takes no jobs; publish to the handler's topic"
+        )
+    return log_names
 
 
 def stream_target(topic_name: str) -> Target:
     """Return the target that replays an ordinary topic or `$queue/<name>`."""
     if topic_name.startswith(QUEUE):
-        queue_log_name(topic_name.removeprefix(QUEUE), TopicFilterInvalid)
+        if handler_filter(queue_log_name(topic_name.removeprefix(QUEUE), TopicFilterInvalid)):
+            raise refusal(TopicFilterInvalid, "the queue of a handler cannot be replayed")
     elif not topic_name or f"{topic_name}/".startswith(NEVER_STREAMS):
         raise refusal(TopicFilterInvalid, f"the topic {topic_name!r:.60} cannot have a stream")
     return Target(topic_name, is_stream=True)
@@ -126,6 +134,10 @@ def parse_filter(topic_filter: str) -> tuple[Target, Start | None]:
     group, rest = split_share(topic_filter)
     if has_wildcard(rest):
         raise refusal(WildcardSubscriptionsNotSupported, "$queue/ and $stream/ filters cannot have wildcards")
+    if rest.startswith(EMBEDDED) and handler_filter(rest):
+        raise refusal(TopicFilterInvalid, "this queue belongs to a handler of the broker's program")
+    if handler_filter(rest) and group != HANDLER_GROUP:
+        raise refusal(TopicFilterInvalid, f"the queue of a handler is read as $share/{HANDLER_GROUP}/")
     if rest.startswith(QUEUE):
         return Target(queue_log_name(rest.removeprefix(QUEUE), TopicFilterInvalid), group=group), None
     if group:

@@ -15,6 +15,8 @@ RETRY_STALLED_AFTER_WAITS = 10  # then a stalled member gets one job, in case it
 
 
 def check_members(context: ConsumerContext, consumer: Consumer, now: float) -> None:
+    if consumer.count_workers() == 1:
+        _open_window(next(iter(consumer.members)), now)
     overdue = {}
     for member in consumer.members:
         progress = member.progress
@@ -33,13 +35,15 @@ def check_members(context: ConsumerContext, consumer: Consumer, now: float) -> N
         waits = int((now - progress.oldest_since) // wait)
         if member.assigned:
             outcome = "it is offered to the other members of its group (queues.ack_wait)"
+            if consumer.is_held_back(member):
+                outcome += ". If it collects jobs before it answers, subscribe with the option in-flight"
             _warn(context, consumer, member, now - progress.oldest_since, outcome)
         if member.assigned and now - progress.answered_at < wait:  # it goes on with its other jobs
             consumer.withdraw([next(iter(member.assigned.values()))])
             progress.oldest_since = now
         elif not has_successor:
             consumer.reclaim(member)
-            progress.extra_jobs = waits
+            progress.extra_jobs = max(waits, progress.extra_jobs)
         elif member.assigned:
             held = list(member.assigned.values())
             progress.withdrawn += held
@@ -49,6 +53,17 @@ def check_members(context: ConsumerContext, consumer: Consumer, now: float) -> N
         elif waits >= RETRY_STALLED_AFTER_WAITS:
             progress.extra_jobs = 1
             member.wake(member)
+
+
+def _open_window(member: Member, now: float) -> None:
+    """Double the window of a group's only member for each second of silence: it may be collecting a batch.
+
+    The growth is gradual, so that a worker that is merely slow leaves jobs for those that join soon.
+    """
+    progress = member.progress
+    if progress is not None and member.assigned:
+        seconds = int(min(now - progress.oldest_since, member.window.bit_length()))
+        progress.extra_jobs = max(progress.extra_jobs, 2 ** max(seconds, 0) - 1)
 
 
 def _allowed_seconds(context: ConsumerContext, consumer: Consumer, member: Member) -> float:

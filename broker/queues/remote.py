@@ -22,7 +22,7 @@ from broker.packet.message import Message
 from broker.packet.packets import NO_PROPERTIES, Properties, Publish
 from broker.queues.arguments import build_job, check_client_name, check_group, queue_log_names
 from broker.queues.names import DELAY_PROPERTY, QUEUE, format_seconds, parse_in_flight, parse_start
-from broker.queues.remote_links import Answer, Job, JobPublisher, Server, Subscriber
+from broker.queues.remote_links import UNSTARTED, Answer, Job, JobPublisher, Server, Subscriber
 from broker.threads import await_in_loop
 from broker.timing import monotonic
 
@@ -80,7 +80,10 @@ class RemoteQueues:
             self._is_closed = True
             self._thread = None
             if thread is not None:
-                await asyncio.to_thread(thread.close)
+                try:
+                    await asyncio.to_thread(thread.close)
+                except RuntimeError:  # no thread can start while the interpreter shuts down
+                    thread.close()
 
     def _loop(self) -> asyncio.AbstractEventLoop:
         if self._is_closed:
@@ -292,6 +295,7 @@ class RemoteDelivery:
         self.redelivered = int(fields.get("redelivered", 0))
         first, _, last = fields.get("dropped", "").partition("-")
         self.dropped = (int(first), int(last)) if last else None
+        self._received_at = job.received_at
         self._job = job
         self._session = session
 
@@ -326,6 +330,18 @@ class RemoteDelivery:
     async def reject(self, requeue: bool = True) -> bool:
         """Like `retry`, or else move the job to `<queue>.dead`."""
         return await self._session._answer(self._job, RETRY if requeue else DEAD_LETTER)
+
+    async def _give_back(self) -> None:
+        """Return a job that was never started, without counting its delivery."""
+        self._session._subscriber.answer(self._job, UNSTARTED)
+
+    def _discard_if_outdated(self) -> bool:
+        """Return True, and forget the job, if it has expired or the broker is going to deliver it again."""
+        interval = self.message.properties.get("message_expiry_interval")
+        if interval is not None and monotonic() >= self._received_at + interval:
+            self._session._subscriber.answer(self._job, ACKNOWLEDGE)
+            return True
+        return self._session._subscriber.forget_if_interrupted(self._job)
 
     async def extend(self) -> bool:
         """Start `ack_wait` again, for all jobs that this session holds from the job's queue."""

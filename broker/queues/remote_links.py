@@ -8,10 +8,10 @@ import random
 import ssl
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from broker import errors
 from broker.backoff import Backoff
@@ -19,6 +19,7 @@ from broker.config.bridge import ADDRESS_FORMS, parse_remote_address
 from broker.errors import BrokerError, LeaseLost, MqttError, ReasonCode
 from broker.futures import cancel_and_wait
 from broker.mqtt_client import ConnectionEnded, ConnectRefused, OutgoingConnection, connect, describe_reason
+from broker.mqtt_client.protocol import Acknowledgement
 from broker.packet.packets import Connect, Properties, Publish, SubscribeRequest
 from broker.queues.names import GROUP
 from broker.timing import monotonic, sleep
@@ -46,10 +47,11 @@ LASTING_REFUSALS = (
     ReasonCode.TOPIC_FILTER_INVALID,
 )
 
+T = TypeVar("T")
 Pairs = list[tuple[str, str]]
 
 
-def _error_for(reason_code: int, properties: Properties, what: str) -> MqttError:
+def error_for(reason_code: int, properties: Properties, what: str) -> MqttError:
     text = f"the broker refused {what}: {describe_reason(reason_code, properties)}"
     if str(properties.get("reason_string")).startswith("expected newest index"):
         return errors.Conflict(text)
@@ -95,7 +97,7 @@ class Server:
                 raise BrokerError(f"cannot verify {address}: {error.verify_message}") from None
             except OSError as error:
                 if isinstance(error, ConnectRefused) and error.reason_code in LASTING_REFUSALS:
-                    raise _error_for(error.reason_code, error.properties, "the connection") from None
+                    raise error_for(error.reason_code, error.properties, "the connection") from None
                 if not backoff.failures:
                     log.warning("cannot connect to %s, trying again: %s", address, error)
             if self._addresses[0] is address:
@@ -112,24 +114,44 @@ class JobPublisher:
 
     async def publish(self, packet: Publish, timeout: float) -> Pairs:
         """Return the User Properties of the PUBACK. Raise MqttError or ConnectionError."""
+        answer = await self.send(packet, timeout)
+        return [] if answer is None else list(answer.properties.get("user_property", ()))
+
+    async def send(self, packet: Publish, timeout: float) -> Acknowledgement | None:
+        """Return the acknowledgement, or None at QoS 0. Raise MqttError or ConnectionError."""
+
+        async def publish(connection: OutgoingConnection) -> Acknowledgement | None:
+            answer = await connection.publish(packet)
+            if answer is None:
+                connection.flush()  # the program may be about to end
+            return answer
+
+        answer = await self.run(publish, timeout)
+        if answer is not None and answer.reason_code >= ReasonCode.UNSPECIFIED_ERROR:
+            raise error_for(answer.reason_code, answer.properties, "the message")
+        return answer
+
+    async def run(self, work: Callable[[OutgoingConnection], Awaitable[T]], timeout: float) -> T:
+        """Return the result of *work*, which begins again if its connection ends. Raise ConnectionError."""
         try:
             async with asyncio.timeout(timeout):
-                answer = await self._send(packet)
+                while True:
+                    connection = await self._connect()
+                    with suppress(ConnectionEnded):
+                        return await work(connection)
+                    await sleep(FIRST_RETRY_SECONDS)
         except TimeoutError:
             raise ConnectionError(f"the broker has not confirmed the message within {timeout:g} s") from None
-        if answer.reason_code >= ReasonCode.UNSPECIFIED_ERROR:
-            raise _error_for(answer.reason_code, answer.properties, "the message")
-        return list(answer.properties.get("user_property", ()))
 
-    async def _send(self, packet: Publish) -> Any:
-        while True:
-            async with self._connecting:
-                if self._connection is None or self._connection.ended.done():
-                    self._connection = await self._server.connect(self._client_id)
-                connection = self._connection
-            with suppress(ConnectionEnded):
-                return await connection.publish(packet)
-            await sleep(FIRST_RETRY_SECONDS)
+    async def _connect(self) -> OutgoingConnection:
+        async with self._connecting:
+            if self._connection is None or self._connection.ended.done():
+                self._connection = await self._server.connect(self._client_id)
+                self.connected(self._connection)
+            return self._connection
+
+    def connected(self, connection: OutgoingConnection) -> None:
+        """Called for each new connection."""
 
     async def close(self) -> None:
         if self._connection is not None:
@@ -167,7 +189,7 @@ class Job:
 
 
 class Subscriber:
-    """Keeps a subscription alive. Only `take`, `wait_for_job`, `answer` and `unanswered` are thread-safe."""
+    """Keeps a subscription alive. Only the methods for the program's thread are thread-safe."""
 
     def __init__(self, server: Server, client_id: str, options: Pairs) -> None:
         self.client_id = client_id
@@ -223,6 +245,16 @@ class Subscriber:
             if len(self._answered) == 1:
                 self._call_soon(self._send_answers)
         return not job.connection.ended.done()
+
+    def forget_if_interrupted(self, job: Job) -> bool:
+        """Return True if the job's connection has ended. If it comes back, it then counts as a new job."""
+        with self._lock:
+            if not job.connection.ended.done():
+                return False
+            self._taken.pop(job, None)
+            if self._interrupted.get(job.key) is job:
+                del self._interrupted[job.key]
+            return True
 
     def unanswered(self) -> list[Job]:
         with self._lock:
@@ -289,7 +321,7 @@ class Subscriber:
         suback = await self._connection.subscribe(requests, {"user_property": self._options + options})
         for topic_filter, code in zip(topic_filters, suback.reason_codes, strict=True):
             if code >= ReasonCode.UNSPECIFIED_ERROR:
-                raise _error_for(code, suback.properties, f"the subscription to {topic_filter!r}")
+                raise error_for(code, suback.properties, f"the subscription to {topic_filter!r}")
 
     async def _unsubscribe(self, topic_filters: list[str]) -> None:
         """Stop the deliveries, and give back the jobs that the program has not seen."""

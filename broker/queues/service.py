@@ -17,6 +17,7 @@ from broker.packet.message import Message
 from broker.queue_storage import Log, Logs
 from broker.queue_storage.storage import LogStorage
 from broker.queues.consumer import ConsumerContext
+from broker.queues.handler_queues import HandlerQueues
 from broker.queues.membership import Membership
 from broker.queues.names import DELAYS, QUEUE, STREAM
 from broker.queues.policy import QueuePolicy, delay_limits, queue_limits, stream_limits
@@ -63,6 +64,7 @@ class QueueService(Service):
         self._provider = QueueProvider(context, self.membership, self._prefixes)
         self._status = StatusTopics(core, self.logs)
         self._sink = self.make_sink()
+        self.handler_queues = HandlerQueues(self.logs, core.config.cluster.enabled)
         if settings.enabled:
             core.sinks.add(self._sink)
 
@@ -95,7 +97,15 @@ class QueueService(Service):
 
     def _log_changed(self, log_name: str) -> None:
         self._sink.log_changed(log_name)
+        if self.handler_queues.log_changed(log_name):
+            self._sink.set_handler_rules(self.handler_queues.rules())
         self.membership.log_changed(log_name)
+
+    def feed_handler(self, log_name: str) -> None:
+        """Feed the queue of one of this program's handlers from now on. Raise BrokerError."""
+        self.check_usable(needs_queues=True)
+        self.handler_queues.add_embedded(log_name)
+        self._sink.set_handler_rules(self.handler_queues.rules())
 
     def _report_unread(self, log: Log, count: int, client_name: str) -> None:
         stats = self.core.stats
@@ -112,6 +122,7 @@ class QueueService(Service):
         for reported_at, text in self._context.problems.values():
             if self.core.clock() - reported_at < RECENT_SECONDS:
                 yield Problem(text, "queues")
+        yield from self.handler_queues.problems()
 
     async def load(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -142,6 +153,7 @@ class QueueService(Service):
 
     def sweep(self, now: float) -> Iterator[Coroutine[Any, Any, None]]:
         self.membership.sweep(now)
+        yield from self.handler_queues.sweep(now)
         if self._delays is None and self.logs.under(DELAYS):
             from broker.queues.delays import Delays
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,15 +12,18 @@ from typing import Any
 from broker.bounded import BoundedCache
 from broker.config.queues import parse_rule
 from broker.core.receipt import MATCHED, UNMATCHED, Receipt
+from broker.core.replies import may_request_answer
 from broker.core.sink import TopicSink
 from broker.core.source import PROGRAM, Source
 from broker.core.state import Core
+from broker.diagnostics import LogLimiter, quote
 from broker.errors import Conflict, MqttError, NotAuthorized, StoreUnavailable
 from broker.extension import replaceable
 from broker.hook.base import ClientInfo, Hold, Origin
 from broker.packet.message import Message
 from broker.packet.properties import EncodedProperties
 from broker.queue_storage import Append, Logs
+from broker.queues.handler_names import HANDLER_PREFIXES
 from broker.queues.messages import delayed
 from broker.queues.names import (
     DELAYS,
@@ -77,13 +81,23 @@ class LogSink(TopicSink):
         self._logs = logs
         self._policies = policies
         self._has_queues = has_queues
-        self._rules = [parse_rule(rule) for rule in core.config.queues.rules] if has_queues else []
+        self._configured_rules = [parse_rule(rule) for rule in core.config.queues.rules] if has_queues else []
+        self._rules = self._configured_rules
         self._stream_filters = core.config.streams.topics
         self._has_filters = bool(self._rules or self._stream_filters)
         self._streams: set[str] = set()
+        self._warnings = LogLimiter(logging.getLogger("broker.queues"), core.clock)
         # The log names, by topic.
         self._destinations = BoundedCache[str, tuple[str, ...]](MAX_CACHED_TOPICS, MAX_CACHED_TOPIC_LENGTH)
         self.watches_ordinary_topics = self._has_filters
+
+    def set_handler_rules(self, rules: Sequence[tuple[str, str]]) -> None:
+        """Feed the queues of handlers, which are given as in `queues.rules`."""
+        self._rules = [*self._configured_rules, *rules] if self._has_queues else []
+        self._has_filters = bool(self._rules or self._stream_filters)
+        self._destinations.clear()
+        self.watches_ordinary_topics = self._has_filters or bool(self._streams)
+        self._core.sinks.invalidate()
 
     def log_changed(self, log_name: str) -> None:
         """Start or stop recording a topic whose stream was defined or deleted."""
@@ -162,6 +176,8 @@ class LogSink(TopicSink):
         """Return the logs, the record and the expected index. A delayed job goes to another log first."""
         expect = _expected_index(source, message)
         stored = _stored_form(message, names)
+        if "response_topic" in message.properties and names and names[-1].startswith(HANDLER_PREFIXES):
+            stored = self._screen_response_topic(source, stored)
         delay = parse_delay(message.properties) if message.topic_name.startswith(QUEUE) else None
         if not delay:
             return names, stored, expect
@@ -172,6 +188,16 @@ class LogSink(TopicSink):
         if not is_accepted:
             self._logs.check_append(names, stored)  # when it is due, it can no longer be refused
         return [delay_log_name(delay)], delayed(stored, self._core.store_time.now() + delay, names), None
+
+    def _screen_response_topic(self, source: Source, message: Message) -> Message:
+        properties = dict(message.properties)
+        response_topic = properties.pop("response_topic")
+        if may_request_answer(self._core, source, response_topic):
+            return message
+        text = "client %s gets no answer from a handler, because it may not use the Response Topic %s"
+        names = (quote(source.client_id), quote(response_topic))
+        self._warnings.log(logging.WARNING, "response", source.client_id, text, *names)
+        return message.with_(properties=properties)
 
     def write(self, source: Source, message: Message) -> tuple[Message | None, Receipt]:
         if type(source) is StreamPublisher and source.transient:
@@ -218,6 +244,8 @@ class LogSink(TopicSink):
             return MATCHED if append.is_history else Receipt(True, append.batch)
         if not append.logs:
             return MATCHED
+        if append.logs[0].name.startswith(HANDLER_PREFIXES):  # they come last, and have no position to report
+            return Receipt(True, append.batch)
         properties = position_properties(append)
         if not append.is_history or append.pending is None:
             return Receipt(True, append.batch, None, properties)
@@ -270,7 +298,12 @@ def position_properties(append: Append) -> dict[str, Any]:
     """Return the User Properties of the acknowledgement."""
     if append.logs[0].name.startswith(DELAYS):  # it has no index yet
         return {"user_property": [("delayed", "true")]}
-    if len(append.logs) == 1:
+    positions = [
+        (log, offset)
+        for log, offset in zip(append.logs, append.offsets, strict=True)
+        if not log.name.startswith(HANDLER_PREFIXES)
+    ]
+    if len(positions) == 1:
         index = str(append.offsets[0])
         epoch = append.logs[0].epoch
         properties = EncodedProperties()
@@ -278,7 +311,7 @@ def position_properties(append: Append) -> dict[str, Any]:
         properties.block = POSITION_BLOCK % (len(index), index.encode(), len(epoch), epoch.encode())
         return properties
     pairs = []
-    for log, offset in zip(append.logs, append.offsets, strict=True):
+    for log, offset in positions:
         label = f"{log.name.removeprefix(QUEUE)}=" if log.name.startswith(QUEUE) else ""
         pairs += [("offset", f"{label}{offset}"), ("epoch", label + log.epoch)]
     return {"user_property": pairs}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from broker import system
-from broker.errors import StoreError
+from broker.errors import StoreError, StoreInUse
 from broker.store.database import translate_errors
 from broker.timing import monotonic, sleep_blocking
 
@@ -41,7 +41,7 @@ def _wait_for_lock(lock: int, path: str) -> None:
     while not system.try_lock(lock):
         if monotonic() > until:
             holder = system.read_at(lock, 20, 0).decode(errors="replace").strip() or "unknown"
-            raise StoreError(
+            raise StoreInUse(
                 f"{path}: in use by process {holder}; stop it, or choose another file with store.path"
             )
         sleep_blocking(0.02)

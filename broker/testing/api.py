@@ -10,16 +10,17 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from json import dumps
 from typing import Any, Self, cast
 
 from broker.broker import Broker
 from broker.embedding.arguments import check_callable, check_text, wrong_type
+from broker.embedding.payloads import Payload
 from broker.embedding.program import build_message
 from broker.embedding.thread import BrokerThread
 from broker.errors import BrokerError, ReasonCode
 from broker.hook.base import HookBase
 from broker.mqtt.refusal import CONNACK_CODES, DISCONNECT_CODES
+from broker.testing.applications import App
 from broker.testing.calls import Calls, in_task
 from broker.testing.driver import Driver, describe_client
 from broker.testing.faults import Fault
@@ -51,12 +52,14 @@ class MqttBroker:
     Args:
         settings: A dict such as `{"limits.maximum_qos": 1}`, a `Config`, or the path of a TOML file.
             Environment variables are not read.
+        app: The application's `Broker`, `BackgroundBroker` or remote form of either. Its handlers, login and
+            hooks run in this test broker, and its calls go there. Its own settings are not used.
         hooks: One hook or a list of hooks. They run in the broker's thread.
         listen: One address or a list. The default is a free TCP port on 127.0.0.1, even if a `Config` or
             a file sets `listen`.
         timeout: The number of seconds to wait when a call does not pass `within`.
         real_time: Whether the clock also runs by itself. By default only `clock.advance` moves it.
-        allow_hook_errors: Whether the test may pass although a hook has raised an unexpected exception.
+        allow_hook_errors: Whether the test may pass although a hook or a handler has failed.
 
     Attributes:
         clock: The broker's `Clock`.
@@ -71,6 +74,7 @@ class MqttBroker:
         self,
         settings: Settings | None = None,
         *,
+        app: App | None = None,
         hooks: Iterable[HookBase] | HookBase = (),
         listen: str | Sequence[str] | None = None,
         timeout: float = 5.0,
@@ -78,7 +82,7 @@ class MqttBroker:
         allow_hook_errors: bool = False,
     ) -> None:
         hook_list = list(hooks) if isinstance(hooks, Iterable) else [hooks]
-        self._make_driver = partial(Driver, build_config(settings, listen), hook_list, real_time)
+        self._make_driver = partial(Driver, build_config(settings, listen), hook_list, real_time, app)
         self._latest_driver: Driver | None = None
         self._calls = Calls()
         self.timeout = _to_seconds("timeout", timeout)
@@ -224,7 +228,7 @@ class MqttBroker:
     def publish(
         self,
         topic_name: str,
-        payload: bytes | str = b"",
+        payload: Payload = b"",
         *,
         json: Any = ...,
         qos: int = 0,
@@ -235,7 +239,7 @@ class MqttBroker:
 
         Args:
             topic_name: The topic, without wildcards.
-            payload: The payload. A string is encoded as UTF-8.
+            payload: The payload. A string or a number is sent as UTF-8 text.
             json: A value to encode as JSON, instead of `payload`.
             qos: 0, 1 or 2.
             retain: Whether to keep the message for future subscribers.
@@ -245,12 +249,12 @@ class MqttBroker:
             MqttError: If the topic, the QoS or a property is invalid, or a limit is reached.
             BrokerError: If the broker is offline.
         """
-        if json is not ...:
-            if payload:
-                raise TypeError("pass either payload or json, not both")
-            payload = dumps(json)
-        message = build_message(topic_name, payload, qos, retain, properties)
+        message = build_message(topic_name, payload, qos, retain, properties, json)
         return self._calls.run("publish", partial(self._driver.publish, message))
+
+    def get_retained(self, topic_name: str) -> Any:
+        """Return the retained `Message` of a topic, or None. The broker first handles what has arrived."""
+        return self._calls.run("get_retained", partial(self._driver.get_retained, topic_name))
 
     def expect(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from typing import Any
 
 from broker.broker import Broker
@@ -16,6 +16,7 @@ from broker.hook.base import ClientInfo, HookBase
 from broker.mqtt.client import Client
 from broker.mqtt.handlers.deadlines import keep_alive_deadline
 from broker.packet.message import Message
+from broker.testing.applications import make_loan
 from broker.testing.calls import Unmet
 from broker.testing.faults import Fault, FaultInjector
 from broker.testing.history import MAX_SHOWN_LINES, History, shorten
@@ -35,35 +36,40 @@ class Driver:
 
     broker: Broker
 
-    def __init__(self, config: Config, hooks: Sequence[HookBase], real_time: bool) -> None:
+    def __init__(self, config: Config, hooks: Sequence[HookBase], real_time: bool, app: object) -> None:
+        self._loan = make_loan(app)
         self.config = config
         self.history = History(config)
         self.injector = FaultInjector()
         self._hooks = [*hooks, self.history, self.injector]
-        self.has_own_hooks = bool(hooks or config.hooks)
+        self.has_own_hooks = bool(hooks or config.hooks) or app is not None
         self._real_time = real_time
         self._advanced = 0.0
         self._started_at = monotonic()
         self._started_at_wall = time.time()
-        self._reservations = ExitStack()
+        self._cleanup = AsyncExitStack()
         self._outages: set[Fault] = set()
 
     # ---- starting and stopping
 
     async def open(self) -> None:
         asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
-        with ExitStack() as reservations:
-            self.config = await choose_ports(self.config, reservations)
+        async with AsyncExitStack() as cleanup:
+            self._loan.take()
+            cleanup.callback(self._loan.give_back)
+            self.config = await choose_ports(self.config, cleanup.enter_context(ExitStack()))
             self._create_broker()
-            await self.broker.start()
-            self._reservations = reservations.pop_all()
+            await self.broker._start()
+            cleanup.push_async_callback(self._stop_broker)
+            await self._loan.start_handlers(self.broker.addresses[0], self.history.record_hook_error)
+            cleanup.push_async_callback(self._loan.stop_handlers)
+            self._cleanup = cleanup.pop_all()
 
     async def close(self) -> None:
-        with self._reservations:
-            await self._stop_broker()
+        await self._cleanup.aclose()
 
     def _create_broker(self) -> None:
-        self.broker = Broker(self.config, hooks=self._hooks, clock=self._monotonic, wall=self.wall)
+        self.broker = self._loan.create_broker(self.config, self._hooks, self._monotonic, self.wall)
         self.injector.install(self.broker._mqtt_server._context)
         core = self.broker._core
         core.hooks.caller.failure_observers.append(self.history.record_hook_error)
@@ -88,12 +94,12 @@ class Driver:
         for client in server:
             _abort(client, ServerShuttingDown("the broker was stopped by the test"))
         self.injector.release_all()
-        await self.broker.stop()
+        await self.broker._stop_now()
 
     async def _start_again(self, keep_state: bool) -> None:
         if self.broker._core.journal.has_store or not keep_state:
             self._create_broker()
-        await self.broker.start()
+        await self.broker._start()
         self.history.note("the broker restarted")
         await self.broker.sweep()
 
@@ -215,6 +221,10 @@ class Driver:
         self.history.note(
             f"the test published {shorten(message.payload)} to {shorten(message.topic_name)}{outcome}"
         )
+
+    async def get_retained(self, topic_name: str) -> Message | None:
+        await self.settle()
+        return await self.broker.get_retained(topic_name)
 
     def _connected(self, client_id: str | None) -> list[Client]:
         clients = self.broker.clients.values()

@@ -66,11 +66,11 @@ BAD_PUBLISHES: list[tuple[dict[str, Any], type[Exception]]] = [
     ({"properties": {"message_expiry_interval": 1.5}}, ProtocolError),
     ({"properties": {"message_expiry_interval": None}}, ProtocolError),
     ({"properties": {"response_topic": "a/#"}}, ProtocolError),
-    ({"properties": {"correlation_data": "text"}}, ProtocolError),
+    ({"properties": {"correlation_data": 7}}, ProtocolError),
     ({"properties": {"user_property": [("a",)]}}, ProtocolError),
     ({"properties": {"user_property": [("a", 1)]}}, ProtocolError),
     ({"properties": {"user_property": "ab"}}, ProtocolError),
-    ({"payload": 5}, TypeError),
+    ({"payload": {"a": 5}}, TypeError),
     ({"payload": None}, TypeError),
     ({"payload": [1, 2]}, TypeError),
 ]

@@ -117,7 +117,7 @@ def test_booleans_differ_from_numbers_in_json(kit, connect, payload, right, wron
 
 @pytest.mark.parametrize(
     "properties",
-    [{"ContentType": "t"}, {"topic_alias": 1}, {"correlation_data": "text"}, {"user_property": ("id", "42")}],
+    [{"ContentType": "t"}, {"topic_alias": 1}, {"correlation_data": [1]}, {"user_property": ("id", "42")}],
 )
 def test_impossible_properties_are_an_error(kit, properties):
     for call in (kit.expect, kit.expect_none):

@@ -455,3 +455,22 @@ async def test_retrying_one_dead_letter_leaves_the_others_as_they_were(tmp_path)
             assert await queues.retry_dead_letters("q", index=index) == 1
         (left,) = await queues.dead_letters("q")
         assert (left.index, left.timestamp, left.message) == (1, first.timestamp, first.message)
+
+
+@pytest.mark.parametrize(("workers", "held"), [(1, 10), (2, 1)])
+@run_async
+async def test_only_a_lone_worker_can_collect_a_batch_without_a_window(workers, held, tmp_path, caplog):
+    async with Machine(tmp_path, settings()) as machine:
+        clients = [await worker(machine, f"w{number}") for number in range(workers)]
+        await fill(machine.broker, "q", 10)
+        received = [await pending(client) for client in clients]
+        for _ in range(4):
+            machine.clock.now += 1
+            await machine.broker.sweep()
+            for packets, client in zip(received, clients, strict=True):
+                packets += await pending(client)
+        assert [len(packets) for packets in received] == [held] * workers
+        assert offsets(received[0]) == sorted(set(offsets(received[0])))
+        machine.clock.now += 30
+        await machine.broker.sweep()
+        assert ("the option in-flight" in caplog.text) == (workers > 1)

@@ -79,3 +79,15 @@ def synchronous_test(kit: MqttBroker) -> None:
 async def asynchronous_test(kit: MqttBroker) -> None:
     assert_type((await kit.expect("a")).payload, bytes)
     assert_type(await asyncio.create_task(kit.wait_for_subscription("a")), ClientInfo)
+
+
+application = BackgroundBroker()
+
+
+@application.on("{device}/reading", concurrency=2)
+def save(device: str, value: float) -> bool:
+    assert_type(application.request("cmd", json={"on": True}, timeout=5), Message)
+    return True
+
+
+assert_type(save("pump", 1.5), bool)

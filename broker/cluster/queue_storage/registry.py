@@ -27,6 +27,7 @@ from broker.packet.message import Message
 from broker.queue_storage import Append, Log, LogPolicy, Logs
 from broker.queue_storage.registry import LOGS_PER_STEP
 from broker.queue_storage.storage import LOG_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
+from broker.queues.handler_names import handler_filter
 from broker.queues.names import QUEUE
 from broker.store.base import LogPoint
 from broker.store.chunks import encode_record
@@ -190,7 +191,7 @@ class SharedLogs(Logs):
             if name not in self._logs:
                 self.check_define([name])
                 await self._writer.write(name, lambda block, log: log is None)
-                if not name.startswith(QUEUE):  # every node must now record the topic
+                if not name.startswith(QUEUE) or handler_filter(name):  # every node must now record the topic
                     if client_id is None:
                         with store_errors():
                             await self._node.sync()

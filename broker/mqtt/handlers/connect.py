@@ -11,6 +11,7 @@ from broker.config import Limits
 from broker.core.access import check_assigned_client_id
 from broker.core.revocation import check_resumed_session, update_rights
 from broker.core.source import Sender
+from broker.core.stored_rules import save_login_rules
 from broker.core.will_permissions import save_will_permission
 from broker.diagnostics import log_event, quote
 from broker.errors import (
@@ -331,6 +332,7 @@ def _attach_session(
     client.mark_authenticated()
     if core.access.permissions is not None:
         save_will_permission(core, session)
+        save_login_rules(core, session)
     if packet.version is Version.MQTT_5:
         connack_properties.update(_server_properties(core, client, packet, session))
     if core.journal.failure is None:

@@ -1,16 +1,20 @@
-"""The topic permissions and the expiry that a token or the HTTP callback gives, in the forms of EMQX."""
+"""The topic permissions and the expiry that come with a login.
+
+Tokens and the HTTP callback give them in the forms of EMQX, and Python logins as `Permissions`.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
 from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple
 
 from broker.diagnostics import quote
 from broker.errors import MqttError, NotAuthorized
-from broker.hook.login import Action
+from broker.hook.login import REPLY_PREFIX, Action, Login, TopicRules
 from broker.topic.match import match
 from broker.topic.name import check_topic_filter, has_wildcard
 
@@ -61,6 +65,57 @@ class LoginRules:
 
     def __hash__(self) -> int:
         return self._hash  # it is part of the key of every cached permission
+
+
+class CombinedRules(NamedTuple):
+    """Grants only what the rules of two logins both allow. Implements TopicRules."""
+
+    earlier: TopicRules
+    later: TopicRules
+    is_complete: bool = True
+
+    def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
+        question = (action, user_name, client_id, topic_name)
+        return bool(self.earlier.decide(*question) and self.later.decide(*question))
+
+
+@dataclass(frozen=True, init=False)
+class Permissions:
+    """The topics that a client may use. A login returns it to admit the client.
+
+    Every other topic is denied, except that the client may answer a `request`. The constructor raises
+    ValueError for an invalid Topic Filter.
+
+    Attributes:
+        publish: The Topic Filters to which it may publish.
+        subscribe: The Topic Filters from which it may receive messages.
+    """
+
+    publish: tuple[str, ...]
+    subscribe: tuple[str, ...]
+
+    def __init__(self, *, publish: str | Iterable[str] = (), subscribe: str | Iterable[str] = ()) -> None:
+        for name, value in (("publish", publish), ("subscribe", subscribe)):
+            topic_filters = (value,) if isinstance(value, str) else tuple(value)
+            for topic_filter in topic_filters:
+                if not isinstance(topic_filter, str):
+                    raise TypeError(f"{name} must be a list of Topic Filters, but has {topic_filter!r:.60}")
+                _check_filter(topic_filter, is_literal=True)
+            object.__setattr__(self, name, topic_filters)
+        if len(self.publish) + len(self.subscribe) > MAX_RULES:
+            raise ValueError(f"Permissions can have at most {MAX_RULES} filters; use wildcards")
+
+
+def restrict_login(login: Login | None, user_name: str, permissions: Permissions) -> Login:
+    """Return a login with these permissions, and with the expiry and the limits of any earlier *login*."""
+    rules = (
+        *(LoginRule(True, "write", each, False) for each in (*permissions.publish, REPLY_PREFIX + "#")),
+        *(LoginRule(True, "read", each, False) for each in permissions.subscribe),
+    )
+    granted = LoginRules(rules, True, hash(rules))
+    result = Login(user_name) if login is None else copy(login)
+    result.rules = granted if result.rules is None else CombinedRules(result.rules, granted)
+    return result
 
 
 def read_expiry(fields: Mapping[str, Any], source: str) -> float:

@@ -1,0 +1,325 @@
+"""Convert topic levels and payloads to the types with which a handler's parameters are annotated.
+
+The functions that build a converter raise TypeError for an unsupported annotation. The converters raise
+InvalidValue. pydantic is never imported here: its models bring their own validation.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import sys
+import types
+import typing
+from collections import abc
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from uuid import UUID
+
+Converter = Callable[[Any], Any]
+
+MAX_SHOWN_CHARACTERS = 60
+MILLISECONDS_FROM = 10**11  # a larger Unix time is in milliseconds
+BOOLEANS = dict.fromkeys(("true", "on", "yes", "1"), True) | dict.fromkeys(("false", "off", "no", "0"), False)
+SUPPORTED = "bytes, str, a number, bool, dict, list, a dataclass or a pydantic model"
+
+
+class InvalidValue(ValueError):
+    """A value does not fit its annotation. *path* leads to the field within a JSON payload."""
+
+    def __init__(self, problem: str, *path: object) -> None:
+        super().__init__(problem)
+        self.problem = problem
+        self.path = path
+
+    def within(self, step: object) -> InvalidValue:
+        return InvalidValue(self.problem, step, *self.path)
+
+    def __str__(self) -> str:
+        field = ".".join(map(str, self.path))
+        return f"{field!r:.100}: {self.problem}" if field else self.problem
+
+
+def _unexpected(expected: str, value: object) -> InvalidValue:
+    shown = value[:MAX_SHOWN_CHARACTERS] if isinstance(value, str | bytes) else value
+    if isinstance(value, dict | list):
+        return InvalidValue(
+            f"expected {expected}, got {'an object' if isinstance(value, dict) else 'a list'}"
+        )
+    return InvalidValue(f"expected {expected}, got {shown!r:.80}")
+
+
+# ---- whole payloads and topic levels
+
+
+def payload_converter(annotation: Any) -> Callable[[bytes], Any]:
+    """Return the function that turns a payload into *annotation*."""
+    if annotation is bytes:
+        return bytes
+    if (required := _without_none(annotation)) is not annotation:
+        convert = payload_converter(required)
+        is_json = required not in (bytes, str)
+        return lambda data: None if not data or (is_json and data.strip() == b"null") else convert(data)
+    if annotation is str:
+        return _decode
+    if hasattr(annotation, "model_validate_json"):
+        return lambda data: _call_pydantic(annotation.model_validate_json, _decode(data))
+    convert_value = _Builder().build(annotation)
+    if _is_scalar(annotation):
+        return lambda data: convert_value(_decode(data).strip().strip('"'))
+    return partial(_convert_json, convert_value)
+
+
+def level_converter(annotation: Any) -> Callable[[str], Any]:
+    """Return the function that turns a topic level into *annotation*."""
+    if annotation is not Any and not _is_scalar(annotation):
+        raise TypeError(f"a topic level cannot be converted to {annotation!r}; use str, a number or an Enum")
+    return _Builder().build(annotation)
+
+
+def _decode(data: bytes) -> str:
+    try:
+        return data.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise _unexpected("UTF-8 text", data) from None
+
+
+def _convert_json(convert: Converter, data: bytes) -> Any:
+    try:
+        try:
+            value = json.loads(data.rstrip(b"\0") if data[-2:] in (b"}\0", b"]\0") else data)  # a C string
+        except ValueError:
+            raise _unexpected("JSON", data) from None
+        return convert(value)
+    except RecursionError:
+        raise InvalidValue("the JSON is nested too deeply") from None
+
+
+def _is_union(annotation: Any) -> bool:
+    return get_origin(annotation) in (Union, types.UnionType)
+
+
+def _without_none(annotation: Any) -> Any:
+    if not _is_union(annotation) or type(None) not in get_args(annotation):
+        return annotation
+    return Union[tuple(each for each in get_args(annotation) if each is not type(None))]  # noqa: UP007
+
+
+def _is_scalar(annotation: Any) -> bool:
+    """Return True if the type is written as plain text instead of JSON."""
+    if get_origin(annotation) is Annotated:
+        return _is_scalar(get_args(annotation)[0])
+    if _is_union(annotation):
+        return all(map(_is_scalar, get_args(_without_none(annotation)) or [_without_none(annotation)]))
+    if hasattr(annotation, "__supertype__"):  # a NewType
+        return _is_scalar(annotation.__supertype__)
+    is_enum = isinstance(annotation, type) and issubclass(annotation, Enum)
+    return is_enum or get_origin(annotation) is Literal or annotation in SCALARS
+
+
+# ---- single values, from JSON or from text
+
+
+def _to_str(value: Any) -> str:
+    if not isinstance(value, str):
+        raise TypeError
+    return value
+
+
+def _to_int(value: Any) -> int:
+    with suppress(ValueError):
+        if isinstance(value, str):
+            return int(value)
+    number = value if type(value) is int else _to_float(value)
+    if number != int(number):
+        raise ValueError
+    return int(number)
+
+
+def _to_float(value: Any) -> float:
+    if isinstance(value, bool):
+        raise TypeError
+    return float(value)
+
+
+def _to_datetime(value: Any) -> datetime:
+    if isinstance(value, str) and len(value) == len("YYYYMMDD"):
+        return datetime.fromisoformat(value)
+    try:
+        seconds = _to_float(value)
+    except ValueError:
+        return datetime.fromisoformat(value)
+    return datetime.fromtimestamp(seconds / 1000 if seconds > MILLISECONDS_FROM else seconds, UTC)
+
+
+SCALARS: dict[Any, tuple[Converter, str]] = {
+    str: (_to_str, "text"),
+    int: (_to_int, "a whole number"),
+    float: (_to_float, "a number"),
+    bool: (lambda value: BOOLEANS[str(value).lower()], "true or false"),
+    Decimal: (lambda value: Decimal(str(value)), "a number"),
+    UUID: (lambda value: UUID(_to_str(value)), "a UUID"),
+    date: (date.fromisoformat, "a date such as 2030-01-31"),
+    datetime: (_to_datetime, "an ISO 8601 time or Unix time"),
+}
+
+
+def _convert_scalar(convert: Converter, expected: str, value: Any) -> Any:
+    try:
+        return convert(value)
+    except (ValueError, TypeError, LookupError, ArithmeticError, OSError):
+        raise _unexpected(expected, value) from None
+
+
+def _convert_choice(choices: Mapping[str, Any], value: Any) -> Any:
+    if isinstance(value, dict | list) or _as_text(value) not in choices:
+        raise _unexpected("one of " + ", ".join(choices), value)
+    return choices[_as_text(value)]
+
+
+def _as_text(value: object) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _call_pydantic(validate: Converter, value: Any) -> Any:
+    try:
+        return validate(value)
+    except ValueError as error:
+        if not hasattr(error, "errors"):
+            raise
+        first = error.errors()[0]
+        raise InvalidValue(f"{first['msg']!r:.200}", *first["loc"]) from None
+
+
+# ---- JSON values
+
+
+class _Builder:
+    """Builds the converter of one annotation, which may refer to itself."""
+
+    def __init__(self) -> None:
+        self._records: dict[type, Converter] = {}
+
+    def build(self, annotation: Any) -> Converter:
+        origin = get_origin(annotation) or annotation
+        arguments = get_args(annotation)
+        if annotation is Any or annotation is object:
+            return lambda value: value
+        if origin is Annotated:
+            return self._build_annotated(annotation)
+        if annotation is type(None):
+            return partial(_convert_choice, {"None": None})
+        if annotation in SCALARS:
+            return partial(_convert_scalar, *SCALARS[annotation])
+        if hasattr(annotation, "__supertype__"):
+            return self.build(annotation.__supertype__)
+        if origin is Literal:
+            return partial(_convert_choice, {_as_text(each): each for each in arguments})
+        if _is_union(annotation):
+            return partial(_convert_union, {each: self.build(each) for each in arguments})
+        if isinstance(annotation, type) and issubclass(annotation, Enum):
+            return partial(_convert_choice, {_as_text(each.value): each for each in annotation})
+        if validate := getattr(annotation, "model_validate", None) or getattr(annotation, "parse_obj", None):
+            return partial(_call_pydantic, validate)
+        if dataclasses.is_dataclass(annotation) or typing.is_typeddict(annotation):
+            return self._build_record(origin)
+        if origin in (dict, abc.Mapping):
+            return partial(_convert_mapping, *map(self.build, arguments or (Any, Any)))
+        if origin is tuple and arguments and ... not in arguments:
+            return partial(_convert_tuple, [self.build(each) for each in arguments])
+        if origin in (list, tuple, abc.Sequence):
+            item = self.build(arguments[0] if arguments else Any)
+            return partial(_convert_list, tuple if origin is tuple else list, item)
+        raise TypeError(f"cannot convert a payload to {annotation!r}; use {SUPPORTED}")
+
+    def _build_annotated(self, annotation: Any) -> Converter:
+        """Leave constraints such as `Field(gt=0)` to pydantic, if the application uses it."""
+        adapter = getattr(sys.modules.get("pydantic"), "TypeAdapter", None)
+        if adapter is None:
+            return self.build(get_args(annotation)[0])
+        return partial(_call_pydantic, adapter(annotation).validate_python)
+
+    def _build_record(self, kind: Any) -> Converter:
+        if kind in self._records:
+            return self._records[kind]
+        fields: dict[str, Converter] = {}
+        required: set[str] = set()
+        convert = self._records[kind] = partial(_convert_record, kind, fields, required)
+        try:
+            hints = typing.get_type_hints(kind, localns={kind.__name__: kind}, include_extras=True)
+        except NameError as error:
+            raise TypeError(f"cannot read the annotations of {kind.__name__}: {error}") from None
+        if dataclasses.is_dataclass(kind):
+            declared = [field for field in dataclasses.fields(kind) if field.init]
+            hints = {field.name: hints[field.name] for field in declared}
+            missing = dataclasses.MISSING
+            required.update(
+                each.name for each in declared if each.default is missing and each.default_factory is missing
+            )
+        else:
+            required.update(kind.__required_keys__)
+        for name, hint in hints.items():
+            if get_origin(hint) is typing.NotRequired:
+                required.discard(name)
+            is_wrapped = get_origin(hint) in (typing.Required, typing.NotRequired)
+            fields[name] = self.build(get_args(hint)[0] if is_wrapped else hint)
+        return convert
+
+
+def _convert_at(step: object, convert: Converter, value: Any) -> Any:
+    try:
+        return convert(value)
+    except InvalidValue as error:
+        raise error.within(step) from None
+
+
+def _convert_record(kind: Converter, fields: Mapping[str, Converter], required: set[str], value: Any) -> Any:
+    """Ignore unknown members, so that devices can add some."""
+    if not isinstance(value, dict):
+        raise _unexpected("a JSON object", value)
+    arguments = {}
+    for name, convert in fields.items():
+        if name in value:
+            arguments[name] = _convert_at(name, convert, value[name])
+        elif name in required:
+            raise InvalidValue("this field is missing", name)
+    try:
+        return kind(**arguments)  # type: ignore[call-arg]
+    except ValueError as error:  # from `__post_init__`
+        raise InvalidValue(f"{str(error)!r:.200}") from None
+
+
+def _convert_union(members: Mapping[Any, Converter], value: Any) -> Any:
+    if type(value) in members and not isinstance(value, dict | list):
+        return value
+    errors = []
+    for member, convert in members.items():
+        if member is not type(None):
+            try:
+                return convert(value)
+            except InvalidValue as error:
+                errors.append(error)
+    raise errors[0]
+
+
+def _convert_mapping(convert_key: Converter, convert_item: Converter, value: Any) -> dict[Any, Any]:
+    if not isinstance(value, dict):
+        raise _unexpected("a JSON object", value)
+    return {_convert_at(key, convert_key, key): _convert_at(key, convert_item, value[key]) for key in value}
+
+
+def _convert_list(kind: Converter, convert: Converter, value: Any) -> Any:
+    if not isinstance(value, list):
+        raise _unexpected("a list", value)
+    return kind(_convert_at(index, convert, item) for index, item in enumerate(value))
+
+
+def _convert_tuple(converters: list[Converter], value: Any) -> tuple[Any, ...]:
+    if not isinstance(value, list) or len(value) != len(converters):
+        raise _unexpected(f"a list of {len(converters)} items", value)
+    return tuple(_convert_at(index, convert, value[index]) for index, convert in enumerate(converters))

@@ -1,0 +1,70 @@
+"""The hook behind `@broker.login`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from broker import system
+from broker.app.functions import EMPTY, UserFunction
+from broker.auth.throttle import LoginThrottle
+from broker.auth.workers import Workers
+from broker.config import Config
+from broker.errors import NotAuthorized
+from broker.hook.base import ClientInfo, LoginHook, login_refusal
+from broker.hook.restrictions import Permissions
+from broker.packet.packets import Connect
+
+THREADS = 4
+TIMEOUT_SHARE = 0.9  # of the hook timeout, so that a login that has waited too long is refused as busy
+PARAMETERS = ("user_name", "username", "password", "client_id", "client")
+
+
+class FunctionLogin(LoginHook):
+    """Asks a function, at a pace that slows down guessing. The constructor raises TypeError."""
+
+    def __init__(self, function: Callable[..., Any], config: Config, clock: Callable[[], float]) -> None:
+        self._function = UserFunction(function)
+        self.id = self._function.name
+        parameters = self._function.parameters
+        for name, parameter in parameters.items():
+            if name not in PARAMETERS and parameter.default is EMPTY:
+                raise TypeError(
+                    f"the login function {self.id} has the parameter {name}; "
+                    "it can take user_name, password, client_id and client"
+                )
+        self._wanted = [name for name in parameters if name in PARAMETERS]
+        self._wants_bytes = "password" in parameters and self._function.annotation("password", str) is bytes
+        self._workers = Workers("login", THREADS, system.lower_thread_priority)
+        timeout = TIMEOUT_SHARE * config.capacity.hook_timeout
+        self._make_throttle = partial(
+            LoginThrottle, config.auth.failure_delay, timeout, clock, "capacity.hook_timeout"
+        )
+        self._throttle = self._make_throttle()
+
+    async def stop(self) -> None:
+        self._throttle = self._make_throttle()  # the next start may use another event loop
+        self._workers.stop()
+
+    async def authenticate(self, client: ClientInfo, packet: Connect) -> object:
+        credentials = (client.user_name or "", packet.password or b"")
+        return await self._throttle.run(
+            client.address, *credentials, partial(self._ask, client, *credentials)
+        )
+
+    async def _ask(self, client: ClientInfo, user_name: str, password: bytes) -> object:
+        for name in (user_name, client.client_id if "client_id" in self._wanted else ""):
+            if {"+", "#"}.intersection(name.split("/")):  # in a filter, it would grant the topics of others
+                raise NotAuthorized("the user name or the client ID is a wildcard")
+        given: dict[str, object] = {"user_name": user_name, "username": user_name, "password": password}
+        given |= {"client_id": client.client_id, "client": client}
+        if "password" in self._wanted and not self._wants_bytes:
+            try:
+                given["password"] = password.decode()
+            except UnicodeDecodeError:
+                raise NotAuthorized(f"the password is not UTF-8, and {self.id} does not take bytes") from None
+        result = await self._function.call({name: given[name] for name in self._wanted}, self._workers)
+        if result is not True and not isinstance(result, Permissions):
+            raise login_refusal(self.id, result)
+        return result

@@ -1,0 +1,255 @@
+"""RemoteBroker: handlers and calls for a broker in another process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import ssl
+import threading
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NoReturn, Self, TypeVar
+
+from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, Application, F
+from broker.app.handler import Handler
+from broker.app.remote_calls import Caller
+from broker.app.requests import DEFAULT_TIMEOUT_SECONDS
+from broker.app.runner import Host
+from broker.app.runners import Runners
+from broker.embedding.arguments import check_text
+from broker.embedding.payloads import Payload
+from broker.embedding.program import build_message
+from broker.embedding.signals import stop_on_signals
+from broker.errors import BrokerError
+from broker.packet.message import Message
+from broker.packet.packets import Properties
+from broker.queues.handler_names import HANDLER_GROUP, SHARED, handler_log_name
+from broker.queues.names import QUEUE
+from broker.queues.remote import RemoteQueues, RemoteSession
+from broker.threads import (
+    await_in_loop,
+    call_in_loop,
+    running_loop,
+    runs_in_other_thread,
+    submit,
+    wait_for_result,
+)
+from broker.topic.name import check_topic_name
+
+T = TypeVar("T")
+
+WINDOW_MESSAGES = 1000  # a worker that joins takes over a topic once these have been handled
+START_PATIENCE_SECONDS = 5.0
+GRACE_SECONDS = 5.0
+
+
+class RemoteBroker:
+    """A broker in another process, or a cluster, with the handlers and calls of `Broker`.
+
+    The calls connect when they are first used. The handlers run from `start` to `stop`, and all processes
+    that run a handler share its messages. Lost connections are opened again.
+
+    Args:
+        address: A `tcp://`, `tls://`, `ws://` or `wss://` URL, or several for the nodes of a cluster.
+        user_name: The User Name to log in with.
+        password: The password or token.
+        tls: The context for a private CA or a client certificate.
+        timeout: The seconds after which a call gives up with ConnectionError.
+    """
+
+    def __init__(
+        self,
+        address: str | Iterable[str] = "tcp://localhost:1883",
+        *,
+        user_name: str | None = None,
+        password: str | bytes | None = None,
+        tls: ssl.SSLContext | None = None,
+        timeout: float = 30.0,
+    ) -> None:
+        addresses = [address] if isinstance(address, str) else list(address)
+        self._make_queues: Callable[[], RemoteQueues] = partial(
+            RemoteQueues, address=addresses, user_name=user_name, password=password, tls=tls, timeout=timeout
+        )
+        self._make_queues()  # validates the arguments
+        self._timeout = timeout
+        self._application = Application()
+        self._links: tuple[RemoteQueues, Caller] | None = None
+        self._linking = threading.Lock()
+        self._process_id = os.getpid()
+        self._loop: asyncio.AbstractEventLoop | None = None  # in which the handlers run
+        self._runners: Runners | None = None
+        self._stopping = asyncio.Event()
+        self._is_lent = False  # the test kit starts and stops it
+        self._on_failure: Callable[[str, BaseException], None] = lambda name, error: None
+
+    def _link(self) -> tuple[RemoteQueues, Caller]:
+        """Return the connections of this process. A forked child opens its own."""
+        if self._process_id != os.getpid():
+            self._process_id = os.getpid()
+            self._linking = threading.Lock()
+            self._links = self._loop = self._runners = self._application.on_added = None
+        with self._linking:
+            if self._links is None:
+                queues = self._make_queues()
+                queues._loop()  # starts its thread
+                self._links = (queues, Caller(queues._server, f"app-{secrets.token_hex(8)}", self._timeout))
+            return self._links
+
+    # ---- handlers
+
+    def on(
+        self,
+        topic: str,
+        *,
+        name: str | None = None,
+        concurrency: int = DEFAULT_CONCURRENCY,
+        attempts: int = DEFAULT_ATTEMPTS,
+    ) -> Callable[[F], F]:
+        """Like `Broker.on`. From the first start, the broker keeps the messages while no worker runs."""
+        return self._application.on(topic, name, concurrency, attempts)
+
+    def login(self, function: Callable[..., object]) -> NoReturn:
+        """Raise BrokerError, because only the process that accepts the clients can check their logins."""
+        raise BrokerError(
+            "a login function must run in the broker's process: move it to a script that calls "
+            "Broker(...).run(), or use the [auth] settings of the daemon"
+        )
+
+    async def start(self) -> None:
+        """Run the handlers in this event loop. Raise MqttError if the broker refuses the login or a handler.
+
+        If the broker cannot be reached, a warning is logged, and the handlers start when it is back.
+        """
+        if not self._is_lent:
+            await self._start()
+
+    async def _start(self) -> None:
+        self._link()
+        if self._loop is not None:
+            raise BrokerError("the handlers are started already")
+        self._loop = asyncio.get_running_loop()
+        self._stopping = asyncio.Event()
+        runners = self._runners = Runners(Host(self._subscribe, self.publish, self._on_failure))
+        self._application.on_added = self._add
+        try:
+            await runners.start(self._application.handlers.values(), START_PATIENCE_SECONDS)
+        except BaseException:
+            await self._stop()
+            raise
+
+    def _subscribe(self, handler: Handler) -> RemoteSession:
+        queue = handler_log_name(SHARED, handler.name, handler.topic_filter).removeprefix(QUEUE)
+        return self._link()[0].subscribe("handler", queue, group=HANDLER_GROUP, in_flight=WINDOW_MESSAGES)
+
+    def _add(self, handler: Handler) -> None:
+        runners = self._runners
+        loop = self._loop
+        assert runners is not None and loop is not None
+        if runs_in_other_thread(loop):
+            wait_for_result(loop, submit(loop, runners.start([handler], START_PATIENCE_SECONDS)))
+        else:
+            runners.add(handler)
+
+    async def stop(self) -> None:
+        """Give running handlers five seconds to finish, and close the connections."""
+        if not self._is_lent:
+            await self._stop()
+
+    async def _stop(self) -> None:
+        if self._process_id != os.getpid():
+            return
+        if self._loop is not None and runs_in_other_thread(self._loop):
+            await await_in_loop(self._loop, self._stop())
+            return
+        runners = self._runners
+        self._runners = self._application.on_added = None
+        self._stopping.set()
+        try:
+            if runners is not None:
+                await runners.stop(GRACE_SECONDS)
+        finally:
+            links = self._links
+            self._links = self._loop = None
+            if links is not None:
+                queues, caller = links
+                await queues._call(caller.close())
+                await queues.close()
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.stop()
+
+    async def serve(self) -> None:
+        """Start if necessary, run the handlers until cancelled or asked to stop, then stop."""
+        if self._loop is None:
+            await self.start()
+        try:
+            await self._stopping.wait()
+        finally:
+            await self.stop()
+
+    def request_stop(self) -> None:
+        """Make `serve` or `run` stop and return. Safe to call from any thread."""
+        call_in_loop(self._loop, self._stopping.set)
+
+    def run(self) -> None:
+        """Run the handlers in a new event loop until Ctrl-C, SIGTERM or `request_stop`."""
+        if running_loop() is not None:
+            raise BrokerError("run() would block the running event loop; use `await broker.serve()` here")
+
+        async def serve_until_signal() -> None:
+            with stop_on_signals(self.request_stop):
+                await self.serve()
+
+        with suppress(KeyboardInterrupt):
+            asyncio.run(serve_until_signal())
+
+    # ---- calls
+
+    async def _call(self, work: Callable[[Caller], Coroutine[Any, Any, T]]) -> T:
+        queues, caller = self._link()
+        return await queues._call(work(caller))
+
+    async def publish(
+        self,
+        topic_name: str,
+        payload: Payload = b"",
+        *,
+        json: Any = ...,
+        qos: int = 0,
+        retain: bool = False,
+        properties: Properties | None = None,
+    ) -> int:
+        """Like `Broker.publish`, with the permissions of this login. Also raise ConnectionError.
+
+        A message whose connection is lost is sent again, so it may arrive twice.
+        """
+        message = build_message(topic_name, payload, qos, retain, properties, json)
+        check_topic_name(topic_name)
+        return await self._call(lambda caller: caller.publish_message(message))
+
+    async def request(
+        self,
+        topic_name: str,
+        payload: Payload = b"",
+        *,
+        json: Any = ...,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        reply_topic: str | None = None,
+        properties: Properties | None = None,
+    ) -> Message:
+        """Like `Broker.request`. Raise ConnectionError if the broker is away when the time is up."""
+        message = build_message(topic_name, payload, 1, False, properties, json)
+        check_topic_name(topic_name)
+        return await self._call(lambda caller: caller.request(message, timeout, reply_topic))
+
+    async def get_retained(self, topic_name: str) -> Message | None:
+        """Like `Broker.get_retained`."""
+        check_text("topic_name", topic_name)
+        check_topic_name(topic_name)
+        return await self._call(lambda caller: caller.get_retained(topic_name))

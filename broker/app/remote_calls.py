@@ -1,0 +1,115 @@
+"""The connection on which a `RemoteBroker` publishes, and receives answers. It runs in the links' thread."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from broker.app.requests import Requests
+from broker.errors import ReasonCode
+from broker.futures import cancel_and_wait, resolve
+from broker.locks import KeyedLocks
+from broker.mqtt_client import ConnectionEnded, OutgoingConnection
+from broker.packet.message import Message
+from broker.packet.packets import Publish, SubscribeRequest
+from broker.queues.remote_links import JobPublisher, Server, error_for
+
+NO_RETAINED = 2  # a value of the Retain Handling option
+
+
+class Caller(JobPublisher):
+    """Implements Inbox. A new connection subscribes when the next request needs it."""
+
+    def __init__(self, server: Server, client_id: str, timeout: float) -> None:
+        super().__init__(server, client_id)
+        self._timeout = timeout
+        self._filters: set[str] = set()  # of the current connection
+        self._retained: dict[str, asyncio.Future[Message | None]] = {}  # by topic
+        self._subscribing = KeyedLocks()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._requests = Requests(self, self.publish_message)
+
+    async def publish_message(self, message: Message) -> int:
+        """Return the Reason Code, which is 0 at QoS 0. Raise MqttError or ConnectionError."""
+        packet = Publish(
+            message.topic_name, message.payload, message.qos, message.retain, properties=message.properties
+        )
+        answer = await self.send(packet, self._timeout)
+        return ReasonCode.SUCCESS if answer is None else ReasonCode(answer.reason_code)
+
+    async def request(self, message: Message, timeout: float, reply_topic: str | None) -> Message:
+        try:
+            return await self._requests.request(message, timeout, reply_topic)
+        except TimeoutError:
+            if self._connection is None or self._connection.ended.done():
+                raise ConnectionError(f"the broker could not be reached within {timeout:g} s") from None
+            raise
+
+    def connected(self, connection: OutgoingConnection) -> None:
+        self._filters = set()
+        self._keep(asyncio.create_task(self._receive(connection)))
+
+    def _keep(self, task: asyncio.Task[None]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _receive(self, connection: OutgoingConnection) -> None:
+        with suppress(ConnectionEnded):
+            while True:
+                for packet in await connection.receive():
+                    connection.acknowledge(packet)
+                    if isinstance(packet, Publish):
+                        self._dispatch(packet)
+
+    def _dispatch(self, packet: Publish) -> None:
+        message = Message(packet.topic_name, packet.payload, packet.qos, packet.retain, packet.properties)
+        if packet.retain:
+            resolve(self._retained.get(packet.topic_name), message)
+        else:
+            self._requests.receive(message)
+
+    async def listen(self, topic_filter: str) -> None:
+        async def subscribe(connection: OutgoingConnection) -> None:
+            if topic_filter not in self._filters:
+                await _subscribe(connection, SubscribeRequest(topic_filter, 1, retain_handling=NO_RETAINED))
+                self._filters.add(topic_filter)
+
+        async with self._subscribing.lock(topic_filter):
+            await self.run(subscribe, self._timeout)
+
+    def ignore(self, topic_filter: str) -> None:
+        self._filters.discard(topic_filter)
+        self._keep(asyncio.create_task(self._unsubscribe_if_unused(topic_filter)))
+
+    async def _unsubscribe_if_unused(self, topic_filter: str) -> None:
+        async with self._subscribing.lock(topic_filter):
+            if topic_filter not in self._filters and self._connection is not None:
+                with suppress(ConnectionEnded):
+                    await self._connection.unsubscribe([topic_filter])
+
+    async def get_retained(self, topic_name: str) -> Message | None:
+        async def fetch(connection: OutgoingConnection) -> Message | None:
+            found = self._retained[topic_name] = asyncio.get_running_loop().create_future()
+            try:
+                await _subscribe(connection, SubscribeRequest(topic_name, 1))
+                await connection.ping()  # its answer follows the retained message
+            finally:
+                del self._retained[topic_name]
+            return found.result() if found.done() else None
+
+        try:
+            async with self._subscribing.lock(topic_name):
+                return await self.run(fetch, self._timeout)
+        finally:
+            self._keep(asyncio.create_task(self._unsubscribe_if_unused(topic_name)))
+
+    async def close(self) -> None:
+        await cancel_and_wait(self._tasks)
+        await super().close()
+
+
+async def _subscribe(connection: OutgoingConnection, request: SubscribeRequest) -> None:
+    suback = await connection.subscribe([request])
+    if suback.reason_codes[0] >= ReasonCode.UNSPECIFIED_ERROR:
+        what = f"the subscription to {request.topic_filter!r}"
+        raise error_for(suback.reason_codes[0], suback.properties, what)

@@ -1,0 +1,106 @@
+"""Requests, and the answers of handlers."""
+
+import asyncio
+from dataclasses import dataclass
+
+import aiomqtt
+import pytest
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
+
+from broker import Broker, Permissions, RemoteBroker
+from tests.app.support import ANY_PORT, application, device, receive, start_application, until
+from tests.support.peer import run_async
+from tests.support.ports import free_port
+
+FORMS = pytest.mark.parametrize("form", ["embedded", "remote"])
+
+
+@dataclass
+class State:
+    on: bool
+
+
+@FORMS
+@run_async
+async def test_concurrent_requests_get_their_own_answers_from_a_device(form):
+    async with application(form) as (broker, app), device(broker) as pump:
+        await pump.subscribe("cmd/pump", 1)
+        asking = asyncio.gather(*(app.request("cmd/pump", json={"n": n}, timeout=30) for n in range(20)))
+        for request in reversed([await receive(pump) for _ in range(20)]):
+            assert 0 < request.properties.MessageExpiryInterval <= 30
+            await pump.publish(request.properties.ResponseTopic, request.payload, retain=True)
+        assert [answer.json() for answer in await asking] == [{"n": n} for n in range(20)]
+        assert await broker.list_retained("$reply/#") == []
+
+
+@FORMS
+@run_async
+async def test_mqtt_3_device_answers_on_a_topic_of_its_own(form):
+    async with application(form) as (broker, app), device(broker, aiomqtt.ProtocolVersion.V311) as pump:
+        await pump.subscribe("cmd/pump", 1)
+        await pump.publish("pump/state", "old", qos=1, retain=True)
+        assert (await app.get_retained("pump/state")).text == "old"
+        assert await app.get_retained("pump/other") is None
+        asking = asyncio.gather(*(app.request("cmd/pump", n, reply_topic="pump/state") for n in range(3)))
+        for _ in range(3):
+            await pump.publish("pump/state", (await receive(pump)).payload, qos=1, retain=True)
+        assert [answer.text for answer in await asking] == ["0", "1", "2"]
+
+
+@FORMS
+@run_async
+async def test_request_without_an_answer_times_out(form):
+    async with application(form) as (broker, app), device(broker) as pump:
+        with pytest.raises(TimeoutError, match="no client or handler has subscribed to 'cmd/pump'"):
+            await app.request("cmd/pump", timeout=3600)
+        await pump.subscribe("cmd/pump")
+        with pytest.raises(TimeoutError, match=r"no answer within 0\.05 s"):
+            await app.request("cmd/pump", timeout=0.05)
+
+
+@run_async
+async def test_request_names_a_missing_broker():
+    async with RemoteBroker(f"tcp://127.0.0.1:{free_port()}") as app:
+        with pytest.raises(ConnectionError, match="could not be reached"):
+            await app.request("cmd/pump", timeout=0.05)
+
+
+@FORMS
+@pytest.mark.parametrize(
+    ("result", "payload"), [(State(True), b'{"on": true}'), ("é", "é".encode()), (False, b"false"), (0, b"0")]
+)
+@run_async
+async def test_result_of_a_handler_answers_the_request(form, result, payload):
+    async with application(form) as (_, app):
+        app.on("ask", name="silent")(lambda: None)
+        app.on("ask")(lambda: result)
+        await start_application(app)
+        answer = await app.request("ask", properties={"correlation_data": "id-7"}, timeout=30)
+    assert (answer.payload, answer.properties["correlation_data"]) == (payload, b"id-7")
+
+
+@pytest.mark.parametrize(
+    ("response_topic", "is_answered"),
+    [
+        ("acme/answers", True),
+        ("cmd/pump", True),
+        ("announcements", False),
+        ("cmd/other", False),
+        ("other/pump", False),
+        ("$SYS/broker/version", False),
+    ],
+)
+@run_async
+async def test_client_cannot_make_a_handler_publish_to_the_topics_of_others(response_topic, is_answered):
+    broker = Broker(listen=ANY_PORT)
+    broker.login(lambda: Permissions(publish="acme/#", subscribe=["cmd/pump", "announcements"]))
+    calls = []
+    broker.on("acme/ask")(lambda: calls.append(1) or "answer")
+    properties = Properties(PacketTypes.PUBLISH)
+    properties.ResponseTopic = response_topic
+    answers = broker.subscribe(response_topic, retained=False)
+    async with broker, device(broker, username="pump") as pump:
+        await pump.publish("acme/ask", qos=1, properties=properties)
+        await until(lambda: calls)
+    assert ("answer" in [each.text async for each in answers]) == is_answered
