@@ -42,6 +42,7 @@ nav:
   - Guides:
       - Python:
           - embedding.md
+          - applications.md
           - hooks.md
           - pytest.md
           - Examples: repository/examples.md

@@ -142,3 +142,11 @@ def test_cluster_load_compares_nodes_with_a_plain_broker(load: str) -> None:
     options = "--nodes 0 4 --rounds 1 --devices 40 --rate 200 --secs 0.5"
     bursts = [row for row in rows(run("cluster_load", load, *options.split())) if row[0] == f"{load}, bursts"]
     assert [(row[1], float(row[2]) > 0) for row in bursts] == [("Plain", True), ("4", True)]
+
+
+@pytest.mark.full
+def test_handlers_measures_each_part() -> None:
+    require_tool("mosquitto")
+    command = [sys.executable, "-m", "benchmarks.handlers", "--turns", "1", "--rates", "100"]
+    output = subprocess.check_output(command, text=True, timeout=100, cwd=BENCHMARKS.parent)
+    assert "| 100 |" in output and output.count("ratio") == 2

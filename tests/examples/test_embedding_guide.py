@@ -22,7 +22,8 @@ from tests.support.ports import free_port
 
 GUIDE = (ROOT / "docs" / "embedding.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
-SCRIPT, ASYNCIO, BLOCKING, FLASK, DJANGO_MQTT, DJANGO_WSGI, *NOTEBOOK, FASTAPI, MANAGEMENT, CLOCK = PROGRAMS
+APPLICATION, SCRIPT, ASYNCIO, BLOCKING, FLASK, DJANGO_MQTT, DJANGO_WSGI, *OTHERS = PROGRAMS
+*NOTEBOOK, FASTAPI, MANAGEMENT, CLOCK = OTHERS
 ENVIRONMENT = os.environ | NATIVE.environ
 
 DJANGO_URLS = """
@@ -62,7 +63,7 @@ def serving(program, port, folder):
     """Run *program* until it listens on *port*. Afterwards, Ctrl-C must stop it quietly."""
     with contextlib.chdir(folder), NATIVE.start("-c", program) as process:
         wait_for_port(port, process, process.stderr.read)
-        yield
+        yield process
         process.send_signal(signal.SIGINT)
         _, errors = process.communicate()
         assert process.returncode == 0 and "Traceback" not in errors, errors
@@ -89,6 +90,14 @@ def test_serves_until_ctrl_c(example, tmp_path):
     with serving(program.replace("1883", str(port)), port, tmp_path):
         login = {"username": "ada", "password": "lovelace"}
         publish.single("users/ada/a", qos=1, hostname="127.0.0.1", port=port, auth=login)
+
+
+def test_application(tmp_path):
+    port = free_port()
+    with serving(APPLICATION.replace("1883", str(port)), port, tmp_path) as process:
+        login = {"username": "pump-7", "password": "secret"}
+        publish.single("acme/pump-7/reading", '{"celsius": 21.5}', 1, port=port, auth=login)
+        assert process.stdout.readline() == "acme pump-7 21.5\n"
 
 
 def put(port, topic):
@@ -124,8 +133,8 @@ def save(program, path, mqtt_port):
     path.write_text(program.replace("1883", str(mqtt_port)))
 
 
-def retained(mqtt_port):
-    return subscribe.simple("house/lamp", hostname="127.0.0.1", port=mqtt_port).payload
+def retained(mqtt_port, auth=None):
+    return subscribe.simple("house/lamp", hostname="127.0.0.1", port=mqtt_port, auth=auth).payload
 
 
 @pytest.mark.parametrize(
@@ -159,8 +168,10 @@ def test_django(tmp_path):
     (tmp_path / "mysite/urls.py").write_text(DJANGO_URLS)
     with web_server("manage.py runserver {port}", tmp_path) as port:
         assert put(port, "house/lamp") == 204
-        assert retained(mqtt_port) == b"on"
-        subprocess.run([sys.executable, "manage.py", "check"], cwd=tmp_path, env=ENVIRONMENT, check=True)
+        options = {"cwd": tmp_path, "env": ENVIRONMENT | {"DJANGO_SUPERUSER_PASSWORD": "secret"}}
+        for command in ("migrate", "createsuperuser --noinput --username ann --email ann@example.com"):
+            subprocess.run([sys.executable, "manage.py", *command.split()], check=True, **options)
+        assert retained(mqtt_port, {"username": "ann", "password": "secret"}) == b"on"
 
 
 def test_jupyter(tmp_path):

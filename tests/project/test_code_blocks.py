@@ -35,7 +35,7 @@ OUTPUT = {"queues": "orders 1 b'first'\n"}
         pytest.param(path.stem, code, id=f"{path.stem}-{number}")
         for path in sorted(DOCS.glob("*.md"))
         for number, code in enumerate(blocks(path, "python"))
-        if path.stem not in TESTED_ELSEWHERE and "RemoteQueues" not in code
+        if path.stem not in TESTED_ELSEWHERE and "Remote" not in code
     ],
 )
 def test_python_block(page, code, tmp_path, monkeypatch, capsys):
@@ -97,6 +97,25 @@ def test_getting_started(tmp_path):
         assert run(log_in, port) == "greetings/first hello\n"
         with pytest.raises(subprocess.CalledProcessError):
             run(greet, port)
+
+
+def test_remote_handler():
+    [code] = [each for each in blocks(DOCS / "applications.md", "python") if "RemoteBroker" in each]
+
+    async def run():
+        async with Broker(listen="127.0.0.1:0") as broker:
+            program = code.replace("tcp://localhost:1883", broker.addresses[0])
+            command = [sys.executable, "-c", program]
+            worker = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
+            try:
+                while await broker.publish("acme/pump/reading", json={"on": True}):  # until it has a handler
+                    await asyncio.sleep(0.05)
+                assert await worker.stdout.readline() == b"acme pump {'on': True}\n"
+            finally:
+                worker.terminate()
+            assert await worker.wait() == 0
+
+    asyncio.run(asyncio.wait_for(run(), 60))
 
 
 @pytest.mark.parametrize(("number", "status"), [(0, -15), (1, 0)])

@@ -1,11 +1,13 @@
 """Run the README's program and client commands, on a free port instead of 1883."""
 
+import os
 import signal
 import socket
 import subprocess
 import sys
 import time
 
+from tests.platforms.pythons import NATIVE
 from tests.project.test_docs import ROOT, blocks
 from tests.support.tools import require_tool
 
@@ -13,7 +15,7 @@ from tests.support.tools import require_tool
 _, CLIENTS = blocks(ROOT / "README.md", "sh")
 
 
-def test_server_checks_logins_and_stops_quietly():
+def test_server_checks_logins_and_stops_quietly(tmp_path):
     require_tool("mosquitto_pub", install="mosquitto-clients")
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
@@ -23,13 +25,15 @@ def test_server_checks_logins_and_stops_quietly():
         return subprocess.run(["sh", "-ec", script], capture_output=True, text=True, timeout=60)
 
     source = SERVER.replace("Broker(", f"Broker(listen='tcp://127.0.0.1:{port}', ")
-    with subprocess.Popen([sys.executable, "-c", source], stderr=subprocess.PIPE, text=True) as server:
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "env": os.environ | NATIVE.environ}
+    with subprocess.Popen([sys.executable, "-uc", source], text=True, cwd=tmp_path, **options) as server:
         try:
             for _ in range(600):
                 if not (done := run_clients("secret")).returncode:
                     break
                 time.sleep(0.1)
             assert done.stdout == "greetings/first hello\n"
+            assert server.stdout.readline() == "first hello\n"
             assert "not authorised" in run_clients("wrong").stderr
         finally:
             server.send_signal(signal.SIGINT)

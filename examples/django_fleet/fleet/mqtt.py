@@ -1,0 +1,34 @@
+"""The broker, its login and its handler. Plain functions run in threads, so they may use the ORM."""
+
+from dataclasses import dataclass
+
+from django.conf import settings
+from django.contrib.auth import authenticate
+from django.db import close_old_connections
+
+from broker import BackgroundBroker, Permissions
+from fleet.models import Reading
+
+broker = BackgroundBroker(listen=settings.MQTT_LISTEN, store="broker.db")
+
+
+@dataclass
+class Measurement:
+    number: int
+    value: float
+
+
+@broker.login
+def login(user_name: str, password: str) -> Permissions | None:
+    close_old_connections()  # as Django does for each request
+    if authenticate(username=user_name, password=password) is None:
+        return None
+    return Permissions(publish=[f"devices/{user_name}/#"], subscribe=[f"cmd/{user_name}"])
+
+
+@broker.on("devices/{device}/reading")
+def save(device: str, measurement: Measurement) -> None:
+    close_old_connections()
+    Reading.objects.get_or_create(
+        device=device, number=measurement.number, defaults={"value": measurement.value}
+    )
