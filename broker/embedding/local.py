@@ -74,6 +74,10 @@ class LocalSubscription:
         """The number of messages that have not been read."""
         return len(self._waiting)
 
+    def count_acknowledged(self) -> int:
+        """Return how many of the unread messages have QoS 1 or 2."""
+        return sum(message.qos > 0 for message in self._waiting.copy())
+
     @property
     def limit_bytes(self) -> int:
         """The backlog above which publishers are slowed."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, count
 from typing import Any
 
 from broker.core.state import Core
+from broker.diagnostics import quote
 from broker.embedding.arguments import check_qos, check_text, wrong_type
 from broker.embedding.local import LocalSubscription
 from broker.embedding.payloads import Payload, encode_payload
@@ -15,8 +17,11 @@ from broker.errors import ProtocolError
 from broker.packet.message import Message, as_message, travelling
 from broker.packet.packets import NO_PROPERTIES, Properties
 from broker.packet.properties import Place, property_block
+from broker.threads import running_loop
 from broker.topic.name import check_topic_filter, split_share
 from broker.topic.subscription import Subscription
+
+log = logging.getLogger("broker")
 
 
 class DefaultMaximum(int):
@@ -24,6 +29,7 @@ class DefaultMaximum(int):
 
 
 DEFAULT_MAXIMUM = DefaultMaximum(10_000)
+RECENT_SECONDS = 10.0
 
 
 def build_message(
@@ -65,6 +71,8 @@ class LocalSubscriptions:
         self._broker_loop = broker_loop
         self._filters: dict[LocalSubscription, str] = {}
         self._numbers = count(1)
+        # Those that have just ended with unread messages: a program cancels its tasks, then stops the broker.
+        self._recently_closed: dict[LocalSubscription, str] = {}
 
     def open(self, topic_filter: str, qos: int, retained: bool, maximum: int) -> LocalSubscription:
         """Implement `Broker.subscribe`."""
@@ -93,12 +101,25 @@ class LocalSubscriptions:
         return local
 
     def _remove(self, local: LocalSubscription) -> None:
-        self._core.subscriptions.remove(local, self._filters.pop(local))
+        topic_filter = self._filters.pop(local)
+        self._core.subscriptions.remove(local, topic_filter)
         self._core.flow.program_backlogs.discard(local)
+        if self._core.journal.has_store and local.waiting_count and (loop := running_loop()):
+            self._recently_closed[local] = topic_filter
+            loop.call_later(RECENT_SECONDS, self._recently_closed.pop, local, None)
 
     def __len__(self) -> int:
         return len(self._filters)
 
     def close_all(self) -> None:
+        """End all subscriptions. With a store, count the acknowledged messages that it does not keep."""
         for local in tuple(self._filters):
             local.close()
+        for local, topic_filter in self._recently_closed.items():
+            if unread := local.count_acknowledged():
+                log.warning(
+                    "%d messages of the subscription to %s were unread at the stop, and are not stored; "
+                    "a handler (@broker.on) would keep them",
+                    unread, quote(topic_filter),
+                )  # fmt: skip
+        self._recently_closed.clear()

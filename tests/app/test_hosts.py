@@ -85,6 +85,21 @@ def test_start_can_wait_for_the_previous_process(tmp_path):
     new.stop()
 
 
+@pytest.mark.parametrize("is_closed_first", [False, True])
+def test_stop_counts_what_a_live_subscription_has_not_read(is_closed_first, tmp_path, caplog):
+    async def run():
+        async with Broker(listen=[], store=tmp_path / "db") as broker:
+            messages = broker.subscribe("a")
+            for qos in (1, 1, 2, 0):
+                await broker.publish("a", qos=qos)
+            await anext(messages)
+            if is_closed_first:
+                messages.close()
+
+    asyncio.run(run())
+    assert "2 messages of the subscription to 'a' were unread at the stop" in caplog.text
+
+
 CRASH = """
 import os, sys
 import paho.mqtt.client as paho
