@@ -12,6 +12,7 @@ from deltalake import DeltaTable, Field, TableFeatures
 
 from spark import compact
 from spark.errors import Refused
+from spark.silver.tables import read_wide
 from spark.storage import list_files
 from tests.spark.decoding import NOON, RULE, SECOND
 from tests.spark.lake import Lake
@@ -45,6 +46,15 @@ def test_deletion_vectors_are_refused_before_anything_changes(lake):
     assert {
         name for name in list_files(lake.out).keys() ^ before.keys() if not name.endswith(".lock")
     } == set()
+
+
+@FULL
+def test_read_wide_refuses_deletion_vectors(lake):
+    lake.publish(("t", "20"))
+    lake.decode(RULE)
+    delta(lake, "r").alter.add_feature(TableFeatures.DeletionVectors, allow_protocol_versions_increase=True)
+    with pytest.raises(Refused, match="r uses the Delta feature deletionVectors"):
+        read_wide(lake.spark, lake.out, "r")
 
 
 @FULL

@@ -67,6 +67,28 @@ def test_exit_codes_and_formats(
 
 
 @pytest.mark.full
+def test_topics_that_gave_no_number_are_listed_with_a_sample(
+    spark: SparkSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    readings = {
+        "collectd": "1448840558.555:1714962432",
+        "csv": "21.5,40,7",
+        "xml": "<r><t>21.5</t></r>",
+        "comma": "21,5",
+        "unit": "21.5 C",
+    }
+    lake = Lake(spark, tmp_path)
+    lake.publish(*readings.items(), ("door", "ajar"), ("oven", "121.5"))
+    made = lake.decode().report(tmp_path / "report.txt")
+    assert {topic for each in made["doubts"] for topic in each["topics"]} == {*readings, "door"}
+    listed, printed = (tmp_path / "report.txt").read_text("utf-8"), capsys.readouterr().err
+    for doubt in made["doubts"]:
+        sample = f"For example: {(readings | {'door': 'ajar'})[doubt['topics'][0]]}"
+        assert sample in listed
+        assert (sample in printed) == bool(doubt["rule"]) == (doubt["topics"] != ["door"])
+
+
+@pytest.mark.full
 def test_live_rates_tell_what_the_watermark_dropped(
     spark: SparkSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -176,7 +176,7 @@ def test_a_negative_reason_code_fails_the_job(session: SparkSession, tmp_path: P
     df = session.createDataFrame([("$SYS/x", "1")], "topic string, payload string")
     with broker_with_dedup(tmp_path) as broker, pytest.raises(PySparkException) as caught:
         df.write.format("mqtt").mode("append").option("port", broker.port).save()
-    assert "refused a message to '$SYS/x' with 0x90" in str(caught.value)
+    assert "refused a message to '$SYS/x': Topic name invalid (0x90)" in str(caught.value)
 
 
 def test_secrets_stay_out_of_checkpoint_plan_and_errors(
