@@ -23,7 +23,15 @@ from spark.silver.layout import SERIES_TAG
 from spark.silver.points import NUMERIC_TEXT, QUANTITY, Points
 from spark.silver.rules import Rule, rule_of
 from spark.silver.shapes import IDENTITY_KEY, words
-from spark.silver.suggestions import AUTO, Settings, printable, settings_of, text_formats, toml_lines
+from spark.silver.suggestions import (
+    AUTO,
+    GROUPED_NUMBER,
+    Settings,
+    printable,
+    settings_of,
+    text_formats,
+    toml_lines,
+)
 
 KINDS = ("mixed", "split", "text", "words")
 MAX_ADVICE_PER_KIND = 12
@@ -33,6 +41,14 @@ MAX_COMPARED_FIELDS = 24  # each label is compared with each number
 MAX_EXAMINED_CHARACTERS = 128 << 10  # of one topic
 MAX_ADDED_TAGS = 3
 NO_NUMBER = "No message gave a number, so nothing is plotted."
+WIDE_TEXT = (
+    "The payloads contain NUL bytes and are read as text. If they are UTF-16, give them a rule with"
+    ' encoding = "utf-16-le" or "utf-16-be".'
+)
+DECIMAL_OR_COLUMNS = (
+    'A decimal comma needs numbers = ["value"]; two readings need format = "csv" and columns = ["a", "b"].'
+)
+TWO_INTEGERS = re.compile(r"[-+]?\d+,\d+")
 MIN_PATTERN_MESSAGES = 10  # fewer messages show a pattern by chance
 
 # These patterns are sought in a key as `words` spells it.
@@ -139,6 +155,7 @@ def find_doubts(topic: str, payloads: Sequence[str]) -> list[Doubt]:
         del texts[0]
     messages = {}
     settings = ""
+    sample = -1
     with suppress(Exception):  # advice is never worth a failed batch
         trial = first = Trial(texts, AUTO)
         for kind, check in (("text", _check_text), ("split", _check_split), ("mixed", _check_mixed)):
@@ -147,10 +164,25 @@ def find_doubts(topic: str, payloads: Sequence[str]) -> list[Doubt]:
                 kind = "words"
             if message:
                 messages[kind] = printable(message)
-        settings = "" if trial is first else "\n".join(toml_lines(trial.settings))
+        if all(map(TWO_INTEGERS.fullmatch, texts)) and trial is not first:
+            if messages.pop("mixed", None):  # as decimals they jump, which speaks for two columns
+                trial = first
+            messages["text"] = f"{messages['text']} {DECIMAL_OR_COLUMNS}"
+        if trial is not first:
+            settings = "\n".join(toml_lines(trial.settings))
+            sample = _newest_improved(first, trial)
     return [
-        Doubt(topic, kind, message, _shortened(texts[-1]), settings) for kind, message in messages.items()
+        Doubt(topic, kind, message, _shortened(texts[sample]), settings) for kind, message in messages.items()
     ]
+
+
+def _newest_improved(first: Trial, better: Trial) -> int:
+    """Return the index of a message that shows what the suggested rule does. Others may have another form."""
+    before, after = (
+        Counter(record.message for record in trial.records for _ in record.numbers)
+        for trial in (first, better)
+    )
+    return max(after - before or after, default=-1)
 
 
 def _shortened(text: str, limit: int = MAX_SAMPLE_CHARACTERS) -> str:
@@ -181,6 +213,8 @@ def _check_text(trial: Trial) -> tuple[str, Trial]:
     }
     if 2 * len(without_number) <= len(trial.payloads) - trial.failures:
         return "", trial
+    if 2 * sum("\0" in text for text in plain) > len(plain):
+        return WIDE_TEXT, trial
     is_one_quantity = all(map(QUANTITY.fullmatch, plain))  # with an unclear comma or unit; do not guess
     for settings in () if is_one_quantity else text_formats(plain):
         better = trial.with_settings(settings)
@@ -203,6 +237,12 @@ def _with_quantities(trial: Trial) -> tuple[Trial, str]:
         values = {each["number"] for each in found}
         commas = [value for value in values if "," in value]
         may_be_thousands = commas and all(re.fullmatch(r"\D?[1-9]\d{0,2},\d{3}", each) for each in commas)
+        points = [value for value in values if "." in value]
+        has_fractions = any(record.numbers.get(name, 0) % 1 for record in trial.records)
+        if commas and (points or has_fractions):  # one of the two marks may separate thousands
+            continue
+        if (commas or points) and any(map(GROUPED_NUMBER.search, texts)):
+            continue
         is_code = found[0][0].isalnum() and (len(values) < 3 or not found[0]["unit"])  # "4G" or "007"
         if not (may_be_thousands or is_code):
             examples[name] = found[-1][0]
@@ -371,7 +411,7 @@ def _interleaved(trial: Trial) -> Iterator[str]:
 def advice(doubts: Sequence[Doubt]) -> list[dict[str, Any]]:
     """Merge doubts of equal kind and settings, and give each group a rule. Larger groups come first."""
     groups: dict[tuple[str, str], list[Doubt]] = {}
-    for doubt in sorted(doubts):
+    for doubt in sorted(_one_for_each_rule(doubts)):
         groups.setdefault((doubt.kind, doubt.settings), []).append(doubt)
     ranked = sorted(groups.values(), key=lambda group: (not group[0].settings, -len(group)))
     return [
@@ -379,6 +419,18 @@ def advice(doubts: Sequence[Doubt]) -> list[dict[str, Any]]:
         for kind in KINDS
         for group in [each for each in ranked if each[0].kind == kind][:MAX_ADVICE_PER_KIND]
     ]
+
+
+def _one_for_each_rule(doubts: Sequence[Doubt]) -> list[Doubt]:
+    """Join the doubts that one rule of one topic addresses, so that the rule is suggested once."""
+    joined: dict[tuple[str, str], Doubt] = {}
+    for doubt in sorted(doubts):
+        key = (doubt.topic, doubt.settings or doubt.kind)
+        if earlier := joined.get(key):
+            joined[key] = earlier._replace(message=f"{earlier.message} {doubt.message}")
+        else:
+            joined[key] = doubt
+    return list(joined.values())
 
 
 def _advice_for(group: Sequence[Doubt]) -> dict[str, Any]:

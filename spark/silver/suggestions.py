@@ -6,20 +6,32 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import UTC
+from itertools import pairwise
 from typing import Any
 
 from spark.silver.layout import Layout
 from spark.silver.paths import Path
 from spark.silver.points import QUANTITY
 from spark.silver.times import has_zone, parse_time
+from spark.silver.values import NUMBER
 
 Settings = dict[str, Any]  # a [[rule]] table without its name and filter
 
 AUTO: Settings = {"format": "auto", "fallback": "text"}
 MAX_COLUMNS = 40
 MAX_TEMPLATE_CHARACTERS = 2000
-TOKEN = re.compile(r"(\d{4}-\d\d-\d\d[T ][\w:.+-]+|[-+]?\d+,\d+(?![.,]?\d)|[\w.+%°-]+)")
-TOKEN_PATTERN = r"[\w.+%°-]++"  # possessive, so that a failing match takes linear time
+# These patterns are possessive, so that a failing match takes linear time.
+TOKEN_PATTERN = r"[\w.+%°−-]++"
+DECIMAL_PATTERN = r"[-+−]?\d++(?:[.,]\d++)?+(?:[eE][-+]?\d++)?+"
+TOKEN = re.compile(r"(\d{4}-\d\d-\d\d[T ][\w:.+-]+|[-+−]?\d+,\d++(?:[eE][-+]?\d+)?(?![.,]?\d)|[\w.+%°−-]+)")
+# Digits in groups: 1.249,3 and 1,249.3, or 1,249,300, 1,24,930, 1'249 and 1 249.
+GROUPED_NUMBER = re.compile(
+    r"(?<![\w.:])(?<!\d[-/])[1-9]\d{0,2}"
+    r"(?:(?:\.\d{3})++,\d|(?:,\d\d)*,\d{3}(?:\.\d|,\d{3}(?!\d))|(?:,\d\d)+,\d{3}(?!\d)"
+    r"|[ '’\xa0\u2009\u202f]\d{3}(?!\d))"
+)
+DETACHED_SIGN = re.compile(r"[-−][ \t]+\d|[–—][ \t]*\d|(?<!\S)\(\d[\d.,]*\)")  # "- 5", "–5" or "(5)"
+CONTROL_CHARACTER = re.compile(r"[\0-\x01\x04-\x08\x0e-\x1f]")  # STX and ETX frame the lines of instruments
 
 
 def printable(text: str) -> str:
@@ -70,12 +82,19 @@ def settings_of(layout: Layout) -> Settings:
 
 
 def text_formats(texts: Sequence[str]) -> Iterator[Settings]:
-    """Yield rules that might find the numbers in *texts*, which are not JSON. The simplest comes first."""
+    """Yield rules that might find the numbers in *texts*, which are not JSON. The simplest comes first.
+
+    Yield none that could take a part of a number for a reading.
+    """
+    if any(map(CONTROL_CHARACTER.search, texts)):
+        return
     lines = texts[-1].splitlines()[:2]
     for delimiter in ";\t|,:" if lines and "=" not in lines[0] and "<" not in lines[0] else "":
         cells = [cell.strip() for cell in lines[0].split(delimiter)]
         settings: Settings = {"format": "csv"} | ({} if delimiter == "," else {"delimiter": delimiter})
         if not 1 < len(cells) <= MAX_COLUMNS:
+            continue
+        if delimiter == "," and _commas_may_be_in_numbers(texts):
             continue
         if len(lines) > 1 and not any(map(QUANTITY.fullmatch, cells)):
             yield settings | _event_time(cells, lines[1].split(delimiter))
@@ -85,6 +104,31 @@ def text_formats(texts: Sequence[str]) -> Iterator[Settings]:
     yield from _template(texts)
 
 
+def _commas_may_be_in_numbers(texts: Sequence[str]) -> bool:
+    """Return True if a comma could be a decimal comma or separate thousands, instead of columns."""
+    rows = [line for text in texts for line in text.splitlines() if re.search(r"\d,\d", line)]
+    if rows and all(GROUPED_NUMBER.search(row) or QUANTITY.fullmatch(row) for row in rows):
+        return True
+    return any(
+        re.search(r"(?<![\w.])(?<!\d[-/:])\d+$", left)
+        and re.match(r"\d++(?![.:/-])", right)
+        and not (NUMBER.fullmatch(left.strip()) and NUMBER.fullmatch(right.strip()))
+        for row in rows
+        for left, right in pairwise(row.split(","))
+    )
+
+
+def _has_unclear_number(parts: Sequence[str]) -> bool:
+    """Return True if the tokens of a text, which alternate with its gaps, may be pieces of a number."""
+    text = "".join(parts)
+    is_cut = any(
+        gap == "," and left[-1].isdigit() and right[0].isdigit() and not ("." in left and "." in right)
+        for left, gap, right in zip(parts[1::2], parts[2::2], parts[3::2], strict=False)
+        if ":" not in left
+    )
+    return is_cut or bool(GROUPED_NUMBER.search(text) or DETACHED_SIGN.search(text))
+
+
 def _template(texts: Sequence[str]) -> Iterator[Settings]:
     """Yield a pattern for the most common form of *texts*, with a group for each number and varying word."""
     bodies = [re.sub(r"\A<\?xml[^>]*>\s*", "", text) for text in texts if len(text) < MAX_TEMPLATE_CHARACTERS]
@@ -92,7 +136,10 @@ def _template(texts: Sequence[str]) -> Iterator[Settings]:
     if not splits:
         return
     [(gaps, _)] = Counter(tuple(parts[::2]) for parts in splits).most_common(1)
-    slots = list(zip(*(parts[1::2] for parts in splits if tuple(parts[::2]) == gaps), strict=True))
+    splits = [parts for parts in splits if tuple(parts[::2]) == gaps]
+    if all(map(_has_unclear_number, splits)):  # one clear message shows what the separators mean
+        return
+    slots = list(zip(*(parts[1::2] for parts in splits), strict=True))
     labels = {}  # of the slots that become groups
     label = ""
     for index, slot in enumerate(slots):
@@ -106,16 +153,18 @@ def _template(texts: Sequence[str]) -> Iterator[Settings]:
     names = dict(zip(labels, _names(list(labels.values()), examples), strict=True))
     pattern = ""
     for index, gap in enumerate(gaps):
-        pattern += r"\s*".join(map(re.escape, re.split(r"\s+", gap)))
+        space = r"\s+" if gap.isspace() and index - 1 in names and index in names else r"\s*"
+        pattern += space.join(map(re.escape, re.split(r"\s+", gap)))
         if index in names:
             is_plain = all(re.fullmatch(TOKEN_PATTERN, each) for each in slots[index])
-            wider = r"[\d-]{10}[T ][\w:.+-]++" if ":" in slots[index][0] else r"[-+]?\d++(?:[.,]\d++)?+"
+            wider = r"[\d-]{10}[T ][\w:.+-]++" if ":" in slots[index][0] else DECIMAL_PATTERN
             pattern += f"(?P<{names[index]}>{TOKEN_PATTERN if is_plain else wider})"
         elif index < len(slots):
             pattern += re.escape(slots[index][0])
     if 0 < len(names) <= MAX_COLUMNS:
-        anchor = "" if pattern.startswith("<") else "(?m)^"
-        yield {"format": "regex", "pattern": anchor + pattern} | _event_time(list(names.values()), examples)
+        if not pattern.startswith("<"):
+            pattern = rf"(?m)^{pattern}\s*?$"  # without the end, a later "1,249.3" would be read as 1
+        yield {"format": "regex", "pattern": pattern} | _event_time(list(names.values()), examples)
 
 
 def _is_time(text: str) -> bool:

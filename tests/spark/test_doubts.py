@@ -126,6 +126,8 @@ def test_the_suggested_rule_corrects_the_series(kinds, make, corrected):
     doubts = find_doubts("t", payloads)
     assert [doubt.kind for doubt in doubts] == kinds.split()
     assert decoded(payloads[0], *pasted(doubts)) == corrected
+    [suggestion] = advice(doubts)
+    assert all(doubt.message in suggestion["message"] for doubt in doubts)
 
 
 @pytest.mark.full
@@ -153,6 +155,7 @@ def test_one_message_is_enough_to_notice_text(payload):
         ("words", lambda n: pick(n, "online", "offline")),
         ("words", lambda n: {"state": "online"}),
         ("text", lambda n: "v1.2.3"),
+        ("text", lambda n: f"{20 + n % 3},{40 + n % 7}"),
         ("text", lambda n: f"2026-11-27T12:00:{n:02}Z"),
         ("text", lambda n: f"1,{200 + n} W"),
         ("text", lambda n: pick(n, "900 W", "1.2 kW")),
@@ -163,6 +166,65 @@ def test_a_doubt_without_a_safe_rule_suggests_none(kind, make):
     doubts = find_doubts("t", run(make))
     assert [(doubt.kind, doubt.settings) for doubt in doubts] == [(kind, "")]
     assert advice(doubts)[0]["rule"] == ""
+
+
+def numbers_in(payload, doubts):
+    points = decoded(payload, *pasted(doubts))
+    return [] if isinstance(points, str) else [each[2] for each in points if isinstance(each[2], float)]
+
+
+@pytest.mark.parametrize("form", ["{}", "{} kWh", "E: {}", "E={} kWh", "<e>{}</e>", "a;{}", '{{"e":"{} W"}}'])
+@pytest.mark.parametrize(
+    "readings",
+    [
+        {"1.249,3": 1249.3},
+        {"1,249.3": 1249.3},
+        {"-1,249.3": -1249.3},
+        {"1,249,300": 1249300},
+        {"1.249.300,5": 1249300.5},
+        {"1,24,930.5": 124930.5},
+        {"1 249,3": 1249.3},
+        {"1\u202f249,3": 1249.3},
+        {"1'249.3": 1249.3},
+        {"1,249": 1249},
+        {"20,43": 20.43},
+        {"1,5e3": 1500},
+        {"−5.5": -5.5},
+        {"- 5.5": -5.5},
+        {"998.5": 998.5, "999.5": 999.5, "1,249.3": 1249.3},
+        {"998,5": 998.5, "999,5": 999.5, "1 249,3": 1249.3},
+        {"998.5": 998.5, "1,249": 1249, "1,250": 1250},
+    ],
+    ids=" ".join,
+)
+def test_a_suggested_rule_never_gives_a_wrong_number(form, readings):
+    doubts = find_doubts("t", [form.format(text) for text in readings])
+    if any(doubt.settings for doubt in doubts):
+        assert numbers_in(doubts[0].sample, doubts)
+        for text, number in readings.items():
+            assert numbers_in(form.format(text), doubts) in ([], [number])
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le"])
+@pytest.mark.parametrize("text", ["18.17", "21,5", "1;22", "T=21.5"])
+def test_wide_text_gets_advice_instead_of_a_rule(text, encoding):
+    [doubt] = find_doubts("t", [text.encode(encoding).decode()])
+    assert "encoding" in doubt.message and not doubt.settings
+
+
+@pytest.mark.parametrize(
+    ("payloads", "numbers"),
+    [
+        (["20,43"], [20.43]),
+        (["Temp: 20,43"], [20.43]),
+        (["20,43 40,5"], [20.43, 40.5]),
+        (["20,99.5", "20,100.5"], [20, 100.5]),
+        (["T 20.1", "T 20.2", "20,43"], [20.43]),
+    ],
+)
+def test_a_suggested_rule_reads_its_own_sample(payloads, numbers):
+    doubts = find_doubts("t", payloads)
+    assert numbers_in(doubts[0].sample, doubts) == numbers
 
 
 ORDINARY = {
