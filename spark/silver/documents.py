@@ -20,7 +20,6 @@ from spark.silver.times import has_zone, parse_time
 from spark.silver.values import BOOLEANS, NUMBER, to_text
 
 ROW_FORMATS = ("csv", "jsonl", "regex")
-SWITCH_STATES = dict.fromkeys(("ON", "On", "on"), 1.0) | dict.fromkeys(("OFF", "Off", "off"), 0.0)
 
 
 def binary_parser(rule: Rule) -> encodings.Parser | None:
@@ -161,11 +160,8 @@ class AutoReader(DocumentReader):
     """Reads JSON, JSON Lines, Influx lines, numbers, switch states and text. The value stays text."""
 
     def read(self, points: Points, topic: str, payload: bytes, received_at: int) -> Reading:
-        start = len(points.texts)
         reading = self._read(points, payload, received_at)
-        for index, text in enumerate(points.texts[start:], start):
-            if text in SWITCH_STATES:
-                points.numbers[index] = SWITCH_STATES[text]
+        points.read_switches()
         return reading
 
     def _read(self, points: Points, payload: bytes, received_at: int) -> Reading:

@@ -162,6 +162,8 @@ class MessageDecoder:
                     reading = reader.read(points, topic, payload, received[position])
                     if rule.numbers:
                         points.read_quantities(rule.numbers)
+                    if rule.switches:
+                        points.read_switches()
             except (ValueError, ArithmeticError, RecursionError) as error:
                 points.discard_message()
                 reader.on_quarantine(topic)

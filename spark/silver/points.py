@@ -23,6 +23,7 @@ QUANTITY = re.compile(
     r"\s*+(?P<number>[-+−]?[0-9]{1,15}(?:[.,][0-9]++)?(?:[eE][-+]?[0-9][0-9]?)?)"
     r"\s*+(?P<unit>(?:(?:[^\W\d_]|[%‰/·$€£℃℉]|° ?)(?:[23](?![^\s/]))?){0,12})\s*+"
 )
+SWITCH_STATES = dict.fromkeys(("ON", "On", "on"), 1.0) | dict.fromkeys(("OFF", "Off", "off"), 0.0)
 AMBIGUOUS_KEY = re.compile(r"[.\[`]|^$")
 
 Tags = tuple[tuple[str, str], ...]
@@ -57,6 +58,12 @@ class Points:
         for index in range(self.message_start, len(self.fields)):
             if self.fields[index] in names and (found := QUANTITY.fullmatch(self.texts[index] or "")):
                 self.numbers[index] = float(found["number"].replace(",", ".").replace("−", "-"))
+
+    def read_switches(self) -> None:
+        """Give the texts ON and OFF in the current message the numbers 1 and 0."""
+        for index, text in enumerate(self.texts[self.message_start :], self.message_start):
+            if text in SWITCH_STATES:
+                self.numbers[index] = SWITCH_STATES[text]
 
     def _truncate(self, count: int) -> None:
         del self.fields[count:], self.numbers[count:], self.texts[count:]

@@ -29,7 +29,7 @@ NAME = re.compile(r"[a-z][a-z0-9_]{0,39}")
 ZONE = re.compile(r"[+-]\d\d:\d\d|[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
 RESERVED = {"points"}
 KEYS = {"name", "filter", "format", "schema", "event_time", "tags", "max_bytes", "fallback", "timeout"}
-KEYS |= {"records", "payload_tags", "series", "compression", "encoding", "numbers"}
+KEYS |= {"records", "payload_tags", "series", "compression", "encoding", "numbers", "switches"}
 KEYS.update(*FORMAT_KEYS.values())
 MAX_TIMEOUT_SECONDS = 3600
 DEFAULT = Path(__file__).parent.parent / "schemas.toml"
@@ -69,6 +69,7 @@ class Rule:
     like_0_1: bool = False  # an array is one point, and a new table is silver/<rule>/schema=1
     pattern: str = field(default="", repr=False)
     numbers: tuple[str, ...] = field(default=(), repr=False)  # fields with a decimal comma or a unit
+    switches: bool = field(default=False, repr=False)  # the texts ON and OFF also get 1 and 0
     encoding: str | None = field(default=None, repr=False)  # of text that is not UTF-8
     timeout: float = field(default=10.0, repr=False)  # seconds for one message; 0: run in this process
 
@@ -222,6 +223,12 @@ def payload_settings(table: dict[str, Any], folder: Path) -> dict[str, Any]:
         found[key] = tuple(table[key])
     if "numbers" in table and format in ("number", "boolean", "raw"):
         raise RulesError(f'numbers does not apply to format = "{format}"; use format = "text"')
+    if "switches" in table:
+        if not isinstance(table["switches"], bool):
+            raise RulesError("switches is true or false")
+        if format in ("auto", "boolean", "raw"):
+            raise RulesError(f'switches does not apply to format = "{format}"')
+        found["switches"] = table["switches"]
     if "timeout" in table:
         found["timeout"] = timeout_of(table["timeout"], format)
     if "encoding" in table:

@@ -289,3 +289,27 @@ def test_latin_1_is_quarantined_with_the_key_that_reads_it():
 def test_an_unusable_encoding_is_refused(keys, message):
     with pytest.raises(ValueError, match=message):
         decoded(b"1", RULE | keys)
+
+
+@pytest.mark.parametrize(("state", "number"), [("ON", 1), ("OFF", 0), ("off", 0), ("TOGGLE", None)])
+@pytest.mark.parametrize(
+    ("topic", "form", "is_reading"),
+    [
+        ("zigbee2mqtt/plug", '{"state":"%s"}', True),
+        ("zigbee2mqtt/plug/state", "%s", True),
+        ("tele/plug/STATE", '{"POWER":"%s"}', True),
+        ("tele/plug/SENSOR", '{"Switch1":"%s"}', True),
+        ("stat/plug/RESULT", '{"POWER":"%s"}', True),
+        ("homeassistant/switch/plug/state", "%s", True),
+        ("zigbee2mqtt/plug/set", "%s", False),
+    ],
+)
+def test_builtin_rules_give_switch_states_a_number(topic, form, is_reading, state, number):
+    [(_, _, value, _)] = decoded(form % state, topic=topic)
+    assert value == (number if is_reading and number is not None else state)
+
+
+@pytest.mark.parametrize(("keys", "value"), [({}, "ON"), ({"switches": True}, 1)])
+def test_other_rules_read_switch_states_on_request(keys, value):
+    rule = {"name": "r", "filter": "#", "format": "json"} | keys
+    assert decoded({"state": "ON"}, rule) == [("t", "state", value, None)]
