@@ -23,7 +23,18 @@ MAX_TEMPLATE_CHARACTERS = 2000
 # These patterns are possessive, so that a failing match takes linear time.
 TOKEN_PATTERN = r"[\w.+%°−-]++"
 DECIMAL_PATTERN = r"[-+−]?\d++(?:[.,]\d++)?+(?:[eE][-+]?\d++)?+"
-TOKEN = re.compile(r"(\d{4}-\d\d-\d\d[T ][\w:.+-]+|[-+−]?\d+,\d++(?:[eE][-+]?\d+)?(?![.,]?\d)|[\w.+%°−-]+)")
+DATE_PATTERN = (
+    r"\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{4}|\d\d?/\d\d?/\d\d"
+    r"|(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun),? )?(?:\d\d?[ -])?"
+    r"(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[ -]++\d{1,4}"
+)
+CLOCK_PATTERN = r"\d\d?:\d\d(?::\d\d)?(?:\.\d++|,\d{3}(?= ))?(?: ?[AP]M)?"
+ZONE_PATTERN = r"Z|[-+]\d\d(?::?\d\d)?| [-+]\d{4}| (?:UTC|GMT|[A-Z]{1,2}[SDE]T)"
+TIME = re.compile(
+    rf"(?:(?:(?:{DATE_PATTERN})(?:,? |[T_]))?{CLOCK_PATTERN}(?:{ZONE_PATTERN})?"
+    rf"|\d{{8}}T\d{{6}}Z?|{DATE_PATTERN})(?![\w.])"
+)
+TOKEN = re.compile(rf"({TIME.pattern}|[-+−]?\d+,\d++(?:[eE][-+]?\d+)?(?![.,]?\d)|[\w.+%°−-]+)")
 # Digits in groups: 1.249,3 and 1,249.3, or 1,249,300, 1,24,930, 1'249 and 1 249.
 GROUPED_NUMBER = re.compile(
     r"(?<![\w.:])(?<!\d[-/])[1-9]\d{0,2}"
@@ -144,7 +155,7 @@ def _template(texts: Sequence[str]) -> Iterator[Settings]:
     label = ""
     for index, slot in enumerate(slots):
         follows_label = gaps[index].endswith(("=", '="', "='", ">")) and label
-        if follows_label or len(set(slot)) > 1 or QUANTITY.fullmatch(slot[0]) or _is_time(slot[0]):
+        if follows_label or len(set(slot)) > 1 or QUANTITY.fullmatch(slot[0]) or TIME.fullmatch(slot[0]):
             labels[index] = label
             label = ""
         else:
@@ -156,15 +167,25 @@ def _template(texts: Sequence[str]) -> Iterator[Settings]:
         space = r"\s+" if gap.isspace() and index - 1 in names and index in names else r"\s*"
         pattern += space.join(map(re.escape, re.split(r"\s+", gap)))
         if index in names:
-            is_plain = all(re.fullmatch(TOKEN_PATTERN, each) for each in slots[index])
-            wider = r"[\d-]{10}[T ][\w:.+-]++" if ":" in slots[index][0] else DECIMAL_PATTERN
-            pattern += f"(?P<{names[index]}>{TOKEN_PATTERN if is_plain else wider})"
+            pattern += f"(?P<{names[index]}>{_group_pattern(slots[index])})"
         elif index < len(slots):
             pattern += re.escape(slots[index][0])
     if 0 < len(names) <= MAX_COLUMNS:
         if not pattern.startswith("<"):
             pattern = rf"(?m)^{pattern}\s*?$"  # without the end, a later "1,249.3" would be read as 1
         yield {"format": "regex", "pattern": pattern} | _event_time(list(names.values()), examples)
+
+
+def _group_pattern(tokens: Sequence[str]) -> str:
+    if TIME.fullmatch(tokens[0]):
+        return _time_pattern(tokens[0])
+    is_plain = all(re.fullmatch(TOKEN_PATTERN, each) for each in tokens)
+    return TOKEN_PATTERN if is_plain else DECIMAL_PATTERN
+
+
+def _time_pattern(example: str) -> str:
+    """Return a pattern for any time that has as many words as *example*."""
+    return re.sub(r"[^ ,]+| +", lambda part: " ++" if part[0].isspace() else r"[\w:./+-]++", example)
 
 
 def _is_time(text: str) -> bool:
@@ -175,7 +196,7 @@ def _names(labels: Sequence[str], examples: Sequence[str]) -> list[str]:
     """Return a distinct identifier for each column: its label, `time` for a leading time, or `v1`, `v2`..."""
     names: list[str] = []
     for label, example in zip(labels, examples, strict=True):
-        name = label or ("time" if not names and _is_time(example) else "")
+        name = label or ("time" if not names and (_is_time(example) or TIME.fullmatch(example)) else "")
         number = 0
         while not name.isidentifier() or name in names:
             number += 1

@@ -227,6 +227,27 @@ def test_a_suggested_rule_reads_its_own_sample(payloads, numbers):
     assert numbers_in(doubts[0].sample, doubts) == numbers
 
 
+@pytest.mark.parametrize("form", ["{} {}", "log [{}] T={}", "{};{}", "{},{}", "{1} at {0}"])
+@pytest.mark.parametrize(
+    ("first", "later"),
+    [
+        ("2026-12-27 12:06:11", "2027-01-01 00:00:00"),
+        ("2026-12-27T12:06:11.250", "2027-01-01T00:00:00"),
+        ("2026-12-27T12:06:11+01:00", "2027-07-01T00:00:00+02:00"),
+        ("2026-12-27 12:06:11 CET", "2027-07-01 00:00:00 CEST"),
+        ("2026-12-27", "2027-01-01"),
+        ("20261227T120611", "20270101T000000"),
+        ("27.12.2026 12:06", "1.1.2027 0:00"),
+        ("12/27/2026 11:06:11 AM", "1/1/2027 1:00:00 PM"),
+        ("Dec 27 12:06:11", "Jan  1 00:00:00"),
+        ("12:06:11", "00:00:00"),
+    ],
+)
+def test_a_rule_from_one_message_reads_other_times(form, first, later):
+    doubts = find_doubts("t", [form.format(first, 20.5)])
+    assert numbers_in(form.format(later, -3.5), doubts) == [-3.5]
+
+
 ORDINARY = {
     "number": lambda n: str(20 + noise(n)),
     "switch": lambda n: ("ON", "OFF")[n % 2],
