@@ -13,6 +13,7 @@ from spark.log.frame import read_steps, to_bronze
 from spark.log.options import Options
 from spark.log.planner import Planner
 from spark.schema import DATA_LOSS, quoted
+from spark.session import choose_worker_python
 from spark.silver.frame import Decoded, declared_kinds
 from spark.silver.messages import POINT, RESULTS
 from spark.silver.rules import DEFAULT, load_rules
@@ -30,6 +31,7 @@ def read_log(session: SparkSession, log: str | Path, kind: str = "messages", **o
     *options* are those of the `mqttlog` source, except that `tail` is on. A missing segment or a damaged
     line is an error, unless `failOnDataLoss` is false.
     """
+    choose_worker_python(session)
     given = {name: str(value) for name, value in {"tail": True, **options}.items()}
     planner = Planner(Options(given | {"path": str(log), "kind": kind}))
     records = read_steps(session, planner.rows, planner.checked(planner.all_steps()))
@@ -60,6 +62,7 @@ def decode(
     `Decoded.edges()` of the batch before. A stream has no such state; use `foreachBatch`.
     """
     _require_frame("messages", messages, "such as read_log(session, log)")
+    choose_worker_python(messages.sparkSession)
     names = messages.columns
     if missing := [name for name in (topic, payload, time, *keep) if name not in names]:
         raise ValueError(f"there is no column {missing[0]!r}; the DataFrame has {', '.join(names)}")

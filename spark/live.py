@@ -54,6 +54,7 @@ from spark.mqtt.line import Line, Window
 from spark.mqtt.options import Address, between, read_options
 from spark.mqtt.source import COLUMNS, MqttBatchReader, MqttStreamReader
 from spark.schema import MESSAGES, ORIGIN, PLACE, ddl
+from spark.session import choose_worker_python
 from spark.storage import write_whole
 
 if TYPE_CHECKING:
@@ -252,6 +253,7 @@ class Tries:
 def register(session: SparkSession) -> None:
     """Makes `mqtt` known to *session*."""
     require_spark(4, 0, 'format("mqtt")')
+    choose_worker_python(session)
     session.dataSource.register(MqttDataSource)
 
 

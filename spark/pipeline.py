@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from py4j.protocol import Py4JError
+from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
 from spark import maintenance
@@ -26,7 +27,15 @@ from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
 from spark.page.text import doubts, text
 from spark.schema import KINDS
-from spark.session import ENDED_TOO, Ending, parallelism, temporary_settings, tuned_for
+from spark.session import (
+    ENDED_TOO,
+    Ending,
+    choose_worker_python,
+    parallelism,
+    temporary_settings,
+    tuned_for,
+    worker_advice,
+)
 from spark.silver.job import Decoder, fingerprints
 from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
 from spark.silver.tables import Silver, decode_progress
@@ -84,6 +93,7 @@ class Pipeline:
             raise TypeError(f"the first argument must be a SparkSession, not {type(session).__name__}")
         if max_records is not None and max_records < 1:
             raise Refused("`max_records` wants a number above 0")
+        choose_worker_python(session)
         self.session = session
         self.lake = open_lake(session, out, database, table)
         self.ending = Ending()  # once it is asked, steps return after their current batch
@@ -272,8 +282,11 @@ class Pipeline:
                 self._is_opened = True
             try:
                 yield
-            except (Py4JError, ConnectionError) as error:
-                if self.ending.heard:  # a supervisor may send the signal to the JVM too
+            except (Py4JError, PySparkException, ConnectionError) as error:
+                if advice := worker_advice(error):
+                    raise Refused(advice, UNREADABLE) from error
+                # A supervisor may send the signal to the JVM too.
+                if self.ending.heard and not isinstance(error, PySparkException):
                     raise Refused(ENDED_TOO, UNREADABLE) from error
                 raise
 

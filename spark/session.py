@@ -224,6 +224,29 @@ def prepare_workers() -> None:
         os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), *filter(None, paths)])
 
 
+def choose_worker_python(session: SparkSession) -> None:
+    """Make the workers of a local session run this Python, unless the user has chosen one.
+
+    PySpark's default is the `python3` on PATH, which is another one if the virtual environment is not active.
+    """
+    try:
+        context = session.sparkContext
+    except (AttributeError, NotImplementedError, PySparkException):
+        return  # with Spark Connect, the server chooses
+    is_chosen = "PYSPARK_PYTHON" in os.environ or context.pythonExec != "python3"
+    if not is_chosen and context.master.partition("[")[0] == "local":
+        context.pythonExec = context.getConf().get("spark.pyspark.python") or sys.executable
+
+
+def worker_advice(error: Exception) -> str | None:
+    """Return what to set if *error* says that the workers run an unsuitable Python."""
+    found = re.search(r"No module named '(spark|broker|pyarrow|pandas)'|PYTHON_VERSION_MISMATCH", str(error))
+    return found and (
+        f"Spark's workers cannot run this package ({found[0]}): before the session starts, set "
+        f"PYSPARK_PYTHON to a Python that has it on every executor; the driver uses {sys.executable}"
+    )
+
+
 def defaults() -> dict[str, str]:
     """What the user's spark-defaults.conf says, where Spark looks for it."""
     home, folder = os.environ.get("SPARK_HOME"), os.environ.get("SPARK_CONF_DIR")

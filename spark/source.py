@@ -34,6 +34,7 @@ from spark.log.rows import columns_of
 from spark.log.workers import settle_in
 from spark.projection import selected_columns
 from spark.schema import ddl
+from spark.session import choose_worker_python
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -126,4 +127,5 @@ class StreamReader(Reading, DataSourceStreamReader, SupportsTriggerAvailableNow)
 def register(session: SparkSession) -> None:
     """Makes `.format("mqttlog")` known to *session*."""
     require_spark(4, 0, 'format("mqttlog"), unlike spark.frames.read_log,')
+    choose_worker_python(session)
     session.dataSource.register(MqttLog)

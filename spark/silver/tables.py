@@ -12,6 +12,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from spark.progress import Progress
+from spark.session import choose_worker_python
 from spark.silver.ddl import Type, Versions, write_type
 from spark.silver.frame import converted, spark_type, type_of
 from spark.silver.values import column_type, only_adds_fields
@@ -136,6 +137,7 @@ def _with_ints(kind: Type) -> Type:
 
 def read_wide(session: SparkSession, out: Location | str, rule: str) -> DataFrame | None:
     """Return the table of *rule* below the folder *out*, or None if it has no rows yet."""
+    choose_worker_python(session)
     silver = Silver(open_lake(session, out))
     if silver.old_versions(rule) and not (silver.lake.root / FORMAT_FILE).exists():
         return silver.all_versions(rule)

@@ -191,3 +191,32 @@ def test_a_signal_that_ended_the_jvm_too_is_no_lack_of_memory() -> None:
     ending.hear()
     (failed,) = session.watch([Query(ConnectionRefusedError("refused"))], ending)
     assert failed == session.ENDED_TOO and ending
+
+
+@pytest.mark.parametrize(
+    ("master", "variable", "conf", "python"),
+    [
+        ("local[*]", None, {}, sys.executable),
+        ("local", None, {}, sys.executable),
+        ("local[*]", "python3", {}, "python3"),
+        ("local[*]", None, {"spark.pyspark.python": "/opt/python"}, "/opt/python"),
+        ("spark://master:7077", None, {}, "python3"),
+    ],
+)
+def test_local_workers_run_this_python_unless_one_is_chosen(monkeypatch, master, variable, conf, python):
+    monkeypatch.setattr(os, "environ", {"PYSPARK_PYTHON": variable} if variable else {})
+    context = mock.Mock(master=master, pythonExec="python3", getConf=lambda: conf)
+    session.choose_worker_python(mock.Mock(sparkContext=context))
+    assert context.pythonExec == python
+
+
+@pytest.mark.parametrize(
+    ("text", "is_explained"),
+    [
+        ("ModuleNotFoundError: No module named 'spark'", True),
+        ("[PYTHON_VERSION_MISMATCH] Python in worker has different version", True),
+        ("ModuleNotFoundError: No module named 'my_decoder'", False),
+    ],
+)
+def test_an_unsuitable_worker_python_names_the_variable(text, is_explained):
+    assert ("PYSPARK_PYTHON" in (session.worker_advice(Py4JError(text)) or "")) == is_explained
