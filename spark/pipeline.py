@@ -256,6 +256,8 @@ class Pipeline:
             if not dry_run:
                 with self.lake.locked(DERIVED):
                     Gold(self.lake).refresh()
+        if not any(counts.values()):
+            print(no_match_message(before, *lists), file=sys.stderr, flush=True)
         return counts
 
     def check_rules(self) -> None:
@@ -331,6 +333,19 @@ class Pipeline:
         notes = decode_progress(self.lake).notes
         old = fingerprints([replace(rule, like_0_1=True) for rule in rules])
         return bool(notes.get("like_0_1", any(each in old for each in notes.get("rules") or ())))
+
+
+def no_match_message(
+    before: str | date | None, topics: Sequence[str], clients: Sequence[str], series: Sequence[str]
+) -> str:
+    """Return the warning for a deletion that has found nothing."""
+    if before:
+        return f"nothing to delete: no message or event arrived before {_first_kept_day(str(before))}"
+    names = ", ".join(map(repr, (*topics, *clients, *series)))
+    if series:
+        return f"nothing to delete: no series is named {names}; give the whole name, as the report shows it"
+    subject = "message matches the Topic Filter" if topics else "message or event has the client ID"
+    return f"nothing to delete: no {subject} {names}"
 
 
 def _first_kept_day(before: str) -> str:

@@ -2,6 +2,7 @@
 
 import json
 from itertools import count
+from unittest import mock
 
 import duckdb
 import pytest
@@ -9,6 +10,7 @@ from pyarrow import parquet
 
 from broker.message_log.line import EventRecord, Publisher
 from spark import compact, delete
+from spark.pipeline import Pipeline
 from tests.spark.decoding import NOON, RULE, SECOND
 from tests.spark.lake import Lake, is_killed
 
@@ -69,6 +71,23 @@ def test_usage(lake, capsys, command, arguments, code, words):
     (lake.out / "bronze" / "messages").mkdir(parents=True)
     assert command.main(["--out", str(lake.out), *arguments]) == code
     assert words in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("choice", "words"),
+    [
+        ({"before": "2026-01-31"}, "arrived before 2026-01-31"),
+        ({"topics": "a/#"}, "Topic Filter 'a/#'"),
+        ({"clients": ["a", "b"]}, "client ID 'a', 'b'"),
+        ({"series": "rtl id=8"}, "no series is named 'rtl id=8'"),
+    ],
+)
+@pytest.mark.parametrize("events", [0, 1])
+def test_a_deletion_says_when_nothing_matches(monkeypatch, capsys, choice, words, events):
+    for name in ("delete_days", "delete_device"):
+        monkeypatch.setattr(f"spark.maintenance.{name}", lambda *_: {"messages": 0, "events": events})
+    Pipeline.delete(mock.MagicMock(), dry_run=True, **choice)
+    assert (words in capsys.readouterr().err) == (events == 0)
 
 
 def mentions(lake, word):
