@@ -1,6 +1,7 @@
 # make run           start a broker on tcp://127.0.0.1:1883; pass flags with ARGS="--listen ..."
 #                    its dashboard is on port 9883; HTTP=PORT moves it, and HTTP= leaves it to your settings
 # make demo          publish sample devices to a broker, run the Spark pipeline and print the report's path
+#                    it listens on 127.0.0.1, ports 1883 and 9883; ARGS="--port N --http N" moves them
 # make check         run ruff, mypy, the import contracts, and pyright and mypy on the manual's examples
 # make test          run the checks and the short tests of every feature, installing what they need
 # make test-full     run everything; docs/testing.md lists its parts

@@ -18,7 +18,7 @@ from spark import __main__ as pipeline
 from spark.errors import UNREADABLE, Refused
 from spark.mqtt.line import Line, Window
 from spark.mqtt.options import Address
-from spark.session import carried_out, needs_java
+from spark.session import MASTER, carried_out, needs_java, uses_connect
 from spark.tools import samples
 
 HOST = "127.0.0.1"
@@ -91,6 +91,11 @@ def publish_backlog(port: int) -> None:
         window.settle()
 
 
+def keep_spark_on_loopback() -> None:
+    """Call before the JVM starts. Otherwise it takes a network interface's address for its own."""
+    os.environ["SPARK_LOCAL_IP"] = HOST
+
+
 def run_pipeline(flags: list[str]) -> int:
     """Show the progress on stderr, but not the JSON lines for programs."""
     with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
@@ -99,12 +104,15 @@ def run_pipeline(flags: list[str]) -> int:
 
 def run(options: argparse.Namespace) -> int:
     needs_java()
+    keep_spark_on_loopback()
     folder = options.folder.absolute()
     folder.mkdir(parents=True, exist_ok=True)
     port = available_port(options.port)
     http = available_port(options.http)
     report = folder / "report.html"
     flags = [f"--log={folder / 'log'}", f"--out={folder / 'tables'}", f"--output={report}"]
+    if not uses_connect({}):
+        flags.append(f"--master={MASTER}")  # a cluster from spark-defaults.conf could not reach this driver
     with running_broker(folder, port, http):
         print(f"Broker: tcp://{HOST}:{port}\nDashboard: http://{HOST}:{http}\nPublishing samples", flush=True)
         devices = samples.Options(messages=options.messages, devices=30, late=0, future=0)

@@ -3,10 +3,12 @@
 import json
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
 from spark import __main__ as command
+from spark import demo as spark_demo
 from spark.bronze import Ingest
 from spark.session import ROOT, Ending
 from tests.spark import jvm
@@ -100,3 +102,14 @@ def test_the_demo_prints_the_path_of_a_report(tmp_path):
     report = tmp_path / "build" / "demo" / "report.html"
     assert demo.out.read_text().endswith(f"Report: {report}\n")
     assert "rtl_433/events model=Freezer id=77" in report.read_text()
+
+
+@pytest.mark.parametrize("variables", [{}, {"SPARK_LOCAL_IP": "0.0.0.0"}])
+def test_the_demo_keeps_spark_on_loopback(monkeypatch, tmp_path, variables):
+    monkeypatch.setattr("os.environ", dict(variables))
+    for name in ("needs_java", "available_port", "running_broker", "samples", "publish_backlog"):
+        monkeypatch.setattr(spark_demo, name, mock.MagicMock())
+    monkeypatch.setattr(spark_demo, "run_pipeline", run := mock.Mock(return_value=0))
+    assert spark_demo.main(["--folder", str(tmp_path), "--once"]) == 0
+    assert spark_demo.os.environ["SPARK_LOCAL_IP"] == "127.0.0.1"
+    assert "--master=local[2]" in run.call_args.args[0]
