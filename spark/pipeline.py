@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from py4j.protocol import Py4JError
+from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
 from spark import maintenance
@@ -26,7 +27,15 @@ from spark.hours import HOUR_FORMAT, hour_key, period_keys, time_ago
 from spark.page.document import document
 from spark.page.text import doubts, text
 from spark.schema import KINDS
-from spark.session import ENDED_TOO, Ending, parallelism, temporary_settings, tuned_for
+from spark.session import (
+    ENDED_TOO,
+    Ending,
+    choose_worker_python,
+    parallelism,
+    temporary_settings,
+    tuned_for,
+    worker_advice,
+)
 from spark.silver.job import Decoder, fingerprints
 from spark.silver.rules import DEFAULT, Rule, check_filter, load_rules
 from spark.silver.tables import Silver, decode_progress
@@ -84,6 +93,7 @@ class Pipeline:
             raise TypeError(f"the first argument must be a SparkSession, not {type(session).__name__}")
         if max_records is not None and max_records < 1:
             raise Refused("`max_records` wants a number above 0")
+        choose_worker_python(session)
         self.session = session
         self.lake = open_lake(session, out, database, table)
         self.ending = Ending()  # once it is asked, steps return after their current batch
@@ -246,6 +256,8 @@ class Pipeline:
             if not dry_run:
                 with self.lake.locked(DERIVED):
                     Gold(self.lake).refresh()
+        if not any(counts.values()):
+            print(no_match_message(before, *lists), file=sys.stderr, flush=True)
         return counts
 
     def check_rules(self) -> None:
@@ -272,8 +284,11 @@ class Pipeline:
                 self._is_opened = True
             try:
                 yield
-            except (Py4JError, ConnectionError) as error:
-                if self.ending.heard:  # a supervisor may send the signal to the JVM too
+            except (Py4JError, PySparkException, ConnectionError) as error:
+                if advice := worker_advice(error):
+                    raise Refused(advice, UNREADABLE) from error
+                # A supervisor may send the signal to the JVM too.
+                if self.ending.heard and not isinstance(error, PySparkException):
                     raise Refused(ENDED_TOO, UNREADABLE) from error
                 raise
 
@@ -318,6 +333,19 @@ class Pipeline:
         notes = decode_progress(self.lake).notes
         old = fingerprints([replace(rule, like_0_1=True) for rule in rules])
         return bool(notes.get("like_0_1", any(each in old for each in notes.get("rules") or ())))
+
+
+def no_match_message(
+    before: str | date | None, topics: Sequence[str], clients: Sequence[str], series: Sequence[str]
+) -> str:
+    """Return the warning for a deletion that has found nothing."""
+    if before:
+        return f"nothing to delete: no message or event arrived before {_first_kept_day(str(before))}"
+    names = ", ".join(map(repr, (*topics, *clients, *series)))
+    if series:
+        return f"nothing to delete: no series is named {names}; give the whole name, as the report shows it"
+    subject = "message matches the Topic Filter" if topics else "message or event has the client ID"
+    return f"nothing to delete: no {subject} {names}"
 
 
 def _first_kept_day(before: str) -> str:
