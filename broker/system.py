@@ -28,7 +28,6 @@ LOCKED_BYTE_OFFSET = 1 << 20
 # macOS reports an unlimited hard limit but rejects large values. It always accepts the last of these.
 FALLBACK_DESCRIPTOR_LIMITS = (1 << 20, 1 << 16, 24_576, 10_240)
 PREALLOCATED_DESCRIPTORS = 16_384
-BACKGROUND_NICENESS = 10
 BLOCK_BYTES = 4096
 UNKNOWN_VOLUME_BYTES = 1 << 50
 
@@ -307,10 +306,3 @@ def remove_signal_handler(number: signal.Signals) -> None:
         asyncio.get_running_loop().remove_signal_handler(number)
     except NotImplementedError:
         forks.restore_default_action(number)
-
-
-def lower_thread_priority() -> None:
-    """Let the other threads run before the calling one. Only Linux has a priority for each thread."""
-    if hasattr(os, "SCHED_BATCH"):  # elsewhere, `nice` would apply to the whole process
-        with contextlib.suppress(OSError):
-            os.nice(BACKGROUND_NICENESS)

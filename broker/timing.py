@@ -10,7 +10,7 @@ from asyncio.tasks import sleep  # a patch of "asyncio.sleep" replaces only the 
 from collections.abc import Callable
 from importlib.machinery import BuiltinImporter, ModuleSpec
 
-__all__ = ["monotonic", "sleep", "sleep_blocking"]
+__all__ = ["monotonic", "sleep", "sleep_blocking", "thread_time"]
 
 # A second instance of the module has functions of its own. Holding on to those of the first would not do:
 # freezegun replaces them in every module, and may have done so before this one is imported.
@@ -20,3 +20,4 @@ BuiltinImporter.exec_module(_time)
 
 monotonic: Callable[[], float] = _time.monotonic
 sleep_blocking: Callable[[float], None] = _time.sleep
+thread_time: Callable[[], float] = getattr(_time, "thread_time", _time.process_time)

@@ -12,8 +12,10 @@ from typing import Any
 
 from broker.auth.workers import Workers
 from broker.embedding.arguments import check_callable
+from broker.timing import thread_time
 
 EMPTY = inspect.Parameter.empty
+CPU_DECAY = 0.9  # for each call
 
 
 class UserFunction:
@@ -21,11 +23,13 @@ class UserFunction:
 
     Attributes:
         parameters: Those that can be passed by name.
+        cpu_seconds: The processor time of the costliest among the recent calls in threads.
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:
         check_callable("the decorated object", function)
         self._function = function
+        self.cpu_seconds = 0.0
         inner = function.func if isinstance(function, partial) else function
         self.name: str = getattr(inner, "__name__", type(inner).__name__)
         code_owner = inner if inspect.isroutine(inner) else type(inner).__call__
@@ -63,7 +67,10 @@ class UserFunction:
         return await result if inspect.isawaitable(result) else result  # from a decorator's plain wrapper
 
     def _call_blocking(self, arguments: Mapping[str, Any]) -> Any:
+        started_at = thread_time()
         try:
             return self._function(**arguments)
         except StopIteration as error:  # a future cannot hold it, so its waiter would wait for ever
             raise RuntimeError(f"{self.name} raised StopIteration") from error
+        finally:
+            self.cpu_seconds = max(CPU_DECAY * self.cpu_seconds, thread_time() - started_at)

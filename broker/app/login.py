@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from broker import system
 from broker.app.functions import EMPTY, UserFunction
 from broker.auth.throttle import LoginThrottle
-from broker.auth.workers import Workers
+from broker.auth.workers import Workers, count_hash_threads
 from broker.config import Config
 from broker.errors import NotAuthorized
+from broker.futures import resolve
 from broker.hook.base import ClientInfo, LoginHook, login_refusal
 from broker.hook.restrictions import Permissions
 from broker.packet.packets import Connect
 
 THREADS = 4
+FIRST_CALL_SECONDS = 0.5
+HASH_CPU_SECONDS = 0.01  # a function that uses this much gets as few threads as a password file does
 TIMEOUT_SHARE = 0.9  # of the hook timeout, so that a login that has waited too long is refused as busy
 PARAMETERS = ("user_name", "username", "password", "client_id", "client")
 
@@ -36,16 +39,19 @@ class FunctionLogin(LoginHook):
                 )
         self._wanted = [name for name in parameters if name in PARAMETERS]
         self._wants_bytes = "password" in parameters and self._function.annotation("password", str) is bytes
-        self._workers = Workers("login", THREADS, system.lower_thread_priority)
+        self._workers = Workers("login", THREADS)
+        self._hash_workers = Workers("login", count_hash_threads(config.auth.hash_threads))
         timeout = TIMEOUT_SHARE * config.capacity.hook_timeout
         self._make_throttle = partial(
             LoginThrottle, config.auth.failure_delay, timeout, clock, "capacity.hook_timeout"
         )
         self._throttle = self._make_throttle()
+        self._first_call: asyncio.Future[None] | None = None
 
     async def stop(self) -> None:
         self._throttle = self._make_throttle()  # the next start may use another event loop
         self._workers.stop()
+        self._hash_workers.stop()
 
     async def authenticate(self, client: ClientInfo, packet: Connect) -> object:
         credentials = (client.user_name or "", packet.password or b"")
@@ -64,7 +70,22 @@ class FunctionLogin(LoginHook):
                 given["password"] = password.decode()
             except UnicodeDecodeError:
                 raise NotAuthorized(f"the password is not UTF-8, and {self.id} does not take bytes") from None
-        result = await self._function.call({name: given[name] for name in self._wanted}, self._workers)
+        result = await self._call({name: given[name] for name in self._wanted})
         if result is not True and not isinstance(result, Permissions):
             raise login_refusal(self.id, result)
         return result
+
+    async def _call(self, arguments: Mapping[str, object]) -> object:
+        """Let the first call run alone for a moment, to learn whether the function computes or waits."""
+        function = self._function
+        if self._first_call is None:
+            self._first_call = asyncio.get_running_loop().create_future()
+        elif not self._first_call.done():
+            await asyncio.wait([self._first_call], timeout=FIRST_CALL_SECONDS)
+            resolve(self._first_call)
+        first_call = self._first_call
+        try:
+            is_hashing = function.cpu_seconds > HASH_CPU_SECONDS
+            return await function.call(arguments, self._hash_workers if is_hashing else self._workers)
+        finally:
+            resolve(first_call)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import time
 from collections.abc import Callable
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING
 from broker.auth.callback import HttpCallback
 from broker.auth.passwords import Passwords
 from broker.auth.throttle import LoginThrottle
-from broker.auth.workers import Workers
+from broker.auth.workers import Workers, count_hash_threads
 from broker.config import Auth, JwtAuth
 from broker.core.reload import prepare_all
 from broker.errors import ConfigError, MqttError, NotAuthorized
@@ -44,7 +43,7 @@ class Authenticator(HookBase):
             raise ConfigError("Authenticator needs a password file, a JWT key or an HTTP callback")
         self.settings = settings
         self._wall = wall
-        self._workers = Workers("auth", settings.hash_threads or min((os.cpu_count() or 1) // 2 or 1, 4))
+        self._workers = Workers("auth", count_hash_threads(settings.hash_threads))
         self._make_throttle = partial(LoginThrottle, settings.failure_delay, timeout, clock)
         self._throttle = self._make_throttle()
         self._passwords = Passwords(settings.password_file, self._workers) if settings.password_file else None

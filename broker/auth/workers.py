@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -12,12 +13,15 @@ from broker.slots import Slots
 T = TypeVar("T")
 
 
+def count_hash_threads(configured: int) -> int:
+    """Return how many passwords may be hashed at once. The default leaves cores for the event loop."""
+    return configured or min((os.cpu_count() or 1) // 2 or 1, 4)
+
+
 class Workers:
     """A bounded pool that starts on first use. The loop's default pool stays free for the store and hooks."""
 
-    def __init__(self, name: str, threads: int, prepare: Callable[[], object] | None = None) -> None:
-        """Each thread calls *prepare* first."""
-        self._prepare = prepare
+    def __init__(self, name: str, threads: int) -> None:
         self._name = name
         self._threads = threads
         self._slots = Slots(threads)
@@ -29,7 +33,7 @@ class Workers:
         await slots.acquire()
         try:
             if self._pool is None:
-                self._pool = ThreadPoolExecutor(self._threads, self._name, self._prepare)
+                self._pool = ThreadPoolExecutor(self._threads, self._name)
             running = asyncio.get_running_loop().run_in_executor(self._pool, function)
         except BaseException:
             slots.release()

@@ -75,11 +75,11 @@ def events(notes: list[str]) -> list[Event]:
 
 
 @contextlib.asynccontextmanager
-async def serving(folder: Path, fsync: str) -> AsyncIterator[Broker]:
+async def serving(folder: Path, fsync: str, *settings: str) -> AsyncIterator[Broker]:
     """A broker with its store in *folder*. *fsync* is a level, or `level,filter=level`."""
     level, _, by_filter = fsync.partition(",")
     sets = [f"store.path={folder / STORE}", f"store.fsync={level}", f"store.fsync_for={by_filter}"]
-    broker = Broker(load(environ={}, sets=sets, listen=["tcp://127.0.0.1:0"]))
+    broker = Broker(load(environ={}, sets=[*sets, *settings], listen=["tcp://127.0.0.1:0"]))
     await broker.start()
     try:
         yield broker
@@ -239,11 +239,11 @@ async def leave_wills(cast: Cast, rng: random.Random) -> None:
         await join(cast[name], will=wire.will(tag.topic_name, tag.payload(), qos=1 + len(name) % 2))
 
 
-async def main(folder: Path, fsync: str, seed: int) -> None:
+async def main(folder: Path, fsync: str, seed: int, *settings: str) -> None:
     """The first half, up to the moment at which everything ends at once."""
     journal.RETRY_SECONDS = RETRY
     history = Noted(folder / CLIENTS)
-    async with serving(folder, fsync) as broker:
+    async with serving(folder, fsync, *settings) as broker:
         await work(Cast(history, port_of(broker)), random.Random(seed))
         os._exit(0)
 
@@ -324,6 +324,7 @@ def open_ends(cast: Cast) -> list[str]:
 def is_delivering(broker: Broker) -> bool:
     """Return True if more packets will come. They may wait for a commit, which PINGRESP does not."""
     core = broker._core
+    core.journal.hurry()  # a quiet broker would put off its removals
     sessions = [session for session in core.sessions if session.connected]
     return core.journal.pending_batch > 0 or any(s.queued_count or s.inflight.used_slots for s in sessions)
 
@@ -373,4 +374,4 @@ async def aftermath(folder: Path, before: list[Event]) -> list[str]:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])))
+    asyncio.run(main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), *sys.argv[4:]))

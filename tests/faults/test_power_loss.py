@@ -83,6 +83,8 @@ def record(place: Path, fsync: str, seed: int, trouble: Callable = untroubled) -
     with Disk(place / "disk") as disk:
         disk.sync_delay = SYNC
         command = [sys.executable, "-m", "tests.faults.powerloss", str(disk.folder), fsync, str(seed)]
+        if trouble is not untroubled:  # by default, a failing disk is an exception to the promise
+            command.append("limits.queue_full=refuse")
         with trouble(disk, random.Random(seed)):
             environ = os.environ | disk.environ(record=True)
             subprocess.run(command, cwd=ROOT, env=environ, timeout=60, check=True)
