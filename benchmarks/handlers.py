@@ -57,8 +57,8 @@ def run_embedded(port: int, folder: str) -> None:
         time.sleep(0.05)
 
     @broker.login
-    def login(client_id: str) -> bool:
-        if os.environ.get("SLOW_LOGINS") and client_id != "c0":
+    def login() -> bool:
+        if os.environ.get("SLOW_LOGINS"):
             hashlib.pbkdf2_hmac("sha256", b"secret", b"salt", 100_000)
         return True
 
