@@ -44,6 +44,7 @@ async def publish_2(here: Scene, qos: int) -> Peer:
     """PUBLISH at QoS 2: it is held."""
     publisher, subscriber = await here.pair(2, "PUBLISH")
     publisher.withhold = {"PUBREC"}
+    await subscriber.subscribe("other", 2)  # commits the first message's removal, which a quiet broker delays
     await here.armed()
     publisher.publish(TOPIC, 2)
     return subscriber
