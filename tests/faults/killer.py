@@ -99,7 +99,7 @@ PLACES: dict[str, Place] = {
     "append message": Place(JOURNAL, "Journal.put", of_table(Table.MESSAGE)),
     "append delivery": Place(JOURNAL, "Journal.put", of_table(Table.DELIVERY)),
     "append held": Place(JOURNAL, "Journal.put", of_table(Table.HELD)),
-    "append retained": Place(JOURNAL, "Journal.put", of_table(Table.RETAINED)),
+    "append retained": Place("broker.store.retained_rows", "RetainedRows._write"),
     "append note": Place(JOURNAL, "Journal.put", of_table(Table.NOTE)),
     "append run": Place(JOURNAL, "Journal.put", of_table(Table.RUN)),
     "append part": Place(JOURNAL, "Journal.put", of_table(Table.PART)),
