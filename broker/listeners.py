@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -12,18 +11,17 @@ from typing import TYPE_CHECKING
 from broker.config import Auth, Config, ListenerSettings, Tls
 from broker.core.listener_policy import ListenerPolicy
 from broker.core.reload import prepare_all
-from broker.core.service import Service
+from broker.core.service import Problem, Service
 from broker.core.state import Core
+from broker.listener_tls import load_tls, warn_about_unused_tls
 from broker.mqtt.server import MqttServer
 from broker.transport.base import Listener, TransportOptions
-from broker.transport.crl import RevocationList, load_crl
+from broker.transport.crl import RevocationList
 from broker.transport.listen import listen
 from broker.unix_time import unix_time
 
 if TYPE_CHECKING:
     from broker.auth import Authenticator
-
-log = logging.getLogger("broker")
 
 
 class Listeners(Service):
@@ -78,6 +76,10 @@ class Listeners(Service):
             for authenticator in self.authenticators.values():
                 await authenticator.stop()
 
+    def problems(self) -> Iterator[Problem]:
+        for authenticator in self.authenticators.values():
+            yield from authenticator.problems()
+
     def prepare_reload(self) -> Callable[[], None]:
         loaded = load_tls(self._core.config)
         apply_logins = prepare_all(self.authenticators.values())
@@ -113,37 +115,3 @@ def websocket_options(config: Config) -> TransportOptions:
         websocket_maximum_message_size=config.limits.maximum_packet_size + 1024,
         maximum_header_size=config.websocket.maximum_header_size,
     )
-
-
-def load_tls(config: Config) -> dict[Tls, tuple[ssl.SSLContext, RevocationList]]:
-    """Read the certificates, keys and revocation lists of all listeners. Raise ConfigError."""
-    loaded = {}
-    for tls in (each.tls for each in config.listener_settings):
-        if not tls.certificate or tls in loaded:
-            continue
-        from broker.transport.tls import server_context
-
-        # A listener that turns client certificates off still inherits the files for them.
-        opts_out = (
-            tls.client_certificates == "none" and tls != config.tls and tls.client_ca == config.tls.client_ca
-        )
-        context = server_context(
-            tls.certificate,
-            tls.key or tls.certificate,
-            client_ca=None if opts_out else tls.client_ca or None,
-            client_certificates=tls.client_certificates,
-            minimum=tls.minimum_version,
-            ciphers=tls.ciphers or None,
-        )
-        loaded[tls] = context, load_crl(context, tls.crl) if tls.crl and not opts_out else RevocationList()
-    return loaded
-
-
-def warn_about_unused_tls(config: Config) -> None:
-    """Log each plain listener whose operator seems to expect TLS."""
-    has_tls_listener = config.http.encrypted or any(each.encrypted for each in config.listener_settings)
-    for each in config.listener_settings:
-        is_for_others = has_tls_listener and each.tls == config.tls
-        has_files = each.tls.certificate or each.tls.key or each.tls.client_ca
-        if has_files and not each.encrypted and not is_for_others:
-            log.warning("%s is not encrypted: TLS settings apply only to tls:// and wss://", each.address)

@@ -22,6 +22,7 @@ from broker.admin.nodes import Forwarder
 from broker.admin.openapi import build_document
 from broker.admin.paging import Pager
 from broker.admin.queues import QueueRoutes
+from broker.admin.reload import ReloadRoutes
 from broker.admin.routing import API, Json, RouteTable, error_status, method_not_allowed, route
 from broker.admin.status import StatusRoutes
 from broker.admin.streams import StreamRoutes
@@ -97,6 +98,7 @@ class AdminService(Service):
         self._routes = RouteTable(
             [
                 self._status,
+                ReloadRoutes(self._broker),
                 capacity,
                 ClientRoutes(core, self._broker, self._pager),
                 MessageRoutes(core, self._broker, self._pager),

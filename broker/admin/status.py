@@ -120,12 +120,6 @@ class StatusRoutes:
             ],
         }
 
-    @route("POST", f"{API}/reload", record(status=STRING), scope="all")
-    async def reload(self) -> Json:
-        """Read passwords, access rules and certificates again. After a 422, the old ones stay in force."""
-        await self._broker.reload()
-        return {"status": "reloaded"}
-
     def transition(self) -> str | None:
         """Return a description if the broker is starting or stopping."""
         if not self._mqtt_server.accepting:

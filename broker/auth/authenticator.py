@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -14,6 +14,7 @@ from broker.auth.throttle import LoginThrottle
 from broker.auth.workers import Workers, count_hash_threads
 from broker.config import Auth, JwtAuth
 from broker.core.reload import prepare_all
+from broker.core.service import Problem
 from broker.errors import ConfigError, MqttError, NotAuthorized
 from broker.hook.base import ClientInfo, HookBase
 from broker.hook.login import KNOWN_USER, CertificateLogin, Login
@@ -46,23 +47,25 @@ class Authenticator(HookBase):
         self._workers = Workers("auth", count_hash_threads(settings.hash_threads))
         self._make_throttle = partial(LoginThrottle, settings.failure_delay, timeout, clock)
         self._throttle = self._make_throttle()
-        self._passwords = Passwords(settings.password_file, self._workers) if settings.password_file else None
+        self.passwords = Passwords(settings.password_file, self._workers) if settings.password_file else None
         self._tokens = _load_tokens(settings.jwt, self._workers, clock) if settings.jwt.enabled else None
         self._callback = HttpCallback(settings.http, clock, wall) if settings.http.url else None
 
     @property
     def user_names(self) -> frozenset[str]:
         """The users in the password file."""
-        return frozenset(self._passwords.hashes if self._passwords else ())
+        return frozenset(self.passwords.hashes if self.passwords else ())
 
     def may_admit(self, user_name: str) -> bool:
         """Return False if no credentials could verify this name."""
-        return bool(
-            self._tokens or self._callback or (self._passwords and user_name in self._passwords.hashes)
-        )
+        return bool(self._tokens or self._callback or (self.passwords and user_name in self.passwords.hashes))
+
+    def problems(self) -> Iterable[Problem]:
+        """Return what keeps clients from logging in."""
+        return ()
 
     def prepare_reload(self) -> Callable[[], None]:
-        return prepare_all((self._passwords, self._tokens, self._callback))
+        return prepare_all((self.passwords, self._tokens, self._callback))
 
     async def stop(self) -> None:
         self._throttle = self._make_throttle()  # the next start may use another event loop
@@ -82,7 +85,7 @@ class Authenticator(HookBase):
             try:
                 client.login = await self._throttle.run(client.address, *credentials, verify)
             except MqttError:
-                if self._passwords and packet.user_name in self._passwords.hashes:
+                if self.passwords and packet.user_name in self.passwords.hashes:
                     client.attributes[KNOWN_USER] = True
                 raise
             client.user_name = packet.user_name = client.login.user_name
@@ -98,8 +101,8 @@ class Authenticator(HookBase):
         if self._tokens and TOKEN.fullmatch(password):
             login, client.attributes["claims"] = await self._tokens.verify(password, self._wall())
             return login
-        if self._passwords and (not self._callback or user_name in self._passwords.hashes):
-            return await self._passwords.verify(user_name, password)
+        if self.passwords and (not self._callback or user_name in self.passwords.hashes):
+            return await self.passwords.verify(user_name, password)
         if not self._callback:
             raise NotAuthorized("the password is not a JSON Web Token (auth.jwt)")
         if not user_name:

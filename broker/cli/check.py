@@ -25,7 +25,7 @@ from broker.cli.serve import create_broker, loop_factory
 from broker.config import PATH, changed_settings, every_setting
 from broker.config.paths import IN_MEMORY
 from broker.errors import ConfigError
-from broker.listeners import warn_about_unused_tls
+from broker.listener_tls import warn_about_unused_tls
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -26,7 +26,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from broker.cli import ctl_bridges, ctl_capacity, ctl_dead, ctl_trace
+from broker.cli import ctl_bridges, ctl_capacity, ctl_dead, ctl_nodes, ctl_trace
 from broker.config import load
 from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
 from broker.errors import ConfigError
@@ -68,7 +68,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_action("capacity", ctl_capacity.SUMMARY, partial(ctl_capacity.show_capacity, _table))
     ctl_bridges.add_actions(add_action, _table)
     ctl_dead.add_actions(add_action, _table)
-    add_action("nodes", "list the nodes of the cluster", _nodes)
+    add_action("nodes", ctl_nodes.SUMMARY, partial(ctl_nodes.show_nodes, _table))
     for name, (summary, _) in LISTS.items():
         add = add_action(name, summary, _list).add_argument
         if name == "retained":
@@ -152,13 +152,6 @@ def _status(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     rows = [{"name": name, "value": value} for name, value in values.items()]
     problems = [f"problem: {each['text']}" for each in status.get("problems", ())]
     return status, _table(rows, ["name", "value"]) + problems
-
-
-def _nodes(broker: RemoteBroker, args: argparse.Namespace) -> Output:
-    nodes = broker.call("GET", "/nodes")["items"]
-    if not nodes:
-        return nodes, ["this broker is not part of a cluster (cluster.engine)"]
-    return nodes, _table(nodes, ["name", "state", "clients", "uptime", "id"])
 
 
 def _list(broker: RemoteBroker, args: argparse.Namespace) -> Output:

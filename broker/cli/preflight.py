@@ -11,7 +11,7 @@ from broker import Config, system
 from broker.config.http import parse_http_address
 from broker.config.paths import IN_MEMORY
 from broker.errors import BrokerError, ConfigError, MqttError, StoreError
-from broker.listeners import load_tls
+from broker.listener_tls import load_tls
 from broker.store.database import check_format, is_empty
 from broker.store.repair.snapshot import open_read_only
 from broker.topic.name import check_topic_filter
