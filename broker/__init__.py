@@ -39,6 +39,7 @@ from broker.config import MessageLog as MessageLogConfig
 from broker.embedding.local import LocalSubscription
 from broker.errors import (
     AcknowledgeOnly,
+    AlreadyExists,
     BadUserNameOrPassword,
     BrokerError,
     ConfigError,
@@ -46,6 +47,7 @@ from broker.errors import (
     LeaseLost,
     MqttError,
     NotAuthorized,
+    NotFound,
     ProtocolError,
     QuotaExceeded,
     ReasonCode,
@@ -70,29 +72,37 @@ __path__ += [
 ]
 
 if TYPE_CHECKING:
+    from broker.accounts import User
     from broker.acl.hook import AclFile
     from broker.app.remote import RemoteBroker
     from broker.background import BackgroundBroker
     from broker.background_remote import BackgroundRemoteBroker
     from broker.broadcast import BroadcastQueue
+    from broker.core.bans import Ban
+    from broker.device_info import DeviceInfo
     from broker.embedding.blocking import BlockingSubscription
     from broker.hook.dedup import Dedup
     from broker.management import SessionInfo, SubscriptionInfo
     from broker.message_log.hook import MessageLog
     from broker.queues.remote import RemoteQueues
+    from broker.reloading import ReloadResult
 else:  # type checkers would accept any name from a module that has __getattr__
     _LAZY_CLASSES = {
         "AclFile": "broker.acl.hook",
         "BackgroundBroker": "broker.background",
         "BackgroundRemoteBroker": "broker.background_remote",
+        "Ban": "broker.core.bans",
         "BlockingSubscription": "broker.embedding.blocking",
         "BroadcastQueue": "broker.broadcast",
         "Dedup": "broker.hook.dedup",
+        "DeviceInfo": "broker.device_info",
         "MessageLog": "broker.message_log.hook",
+        "ReloadResult": "broker.reloading",
         "RemoteBroker": "broker.app.remote",
         "RemoteQueues": "broker.queues.remote",
         "SessionInfo": "broker.management",
         "SubscriptionInfo": "broker.management",
+        "User": "broker.accounts",
     }
 
     def __getattr__(name: str) -> object:
@@ -109,11 +119,13 @@ __all__ = [
     "AcknowledgeOnly",
     "Acl",
     "AclFile",
+    "AlreadyExists",
     "Auth",
     "AuthStep",
     "BackgroundBroker",
     "BackgroundRemoteBroker",
     "BadUserNameOrPassword",
+    "Ban",
     "BlockingSubscription",
     "BroadcastConfig",
     "BroadcastQueue",
@@ -130,6 +142,7 @@ __all__ = [
     "Connect",
     "Dedup",
     "DedupConfig",
+    "DeviceInfo",
     "HookBase",
     "Http",
     "HttpAuth",
@@ -145,6 +158,7 @@ __all__ = [
     "MessageLogConfig",
     "MqttError",
     "NotAuthorized",
+    "NotFound",
     "Permissions",
     "Protocol",
     "ProtocolError",
@@ -153,6 +167,7 @@ __all__ = [
     "Queues",
     "QuotaExceeded",
     "ReasonCode",
+    "ReloadResult",
     "RemoteBroker",
     "RemoteQueues",
     "SessionActive",
@@ -167,6 +182,7 @@ __all__ = [
     "TopicFilterInvalid",
     "TopicNameInvalid",
     "Transport",
+    "User",
     "Version",
     "WebSocket",
     "__version__",

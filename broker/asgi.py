@@ -56,8 +56,7 @@ class AsgiApplication:
         self._mqtt_server = mqtt_server
         self._options = websocket_options(core.config)
         self._log = LogLimiter(log, core.clock)
-        if core.access.grants is not None:
-            core.access.grants.add_listener(LISTENER, core.config.acl.file)
+        core.access.add_unbound_listener(LISTENER)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "websocket":

@@ -12,18 +12,20 @@ from functools import partial
 from typing import Any
 
 from broker.broadcast_service import BroadcastService
-from broker.config import VERSION, Auth, Config
+from broker.certificate_watch import CertificateWatch
+from broker.config import VERSION, Config
 from broker.config.limits import maximum_qos2_3x, maximum_stored_bytes
 from broker.core.absent_members import AbsentMembers, RemovedMembers
 from broker.core.access import Access
 from broker.core.admission import Admission
+from broker.core.ban_service import BanService
+from broker.core.bans import BanTable
+from broker.core.device_events import DeviceEvents
 from broker.core.distribution import LocalDistributor
-from broker.core.grants import Grants
 from broker.core.housekeeping import Housekeeping
 from broker.core.pending import PendingMessages
 from broker.core.publishing import PublishPipeline
 from broker.core.rate_limits import TakeoverLimiter
-from broker.core.read_permissions import ReadPermissions
 from broker.core.replies import ReplyTopics
 from broker.core.revocation import check_paged_messages
 from broker.core.router import DropCallback, Router
@@ -33,7 +35,7 @@ from broker.core.slices import Slicer
 from broker.core.state import Core
 from broker.core.subscriptions import Subscriptions
 from broker.drop_reporter import DropReporter
-from broker.hook.base import HookBase, LoginHook
+from broker.hook.base import HookBase
 from broker.hook.hooks import Hooks
 from broker.hook.inspection import check_hooks
 from broker.hook.login import REPLY_PREFIX
@@ -62,6 +64,7 @@ from broker.sys_topics import SysTopics
 from broker.threads import acquire_in_thread
 from broker.timing import sleep
 from broker.topic.tree import SubscriptionTree
+from broker.topic_rules import enforce, read_sources
 from broker.transport.busy_poller import BusyPoller
 from broker.transport.iteration import LoopIteration
 from broker.unix_time import unix_time
@@ -93,7 +96,7 @@ def build_services(core: MqttState) -> list[Service]:
         from broker.mqtt.activity_log import PacketLog
 
         mqtt_server.tracer.add(PacketLog())
-    services += [queues, BroadcastService(core, queues)]
+    services += [queues, BanService(core), BroadcastService(core, queues)]
     if config.bridges:
         from broker.bridge.service import BridgeService
 
@@ -105,8 +108,7 @@ def build_services(core: MqttState) -> list[Service]:
     services.append(mqtt_server)
     if core.pager is not None:
         services.append(AbsentMembers(core))
-    if core.access.verifies_names:
-        services.append(RemovedMembers(core))
+    services.append(RemovedMembers(core))
     if config.cable.enabled and node is not None:
         from broker.cluster.cable.service import ClusterCableService
 
@@ -119,8 +121,21 @@ def build_services(core: MqttState) -> list[Service]:
         from broker.channels.service import ChannelService
 
         services.append(ChannelService(core))
-    services += [SysTopics(core, mqtt_server.backlogs), Housekeeping(core)]
+    services += [SysTopics(core, mqtt_server.backlogs), CertificateWatch(core), Housekeeping(core)]
     return [*services, Listeners(core, mqtt_server)]
+
+
+def add_bridge_service(core: Core, config: Config) -> None:
+    """Make room for the first bridge of a broker that is being reloaded to *config*."""
+    if not config.bridges:
+        return
+    from broker.bridge.service import BridgeService
+
+    services = core.services
+    if not any(isinstance(each, BridgeService) for each in services):
+        bridges = BridgeService(core, next(each for each in services if isinstance(each, QueueService)).logs)
+        bridges.is_started = next(each for each in services if isinstance(each, Listeners)).is_started
+        services.insert(next(at for at, each in enumerate(services) if isinstance(each, MqttServer)), bridges)
 
 
 def build_core(
@@ -135,16 +150,15 @@ def build_core(
     budget = ByteBudget(capacity.maximum_bytes)
     stats = Stats(clock())
     user_hooks = check_hooks(user_hooks)
-    all_hooks = (*user_hooks, *access_hooks(config, user_hooks), *configured_hooks(config))
+    all_hooks = (*user_hooks, *configured_hooks(config))
     hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)
     clients: dict[str, Client] = {}
-    access = Access(config, hooks, stats, clock, clients, wall)
-    restricts_reading = hooks.user_may_receive.is_handled or hooks.may_join_group.is_handled
+    store_time = StoreTime(clock, wall, is_shared=config.cluster.enabled)
+    access = Access(config, hooks, stats, clock, clients, wall, BanTable(store_time.now))
     tree: SubscriptionTree[Any] = SubscriptionTree(
-        config.protocol.overlap, should_cache=Seen().add, shares_routes=not restricts_reading
+        config.protocol.overlap, should_cache=Seen().add, shares_routes=True
     )
     journal = make_journal(config, clock)
-    store_time = StoreTime(clock, wall, is_shared=config.cluster.enabled)
     for hook in all_hooks:
         if hasattr(hook, "use_store_time"):  # a MessageLog
             hook.use_store_time(store_time)
@@ -194,12 +208,7 @@ def build_core(
 
         pager = context.pager = Pager(journal, context)
     sessions = SessionManager(context, SessionDirectory(journal))
-    read_permissions = None
-    if restricts_reading:
-        read_permissions = ReadPermissions(hooks, access, tree, clock)
-    router = Router(
-        tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow, read_permissions
-    )
+    router = Router(tree, retained, hooks, clock, dropped, config.protocol.shared_choice, flow)
     flush_pending = PendingMessages()
     sinks = SinkRegistry(tree.advance_generation)
     if not REPLY_PREFIX.startswith(config.protocol.dollar_topics):  # which makes them ordinary topics
@@ -218,7 +227,8 @@ def build_core(
         drop_reporter=drop_reporter,
         flush_pending=flush_pending,
     )
-    return MqttState(
+    access.devices.events = DeviceEvents(publishing, tree, sinks, wall)
+    core = MqttState(
         limit_properties=limit_properties(config.limits),
         config=config,
         clock=clock,
@@ -248,24 +258,8 @@ def build_core(
         clients=clients,
         takeovers=TakeoverLimiter(limits.maximum_takeovers, limits.takeover_period),
     )
-
-
-def access_hooks(config: Config, user_hooks: Sequence[HookBase]) -> list[HookBase]:
-    """Return the hook that enforces the ACL files and the permissions of logins, if there can be any."""
-    logins = [config.auth, *(each.auth for each in config.listener_settings)]
-    logins += [auth for hook in user_hooks if isinstance(auth := getattr(hook, "settings", None), Auth)]
-    has_login_rules = any(auth.jwt.enabled or auth.http.url for auth in logins)
-    has_login_rules = has_login_rules or (config.cable.enabled and bool(config.cable.token_secret))
-    has_login_rules = has_login_rules or any(isinstance(hook, LoginHook) for hook in user_hooks)
-    paths = dict.fromkeys(acl.file for acl in (config.acl, *config.listener_acls))
-    if not any(paths):
-        return [Grants({"": None}, "", has_login_rules)] if has_login_rules else []
-    from broker.acl.hook import AclFile
-
-    if len(paths) == 1 and not has_login_rules:
-        return [AclFile(config.acl.file)]
-    files = {path: AclFile(path) if path else None for path in paths}
-    return [Grants(files, config.acl.file, has_login_rules)]
+    enforce(core, read_sources(core, config)[0])
+    return core
 
 
 def configured_hooks(config: Config) -> list[HookBase]:

@@ -46,8 +46,9 @@ class BackgroundBroker:
 
     The arguments are those of `Broker`. So are the methods `publish`, `request`, `send`, `disconnect`,
     `disconnect_user`, `list_sessions`, `delete_session`, `list_subscriptions`, `subscribe_client`,
-    `unsubscribe_client`, `list_retained`, `get_retained`, `delete_retained` and `reload`, except that they
-    are not awaited. They raise BrokerError unless the broker is running.
+    `unsubscribe_client`, `list_retained`, `get_retained`, `delete_retained`, `list_devices`, `reload` and
+    those for users, rules and bans, except that they are not awaited. They raise BrokerError unless the
+    broker is running.
 
     Attributes:
         broker (Broker): The underlying broker, for its other features.
@@ -218,6 +219,16 @@ class BackgroundBroker:
     get_retained = _blocking(Broker.get_retained)
     delete_retained = _blocking(Broker.delete_retained)
     reload = _blocking(Broker.reload)
+    list_devices = _blocking(Broker.list_devices)
+    list_users = _blocking(Broker.list_users)
+    add_user = _blocking(Broker.add_user)
+    set_password = _blocking(Broker.set_password)
+    delete_user = _blocking(Broker.delete_user)
+    set_rules = _blocking(Broker.set_rules)
+    set_common_rules = _blocking(Broker.set_common_rules)
+    list_bans = _blocking(Broker.list_bans)
+    ban = _blocking(Broker.ban)
+    unban = _blocking(Broker.unban)
 
     def subscribe(
         self,

@@ -8,7 +8,8 @@ import errno
 import logging
 import os
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -16,15 +17,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from broker.app.application import DEFAULT_ATTEMPTS, DEFAULT_CONCURRENCY, Application, F
 from broker.app.requests import DEFAULT_TIMEOUT_SECONDS, Requests
 from broker.app.service import HandlerService
-from broker.assembly import build_core, build_services, open_store
+from broker.assembly import add_bridge_service, build_core, build_services, open_store
 from broker.broadcast_service import BroadcastService
 from broker.config import Config
+from broker.core.ban_service import BanService
+from broker.core.bans import Ban, BanKind
 from broker.core.housekeeping import begin_sweep
-from broker.core.reload import prepare_all
 from broker.core.revocation import refresh_permissions
 from broker.core.service import Service
 from broker.core.source import PROGRAM
-from broker.embedding.arguments import check_callable, check_text, make_config, wrong_type
+from broker.embedding.arguments import check_callable, check_text, make_config, settings_reader, wrong_type
 from broker.embedding.local import LocalSubscription
 from broker.embedding.payloads import Payload
 from broker.embedding.program import DEFAULT_MAXIMUM, LocalSubscriptions, build_message
@@ -56,11 +58,14 @@ from broker.timing import monotonic, sleep
 from broker.transport.base import Listener
 
 if TYPE_CHECKING:
+    from broker.accounts import Accounts, Audience, User
     from broker.asgi import AsgiApplication
     from broker.broadcast import BroadcastQueue
     from broker.cable.service import CableApi, CableService
+    from broker.device_info import DeviceInfo
     from broker.management import Management, SessionInfo, SubscriptionInfo
     from broker.queues.api import Queues, Streams
+    from broker.reloading import ReloadResult
 
 log = logging.getLogger("broker")
 
@@ -121,7 +126,9 @@ class Broker:
         self._stopping: asyncio.Event | None = None
         self._stop: asyncio.Task[None] | None = None  # shared by all callers of stop()
         self._burst_bytes = 0
-        self._assemble(make_recipe(make_config(config, listen, store), hooks, clock, wall))
+        settings = make_config(config, listen, store)
+        read_settings = settings_reader(config, None if listen is None else settings.listen, store)
+        self._assemble(replace(make_recipe(settings, hooks, clock, wall), read_settings=read_settings))
 
     def _assemble(self, recipe: Recipe) -> None:
         """Build new parts, and point the objects that the program may hold at them."""
@@ -135,7 +142,7 @@ class Broker:
         self._recipe = recipe
         self.config = config
         self._admin = None
-        if config.http.listen or config.cluster.enabled:
+        if config.http.listen or config.http.socket or config.cluster.enabled:
             from broker.admin.service import AdminService
 
             self._admin = AdminService(self._core, self)
@@ -146,7 +153,7 @@ class Broker:
         self._queue_policies = queues.policies
         self._core.services.append(HandlerService(queues, self._application, self.publish))
         self._mqtt_server = self._service(MqttServer)
-        self._listeners = self._service(Listeners).bound
+        self._listeners = self._service(Listeners)
         self._locals = LocalSubscriptions(self._core, self._current_loop)
         self._rebind_features(queues)
 
@@ -300,7 +307,7 @@ class Broker:
     @property
     def addresses(self) -> list[str]:
         """The URLs that the broker listens on, with the bound ports. Empty before `start`."""
-        return [listener.url for listener in self._listeners]
+        return [listener.url for listener in self._listeners.bound]
 
     @property
     def http_address(self) -> str | None:
@@ -310,7 +317,7 @@ class Broker:
     @property
     def listeners(self) -> Sequence[Listener]:
         """The running listeners."""
-        return tuple(self._listeners)
+        return tuple(self._listeners.bound)
 
     async def start(self, *, wait: float = 0) -> None:
         """Open the store, initialise the hooks, bind every address and accept clients.
@@ -683,23 +690,50 @@ class Broker:
                 await self._mqtt_server.wait_for_cleanup(client)
         return len(clients)
 
-    async def reload(self) -> None:
-        """Read the password files, access rules, keys, certificates and revocation lists again.
+    async def reload(self, config: Config | None = None) -> ReloadResult:
+        """Read the settings file again, and the passwords, access rules, keys and certificates that it names.
 
-        Clients whose credentials are no longer valid are disconnected. If any file is broken, raise
-        ConfigError and change nothing.
+        A broker that was given a Config keeps it, unless you pass another *config*. Changed logins, rules,
+        listeners and bridges apply at once, and the result names the settings that need a restart. Clients
+        whose credentials are no longer valid are disconnected. If anything is broken, raise ConfigError and
+        change nothing.
         """
         if loop := self._other_loop():
-            await await_in_loop(loop, self.reload())
-            return
-        core = self._core
+            return await await_in_loop(loop, self.reload(config))
+        from broker.reloading import Reloader
+
+        if not isinstance(config, Config | None):
+            raise wrong_type("config", "a Config", config)
+
+        def read_settings() -> Config:
+            reader = self._recipe.read_settings
+            return config or (self.config if reader is None else reader())
+
+        def remember(merged: Config) -> None:
+            self.config = merged
+            self._recipe = replace(self._recipe, config=merged, resolved_config=self._core.config)
+
+        async def reload() -> ReloadResult:
+            reloader = Reloader(self._core, partial(add_bridge_service, self._core))
+            return await reloader.reload(self.config, read_settings, remember)
+
+        return await self._change_alone(reload)
+
+    async def _change_alone(self, change: Callable[[], Awaitable[T]]) -> T:
+        """Run a change of the settings or files after the earlier ones. Once begun, it is not cancelled."""
+
+        async def run() -> T:
+            return await change()
+
         async with self._reloading:
-            apply = await asyncio.to_thread(prepare_all, (*core.services, *core.hooks.all))
-            core.flush_pending()
-            apply()
-            self.ask_again()
-            core.access.end_invalid_logins()
-        log.info("reloaded passwords, access rules and certificates; changed settings need a restart")
+            task = asyncio.create_task(run())
+            try:
+                await wait_despite_cancellation(task)
+            except asyncio.CancelledError:
+                if not task.cancelled():
+                    task.exception()  # nobody is left to receive it
+                raise
+            return task.result()
 
     def ask_again(self, client_id: str | None = None) -> None:
         """Apply changed permissions to one client, or to all clients, including their queued messages."""
@@ -729,7 +763,97 @@ class Broker:
         await self._core.journal.drain(self.config.capacity.grace_time)
         return True
 
+    # ---- users, rules and bans
+
+    def _accounts(self, listener: str) -> Accounts:
+        from broker.accounts import Accounts
+
+        return Accounts(self._core, listener)
+
+    async def _change_accounts(self, listener: str, change: Callable[[Accounts], Awaitable[None]]) -> None:
+        await self._in_loop(self._change_alone, lambda: change(self._accounts(listener)))
+
+    async def list_users(self, *, listener: str = "") -> list[User]:
+        """Return the users in the password file, and those that only have rules in the ACL file.
+
+        Here and in the next methods, *listener* is the address of a listener that has files of its own.
+        """
+        return await self._in_loop(lambda: self._management.list_users(self._accounts(listener)))
+
+    async def add_user(
+        self, user_name: str, password: str | bytes, rules: Sequence[str] = (), *, listener: str = ""
+    ) -> None:
+        """Add a user to the password file, and give it *rules* as `set_rules` does. It can connect at once.
+
+        Raise AlreadyExists, ConfigError for an invalid argument or file, and BrokerError if the broker has
+        no such file or cannot write it.
+        """
+        from broker.accounts import hash_password
+
+        encoded = await hash_password(password)
+        await self._change_accounts(listener, lambda accounts: accounts.add_user(user_name, encoded, rules))
+
+    async def set_password(self, user_name: str, password: str | bytes, *, listener: str = "") -> None:
+        """Change a user's password, and disconnect its clients. Raise NotFound, or as `add_user` does."""
+        from broker.accounts import hash_password
+
+        encoded = await hash_password(password)
+        await self._change_accounts(listener, lambda accounts: accounts.set_password(user_name, encoded))
+
+    async def delete_user(self, user_name: str, *, listener: str = "") -> None:
+        """Remove a user's password and rules, and disconnect its clients. Raise as `set_password` does."""
+        await self._change_accounts(listener, lambda accounts: accounts.delete_user(user_name))
+
+    async def set_rules(self, user_name: str, rules: Sequence[str], *, listener: str = "") -> None:
+        """Replace a user's rules in the ACL file, and apply them to its clients. Raise as `add_user` does.
+
+        Each rule is `read`, `write`, `readwrite` or `deny` and a Topic Filter, as in `"read sensors/#"`.
+        """
+        check_text("user_name", user_name)
+        await self._change_accounts(listener, lambda accounts: accounts.set_rules(user_name, rules))
+
+    async def set_common_rules(self, audience: Audience, rules: Sequence[str], *, listener: str = "") -> None:
+        """Replace the rules for `"anonymous"` clients, or the patterns for `"everyone"`. See `set_rules`."""
+        from broker.accounts import AUDIENCES
+
+        if audience not in AUDIENCES:
+            raise ValueError(f'audience must be "everyone" or "anonymous", got {audience!r}')
+        await self._change_accounts(listener, lambda accounts: accounts.set_rules(AUDIENCES[audience], rules))
+
+    async def list_bans(self) -> list[Ban]:
+        """Return the bans that are in force."""
+        return await self._in_loop(self._management.list_bans)
+
+    async def ban(
+        self,
+        *,
+        address: str | None = None,
+        user_name: str | None = None,
+        client_id: str | None = None,
+        seconds: float | None = None,
+        reason: str = "",
+    ) -> Ban:
+        """Disconnect and refuse one IP address or network, one user or one ClientID.
+
+        The ban ends after *seconds*, if they are given. It is kept in the store. Raise ConfigError for an
+        invalid value, and StoreUnavailable if the ban is in force but cannot be stored.
+        """
+        check_text("reason", reason)
+        subject = _ban_subject(address, user_name, client_id)
+        return await self._in_loop(lambda: self._service(BanService).add(*subject, seconds, reason))
+
+    async def unban(
+        self, *, address: str | None = None, user_name: str | None = None, client_id: str | None = None
+    ) -> None:
+        """Lift a ban. Raise NotFound."""
+        subject = _ban_subject(address, user_name, client_id)
+        await self._in_loop(lambda: self._service(BanService).remove(*subject))
+
     # ---- management
+
+    async def list_devices(self) -> list[DeviceInfo]:
+        """Return the clients that are connected, have left or were refused, with their last connection."""
+        return await self._in_loop(self._management.list_devices)
 
     async def list_sessions(self) -> list[SessionInfo]:
         """Return the MQTT sessions, both connected and offline."""
@@ -786,3 +910,12 @@ class Broker:
     async def unsubscribe_client(self, client_id: str, topic_filter: str) -> bool:
         """Remove a subscription from a client's session, or return False if it has none with this filter."""
         return await self._in_loop(self._management.unsubscribe_client, client_id, topic_filter)
+
+
+def _ban_subject(address: str | None, user_name: str | None, client_id: str | None) -> tuple[BanKind, str]:
+    values: dict[BanKind, str | None] = {"address": address, "user_name": user_name, "client_id": client_id}
+    given = [(kind, value) for kind, value in values.items() if value is not None]
+    if len(given) != 1:
+        raise TypeError("give exactly one of address, user_name and client_id")
+    check_text(*given[0])
+    return given[0]

@@ -19,6 +19,17 @@ def quote(text: str | None) -> str:
     return f"{text[:MAX_QUOTED_CHARACTERS]!r}... ({len(text)} characters)"
 
 
+def describe_duration(seconds: float) -> str:
+    """Return a rough length of time, such as `3 h 20 min`."""
+    minutes = int(seconds) // 60
+    hours = minutes // 60
+    if hours >= 24:
+        return f"{hours // 24} d {hours % 24} h".removesuffix(" 0 h")
+    if hours:
+        return f"{hours} h {minutes % 60} min".removesuffix(" 0 min")
+    return f"{minutes} min" if minutes else f"{int(seconds)} s"
+
+
 def log_event(logger: logging.Logger, template: str, *args: object) -> None:
     """Log a frequent line at INFO, which must be enabled, without searching the stack for the caller."""
     logger.handle(logger.makeRecord(logger.name, logging.INFO, "", 0, template, args, None))

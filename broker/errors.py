@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 
+EXCERPT_BYTES = 120  # of an invalid string, before the fault
+
 
 class ReasonCode(IntEnum):
     """The result of an MQTT operation [MQTT5 2.4]. Codes from 0x80 are failures."""
@@ -64,6 +66,18 @@ class ConfigError(BrokerError):
     """A setting is invalid. The message names the setting, its source and how to fix it."""
 
 
+class UnreadableFile(ConfigError):
+    """The file with the settings is missing, or may not be read."""
+
+
+class NotFound(BrokerError):
+    """There is no such user or ban."""
+
+
+class AlreadyExists(BrokerError):
+    """There is a user of that name already."""
+
+
 class StoreError(BrokerError):
     """The store cannot be opened, read or written. The message names the file and the cause.
 
@@ -113,6 +127,20 @@ class MalformedPacket(MqttError):
     """A packet cannot be parsed (0x81) [MQTT5 4.13]."""
 
     reason = ReasonCode.MALFORMED_PACKET
+
+
+class InvalidString(MalformedPacket):
+    """A string that is not valid [MQTT5 1.5.4]. The reader of a field uses `in_field` to name it."""
+
+    def __init__(self, problem: str, raw: bytes, position: int) -> None:
+        super().__init__(f"string {problem}")
+        self.problem = problem
+        self.excerpt = raw[max(0, position - EXCERPT_BYTES) : position + EXCERPT_BYTES // 4]
+
+    def in_field(self, field: str, may_be_secret: bool = False) -> MalformedPacket:
+        """Return an error for the log. It shows the bytes around the fault, unless they *may_be_secret*."""
+        excerpt = "" if may_be_secret else f": {repr(self.excerpt)[1:]}"
+        return MalformedPacket(f"{field} {self.problem}{excerpt}")
 
 
 class ProtocolError(MqttError):

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from itertools import chain
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
+from broker.core.bans import Ban
 from broker.core.source import PROGRAM, Sender
+from broker.device_info import DeviceInfo, describe_device, device_ids
 from broker.embedding.arguments import check_qos, check_text
 from broker.mqtt.handlers.subscribe import add_subscription, remove_subscription
 from broker.mqtt.retained_feed import INITIAL_RETAINED_COST, RetainedFeed
@@ -19,6 +21,9 @@ from broker.session.session import Session
 from broker.timing import sleep
 from broker.topic.name import check_topic_filter, check_topic_name, split_share
 from broker.topic.subscription import Subscription
+
+if TYPE_CHECKING:
+    from broker.accounts import Accounts, User
 
 T = TypeVar("T")
 
@@ -122,6 +127,21 @@ class Management:
         check_text("client_id", client_id)
         self._core.flush_pending()
         return self._core.sessions.get(client_id)
+
+    # ---- devices, users and bans
+
+    async def list_devices(self) -> list[DeviceInfo]:
+        self._core.flush_pending()
+        found = [describe_device(self._core, each) async for each in _in_steps(list(device_ids(self._core)))]
+        return list(filter(None, found))
+
+    async def list_users(self, accounts: Accounts) -> list[User]:
+        found = [accounts.find_user(each) async for each in _in_steps(list(accounts.user_names()))]
+        return list(filter(None, found))
+
+    async def list_bans(self) -> list[Ban]:
+        bans = self._core.access.bans
+        return list(filter(None, [bans.describe(key) async for key in _in_steps(list(bans.entries))]))
 
     # ---- retained messages
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from broker.errors import MqttError, ReasonCode
+from broker.errors import MqttError
 
 MAX_RECENT: Final = 50
 MAX_CLIENTS: Final = 10_000  # whose last refusal is remembered
@@ -28,6 +29,7 @@ class Refusal(NamedTuple):
     client_id: str
     cause: str
     text: str
+    times: int  # for this client and text
 
 
 class Refusals:
@@ -36,23 +38,40 @@ class Refusals:
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self.last_at: dict[str, float] = {}  # by cause
-        self.recent: deque[Refusal] = deque(maxlen=MAX_RECENT)
+        # By ClientID, or by host for a client without one, and text. The least recent comes first.
+        self._recent: OrderedDict[tuple[str, str], Refusal] = OrderedDict()
         self._by_client: OrderedDict[str, Refusal] = OrderedDict()  # least recent first
+
+    @property
+    def recent(self) -> list[Refusal]:
+        """The latest refusal for each client and cause, with the least recent first."""
+        return list(self._recent.values())
+
+    def client_ids(self) -> Iterator[str]:
+        """Yield the ClientIDs that were refused, with the most recent first."""
+        return reversed(self._by_client)
 
     def last_of(self, client_id: str) -> Refusal | None:
         return self._by_client.get(client_id[:MAX_TEXT_CHARACTERS])
 
-    def record(self, now: float, address: str, client_id: str, error: MqttError) -> None:
+    def record(self, now: float, address: str, client_id: str, error: Exception) -> None:
+        """An error other than a MqttError is a failed handshake."""
         text = str(error)
-        cause = error.reason.name.lower()
-        if error.reason == ReasonCode.QUOTA_EXCEEDED and (setting := FINAL_SETTING.search(text)):
+        cause = error.reason.name.lower() if isinstance(error, MqttError) else "handshake"
+        if cause == "quota_exceeded" and (setting := FINAL_SETTING.search(text)):
             cause = CAUSES_BY_SETTING.get(setting[1], cause)
         self.counts[cause] += 1
         self.last_at[cause] = now
         client_id = client_id[:MAX_TEXT_CHARACTERS]
-        refusal = Refusal(now, address, client_id, cause, text[:MAX_TEXT_CHARACTERS])
-        self.recent.append(refusal)
-        self._by_client[client_id] = refusal
-        self._by_client.move_to_end(client_id)
-        if len(self._by_client) > MAX_CLIENTS:
-            self._by_client.popitem(last=False)
+        text = text[:MAX_TEXT_CHARACTERS]
+        key = (client_id or address.rpartition(":")[0], text)
+        previous = self._recent.pop(key, None) or self._by_client.get(client_id)
+        times = previous.times + 1 if previous is not None and previous.text == text else 1
+        refusal = self._recent[key] = Refusal(now, address, client_id, cause, text, times)
+        if len(self._recent) > MAX_RECENT:
+            self._recent.popitem(last=False)
+        if client_id:
+            self._by_client[client_id] = refusal
+            self._by_client.move_to_end(client_id)
+            if len(self._by_client) > MAX_CLIENTS:
+                self._by_client.popitem(last=False)

@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
-from broker.errors import MqttError
 from broker.refusals import Refusals
 
 SYS_PREFIX: Final = "$SYS/broker/"
@@ -71,7 +70,7 @@ class Stats:
         self.dropped[reason] += 1
         self.drops += 1
 
-    def refuse(self, now: float, address: str, client_id: str, error: MqttError) -> None:
+    def refuse(self, now: float, address: str, client_id: str, error: Exception) -> None:
         """Count one refused connection."""
         self.connections_refused += 1
         self.refusals.record(now, address, client_id, error)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import Final, Literal, NamedTuple
 
 from broker.hook.login import Action
 from broker.topic.match import match
@@ -13,6 +14,15 @@ from broker.topic.name import has_wildcard
 from broker.topic.tree import WildcardFilters
 
 PLACEHOLDER = re.compile(r"%[uc]")
+MAX_LAZY_RULES = 100  # a user with more has them indexed at once, so that the event loop need not do it
+
+
+class Audience(Enum):
+    EVERYONE = "everyone"
+
+
+EVERYONE: Final = Audience.EVERYONE
+Subject = str | Literal[Audience.EVERYONE] | None  # a user, all clients (patterns), or anonymous clients
 
 
 class Rule(NamedTuple):
@@ -48,27 +58,76 @@ class RuleSet:
     """The rules of one file. A user's own rules decide first, then the patterns. In each, `deny` wins."""
 
     def __init__(self, rules: Iterable[Rule]) -> None:
-        self.rules = tuple(rules)
-        self._users: defaultdict[str | None, RuleIndex] = defaultdict(RuleIndex)
+        # Plain tuples, which the garbage collector need not visit. Each begins with the position of the
+        # same user's previous row.
+        self._rows: list[tuple[int, int, str, str]] = []
+        self._last_rows: dict[str | None, int] = {}
+        self._indexes: dict[str | None, RuleIndex] = {}  # of the users that have been asked about
         self._patterns: list[Rule] = []
         self._pattern_index = RuleIndex()
-        for rule in self.rules:
+        counts: Counter[str | None] = Counter()
+        for rule in rules:
             if rule.is_pattern:
                 self._patterns.append(rule)
                 self._pattern_index.add(_widen(rule.topic_filter), rule)
             else:
-                self._users[rule.user_name].add(rule.topic_filter, rule)
+                previous = self._last_rows.get(rule.user_name, -1)
+                self._last_rows[rule.user_name] = len(self._rows)
+                self._rows.append((previous, rule.line_number, rule.access, rule.topic_filter))
+                counts[rule.user_name] += 1
+        for user_name in [name for name, count in counts.items() if count > MAX_LAZY_RULES]:
+            self._index_of(user_name)
+
+    @property
+    def rules(self) -> list[Rule]:
+        """All rules, in the order of their lines."""
+        return sorted(self.iterate())
+
+    def iterate(self) -> Iterator[Rule]:
+        yield from self._patterns
+        for user_name in self._last_rows:
+            yield from self.rules_of(user_name)
+
+    def user_names(self) -> Iterator[str]:
+        """Yield the users that have rules of their own."""
+        return filter(None, self._last_rows)
+
+    def rules_of(self, subject: Subject) -> list[Rule]:
+        if subject is EVERYONE:
+            return list(self._patterns)
+        found = []
+        position = self._last_rows.get(subject, -1)
+        while position >= 0:
+            position, line_number, access, topic_filter = self._rows[position]
+            found.append(Rule(line_number, False, subject, access, topic_filter))
+        return found[::-1]
+
+    def _index_of(self, user_name: str | None) -> RuleIndex:
+        index = self._indexes.get(user_name)
+        if index is None:
+            index = self._indexes[user_name] = RuleIndex()
+            for rule in self.rules_of(user_name):
+                index.add(rule.topic_filter, rule)
+        return index
 
     def allows(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool:
         return bool(self.decide(action, user_name, client_id, topic_name))
 
     def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
         """Return None if no rule grants or denies the action."""
-        own = self._users.get(user_name)
-        verdict = None if own is None else _decide(action, own.find(topic_name))
-        if verdict is None:
-            verdict = _decide(action, self._matching_patterns(user_name, client_id, topic_name))
-        return verdict
+        rule = self.find_rule(action, user_name, client_id, topic_name)
+        return None if rule is None else rule.access != "deny"
+
+    def find_rule(
+        self, action: Action, user_name: str | None, client_id: str, topic_name: str
+    ) -> Rule | None:
+        """Return the rule that decides. An empty name is anonymous, as in mosquitto."""
+        user_name = user_name or None
+        if user_name in self._last_rows and (
+            rule := _decide(action, self._index_of(user_name).find(topic_name))
+        ):
+            return rule
+        return _decide(action, self._matching_patterns(user_name, client_id, topic_name))
 
     def _matching_patterns(self, user_name: str | None, client_id: str, topic_name: str) -> list[Rule]:
         names = client_id + (user_name or "")
@@ -79,15 +138,15 @@ class RuleSet:
         return [rule for rule in candidates if _pattern_matches(rule, user_name, client_id, topic_name)]
 
 
-def _decide(action: Action, matching: list[Rule]) -> bool | None:
-    """Return None if the rules neither grant nor deny the action."""
-    verdict = None
+def _decide(action: Action, matching: list[Rule]) -> Rule | None:
+    """Return a rule that denies the action, or else one that grants it."""
+    granting = None
     for rule in matching:
         if rule.access == "deny":
-            return False
+            return rule
         if rule.access in (action, "readwrite"):
-            verdict = True
-    return verdict
+            granting = rule
+    return granting
 
 
 def _widen(pattern: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker.admin.devices import REFUSAL, describe_refusals
 from broker.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, record
 from broker.admin.routing import API, Json, route
 from broker.core.state import Core
@@ -25,9 +26,7 @@ CAPACITY = record(
         record(publisher=STRING, subscriber=STRING, waiting=BOOLEAN, count=INTEGER, seconds_ago=INTEGER)
     ),
     refused=array(record(cause=STRING, count=INTEGER, seconds_ago=INTEGER)),
-    recently_refused=array(
-        record(client_id=STRING, address=STRING, cause=STRING, text=STRING, seconds_ago=INTEGER)
-    ),
+    recently_refused=array(REFUSAL),
 )
 
 
@@ -65,16 +64,7 @@ class CapacityRoutes:
                 {"cause": cause, "count": count, "seconds_ago": self._age(refusals.last_at[cause])}
                 for cause, count in refusals.counts.most_common()
             ],
-            "recently_refused": [
-                {
-                    "client_id": each.client_id,
-                    "address": each.address,
-                    "cause": each.cause,
-                    "text": each.text,
-                    "seconds_ago": self._age(each.time),
-                }
-                for each in reversed(refusals.recent)
-            ],
+            "recently_refused": describe_refusals(core),
         }
 
     def problem(self) -> str | None:

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Protocol
 
 from broker.packet.message import Message
+
+if TYPE_CHECKING:
+    from broker.accounts import Accounts, Audience
+    from broker.reloading import ReloadResult
 
 
 class Controls(Protocol):
@@ -23,4 +28,12 @@ class Controls(Protocol):
 
     async def delete_retained(self, topic_name: str) -> bool: ...
 
-    async def reload(self) -> object: ...
+    async def reload(self) -> ReloadResult: ...
+
+    def _accounts(self, listener: str) -> Accounts: ...
+
+    async def _change_accounts(
+        self, listener: str, change: Callable[[Accounts], Awaitable[None]]
+    ) -> None: ...
+
+    async def set_common_rules(self, audience: Audience, rules: Sequence[str], *, listener: str) -> None: ...

@@ -13,7 +13,8 @@ from broker.admin.openapi import STRING, array, record
 from broker.admin.routing import API, Field, Json, route
 from broker.config.queues import parse_rule
 from broker.core.state import Core
-from broker.diagnostics import quote
+from broker.device_info import describe_device
+from broker.diagnostics import describe_duration, quote
 from broker.errors import MqttError
 from broker.mqtt.client import Client
 from broker.packet.enums import Version
@@ -64,7 +65,6 @@ class Explainer:
         self._core = core
         self._queues = queues
         self._history = history
-        self._bridges = {link.context.source.client_id: link for link in find_links(core).values()}
         self._rules = [parse_rule(rule) for rule in core.config.queues.rules]
         self._causes = drop_causes(core.config)
 
@@ -73,16 +73,19 @@ class Explainer:
         f"{API}/explain",
         EXPLANATION,
         Field("client", "The client ID, or `$bridge/` and the name of a bridge."),
-        Field("topic", "The topic name."),
+        Field("topic", "The topic name. Without one, only the connection is explained.", ""),
         Field("qos", "The QoS at which the message is published.", 1, maximum=2),
         Field("size", "The size of its payload in bytes.", 0, maximum=MAX_PACKET_BYTES),
         scope="owner",
     )
     async def explain(self, client: str, topic: str, qos: int, size: int) -> Json:
         """Explain whether an MQTT client would receive a message on a topic. Nothing is published."""
+        if not topic:
+            return self._explain_connection(client)
         check_topic_name(topic)
         drops = list(self._recent_drops(client, topic))
-        findings = [*self._examine(client, topic, qos, size), *self._last_refusal(client), *drops]
+        findings = [*self._last_refusal(client), *self._examine(client, topic, qos, size), *drops]
+        findings.sort(key=lambda each: each.code == "connection_refused" and each.level == "warning")
         levels = {finding.level for finding in findings}
         verdict = "no" if "problem" in levels else "later" if "delay" in levels else "yes"
         summary = SUMMARIES[verdict]
@@ -91,22 +94,17 @@ class Explainer:
         return {"verdict": verdict, "summary": summary, "findings": [each._asdict() for each in findings]}
 
     def _examine(self, client_id: str, topic_name: str, qos: int, size: int) -> Iterator[Finding]:
-        if client_id in self._bridges:
-            from broker.admin.explain_bridge import examine_bridge
+        for link in find_links(self._core).values():
+            if link.context.source.client_id == client_id:
+                from broker.admin.explain_bridge import examine_bridge
 
-            yield from examine_bridge(self._bridges[client_id], topic_name, qos, size)
-            return
+                yield from examine_bridge(link, topic_name, qos, size)
+                return
         session = self._core.sessions.get(client_id)
         if session is None:
             if self._core.access.find(client_id) is not None:
                 raise HttpError(409, f"{quote(client_id)} is not an MQTT client")
-            yield Finding(
-                "problem",
-                "no_session",
-                f"{quote(client_id)} is not connected and has no stored session.",
-                "Check the client ID. To keep a session while offline, connect without Clean Start and, in "
-                "MQTT 5, with a Session Expiry Interval.",
-            )
+            yield self._no_session(client_id)
             return
         matching = [each for each in session.subscriptions.values() if self._selects(each, topic_name)]
         yield from _describe_matches(matching) if matching else [_no_match(session, topic_name)]
@@ -124,6 +122,8 @@ class Explainer:
         elif not session.connected:
             yield Finding("warning", "offline", "The client is offline.", "Reconnect the client.")
         yield from self._check_size(session, topic_name, qos, size)
+        if not session.connected:
+            yield from self._last_departure(client_id)
 
     def _log_name(self, subscription: Subscription) -> str:
         """Return the queue or stream that a subscription reads, or "" for an ordinary one."""
@@ -212,16 +212,66 @@ class Explainer:
             else:
                 yield Finding("ok", "size_limit", f"{text}.")
 
+    def _explain_connection(self, client_id: str) -> Json:
+        core = self._core
+        client = core.access.find(client_id)
+        session = core.sessions.get(client_id)
+        findings = list(self._last_refusal(client_id))
+        if client is not None:
+            visit = client.describe_visit()
+            text = (
+                f"It connected {self._ago(visit.connected_at)} from {visit.address}, and was last active "
+                f"{self._ago(visit.active_at)}. It has published {_count_messages(visit.received)}, "
+                f"and was sent {visit.sent}."
+            )
+            findings += [Finding("ok", "connected", text), *self._last_departure(client_id)]
+        elif session is None:
+            findings.append(self._no_session(client_id))
+        else:
+            text = f"The client is offline, with {_count_messages(session.queued_count)} queued."
+            findings += [*self._last_departure(client_id), Finding("delay", "offline", text)]
+        verdict = "yes" if client is not None else "no" if findings[0].level == "problem" else "later"
+        summary = "The client is connected." if client is not None else "The client is not connected."
+        return {"verdict": verdict, "summary": summary, "findings": [each._asdict() for each in findings]}
+
+    def _ago(self, moment: float) -> str:
+        return f"{describe_duration(max(0.0, self._core.clock() - moment))} ago"
+
+    def _no_session(self, client_id: str) -> Finding:
+        text = f"{quote(client_id)} is not connected and has no stored session."
+        advice = (
+            "To keep a session while offline, connect without Clean Start and, in MQTT 5, with a Session "
+            "Expiry Interval."
+        )
+        departure = next(self._last_departure(client_id), None)
+        if self._core.stats.refusals.last_of(client_id) is not None:
+            advice = ""
+        if departure is not None:
+            text = f"{departure.text} It has no stored session."
+        elif advice:
+            advice = "Check the client ID. `pybroker ctl refused` also lists failed TLS handshakes."
+        return Finding("problem", "no_session", text, advice)
+
+    def _last_departure(self, client_id: str) -> Iterator[Finding]:
+        if departure := self._core.access.devices.history.last_departure(client_id):
+            yield Finding("ok", "left", f"It last left {self._ago(departure.left_at)}: {departure.reason}.")
+
     def _last_refusal(self, client_id: str) -> Iterator[Finding]:
         refusal = self._core.stats.refusals.last_of(client_id)
-        if refusal is not None:
-            age = f"{self._core.clock() - refusal.time:.0f} s ago"
-            text = (
-                f"A connection with this client ID was refused {age}, from {refusal.address}: {refusal.text}."
+        if refusal is None:
+            return
+        times = f" {refusal.times} times, most recently" if refusal.times > 1 else ""
+        text = (
+            f"A connection with this client ID was refused{times} {self._ago(refusal.time)}, "
+            f"from {refusal.address}: {refusal.text}."
+        )
+        device = describe_device(self._core, client_id)
+        if device is not None and device.state == "refused":
+            yield Finding(
+                "problem", "connection_refused", text, "Remove that cause, and connect the client again."
             )
-            is_connected = self._core.access.find(client_id) is not None
-            advice = "" if is_connected else "Remove that cause, and connect the client again."
-            yield Finding("warning", "connection_refused", text, advice)
+        else:
+            yield Finding("warning", "connection_refused", text)
 
     def _recent_drops(self, client_id: str, topic_name: str) -> Iterator[Finding]:
         for reason, drops in self._history.find(client_id, topic_name).items():

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from math import inf
 
 from broker.admin.drops import drop_causes
+from broker.config.http import placeholder_warnings
 from broker.core.service import Problem
 from broker.core.state import Core
 from broker.diagnostics import quote
@@ -55,5 +56,7 @@ class ProblemFinder:
         refusals = core.stats.refusals
         if now - max(refusals.last_at.values(), default=-inf) < RECENT_SECONDS:
             last = refusals.recent[-1]
-            text = f"most recently {quote(last.client_id)} from {last.address}: {last.text}"
-            yield Problem(f"clients were refused in the last minute, {text}", "capacity")
+            who = quote(last.client_id) if last.client_id else "one"
+            text = f"most recently {who} from {last.address}: {last.text}"
+            yield Problem(f"clients were refused in the last minute, {text}", "clients")
+        yield from map(Problem, placeholder_warnings(core.config.http))

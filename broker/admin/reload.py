@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
+
 from broker.admin.controls import Controls
-from broker.admin.openapi import STRING, record
+from broker.admin.openapi import STRING, array, record
 from broker.admin.routing import API, Json, route
+
+RESULT = record(status=STRING, applied=array(STRING), needs_restart=array(STRING), warnings=array(STRING))
 
 
 class ReloadRoutes:
     def __init__(self, broker: Controls) -> None:
         self._broker = broker
 
-    @route("POST", f"{API}/reload", record(status=STRING), scope="all")
+    @route("POST", f"{API}/reload", RESULT, scope="all")
     async def reload(self) -> Json:
-        """Read passwords, access rules and certificates again. After a 422, the old ones stay in force."""
-        await self._broker.reload()
-        return {"status": "reloaded"}
+        """Read the settings and the files that they name again. After a 422, nothing has changed.
+
+        `applied` and `needs_restart` name the settings that differ from the running ones.
+        """
+        return {"status": "reloaded", **asdict(await self._broker.reload())}

@@ -9,6 +9,7 @@ from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnec
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
+from broker.admin import control_socket
 from broker.admin.routing import API
 from broker.errors import BrokerError, ConfigError
 
@@ -16,13 +17,30 @@ TIMEOUT_SECONDS = 60
 MAX_RESULT_BYTES = 1600 << 20  # MQTT's largest payload, with each byte escaped as six characters of JSON
 MAX_OTHER_BYTES = 4 << 20  # an error, or the answer of a server that is not the admin API
 READ_BYTES = 64 << 10
+ADVICE = "check that the broker runs, and that this is the address in its http.listen"
+
+
+class SocketConnection(HTTPConnection):
+    def __init__(self, path: str) -> None:
+        super().__init__("localhost", timeout=TIMEOUT_SECONDS)
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = control_socket.connect(self._path, TIMEOUT_SECONDS)
 
 
 class RemoteBroker:
-    def __init__(self, url: str, token: str = "", cafile: str | None = None) -> None:
+    def __init__(self, url: str, token: str = "", cafile: str | None = None, advice: str = ADVICE) -> None:
+        """*url* may be `unix:` and the path of a control socket. *advice* follows a failure to connect."""
+        self._advice = advice
         self._url = url
         self.unreachable: list[str] = []  # the nodes whose entries `items` had to leave out
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._connection: HTTPConnection
+        if url.startswith("unix:"):
+            self._prefix = API
+            self._connection = SocketConnection(url.removeprefix("unix:"))
+            return
         try:
             parts = urlsplit(url)
             if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -45,6 +63,7 @@ class RemoteBroker:
     def call(self, method: str, path: str, body: object = None, **query: object) -> Any:
         """Return the JSON response of a route below /api/v1, or None if it has none. Raise BrokerError."""
         target = self._prefix + path + (f"?{urlencode(query, errors='surrogateescape')}" if query else "")
+        self.close()  # the broker closes idle connections, as while a password is being typed
         try:
             self._connection.request(
                 method, target, None if body is None else json.dumps(body), self._headers
@@ -54,8 +73,7 @@ class RemoteBroker:
         except ssl.SSLCertVerificationError as error:
             raise BrokerError(f"cannot verify {self._url}: {error.verify_message}; see --cafile") from None
         except (OSError, HTTPException, UnicodeError) as error:
-            advice = "start the broker with --http PORT, and give that address with --url"
-            raise BrokerError(f"cannot reach {self._url}: {error}; {advice}") from None
+            raise BrokerError(f"cannot reach {self._url}: {error}; {self._advice}") from None
         if response.status == 204:
             return None
         try:

@@ -14,6 +14,7 @@ from broker.errors import (
     ConfigError,
     Conflict,
     MqttError,
+    NotFound,
     QuotaExceeded,
     ReasonCode,
     SessionActive,
@@ -31,6 +32,7 @@ ERROR_STATUSES = {
     QuotaExceeded: 429,
     SessionActive: 409,
     Conflict: 409,
+    NotFound: 404,
     MqttError: 400,
     ConfigError: 422,
     BrokerError: 409,
@@ -38,6 +40,7 @@ ERROR_STATUSES = {
 
 Json = dict[str, Any]
 Handler = Callable[..., Awaitable[Any]]
+Prepare = Callable[[Json], Awaitable[Json]]
 H = TypeVar("H", bound=Handler)
 # Where a route runs in a cluster:
 Scope = Literal[
@@ -55,7 +58,7 @@ class Field:
 
     name: str
     description: str
-    default: str | int | bool | None = None
+    default: str | int | bool | tuple[()] | None = None  # () for a list of strings
     minimum: int = 0
     maximum: int = 2**53 - 1
     choices: tuple[str, ...] = ()
@@ -66,6 +69,8 @@ class Field:
             schema["type"] = "boolean"
         elif isinstance(self.default, int):
             schema.update(type="integer", minimum=self.minimum, maximum=self.maximum)
+        elif self.default == ():
+            schema.update(type="array", items={"type": "string"})
         elif self.choices:
             schema["enum"] = self.choices
         return schema | ({"minLength": 1} if self.default is None else {"default": self.default})
@@ -81,6 +86,9 @@ class Field:
         elif isinstance(self.default, int):
             is_valid = type(value) is int and self.minimum <= value <= self.maximum
             expected = f"a whole number from {self.minimum} to {self.maximum}"
+        elif self.default == ():
+            is_valid = isinstance(value, list | tuple) and all(isinstance(each, str) for each in value)
+            expected = "a list of strings"
         elif self.choices:
             is_valid = value in self.choices
             expected = " or ".join(self.choices)
@@ -101,6 +109,7 @@ class Route:
     fields: Sequence[Field]  # in the body of a POST, otherwise in the query
     is_public: bool
     scope: Scope
+    prepare: Prepare | None = None  # rewrites the arguments once, on the node that got the request
 
     @property
     def placeholder(self) -> str:
@@ -158,11 +167,12 @@ def route(
     *fields: Field,
     public: bool = False,
     scope: Scope = "node",
+    prepare: Prepare | None = None,
 ) -> Callable[[H], H]:
     """Mark a method as a handler. Its docstring is its summary in the OpenAPI document."""
 
     def mark(handler: H) -> H:
-        vars(handler)["route"] = Route(method, path, result, fields, public, scope)
+        vars(handler)["route"] = Route(method, path, result, fields, public, scope, prepare)
         return handler
 
     return mark

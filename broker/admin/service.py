@@ -1,19 +1,22 @@
-"""Listens on `http.listen`, and passes each request to a dashboard file or a route."""
+"""Listens on `http.listen` and `http.socket`, and passes each request to a dashboard file or a route."""
 
 from __future__ import annotations
 
+import errno
 import logging
 import ssl
-from collections.abc import Callable
 from dataclasses import replace
 from importlib import resources
 from math import inf
 
+from broker import system
 from broker.admin.bridges import BridgeRoutes
 from broker.admin.capacity import CapacityRoutes
 from broker.admin.clients import ClientRoutes
+from broker.admin.control_socket import ControlListener
 from broker.admin.controls import Controls
 from broker.admin.dead_letters import DeadLetterRoutes
+from broker.admin.devices import DeviceRoutes
 from broker.admin.drops import DropHistory
 from broker.admin.explain import Explainer
 from broker.admin.guard import authorize
@@ -22,6 +25,7 @@ from broker.admin.nodes import Forwarder
 from broker.admin.openapi import build_document
 from broker.admin.paging import Pager
 from broker.admin.queues import QueueRoutes
+from broker.admin.rates import RateHistory
 from broker.admin.reload import ReloadRoutes
 from broker.admin.routing import API, Json, RouteTable, error_status, method_not_allowed, route
 from broker.admin.status import StatusRoutes
@@ -29,9 +33,10 @@ from broker.admin.streams import StreamRoutes
 from broker.admin.trace import TraceRoutes
 from broker.admin.traffic import TrafficSampler
 from broker.admin.tree import TreeRoutes
+from broker.admin.users import BanRoutes, UserRoutes
 from broker.config import Config
 from broker.config.http import parse_http_address
-from broker.core.service import Service
+from broker.core.service import Service, SettingsChange
 from broker.core.state import Core
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import BrokerError
@@ -42,6 +47,7 @@ from broker.transport import tls
 from broker.transport.base import RawConnection, TransportOptions
 from broker.transport.http11 import HttpError, response
 from broker.transport.listen import SocketListener
+from broker.transport.proxy import TrustedProxies
 from broker.transport.websocket import read_head
 from broker.web.http import HttpCall, Response, json_response
 
@@ -73,7 +79,9 @@ class AdminService(Service):
         self._sampler = TrafficSampler(core)
         self._drops = DropHistory(core.clock)
         self._traces = TraceRoutes(core)
-        self._files = _load_dashboard()
+        self._rates = RateHistory(core)
+        self._files = _load_dashboard() if core.config.http.listen else {}
+        self._control: ControlListener | None = None
         self._refusal_log = LogLimiter(log, core.clock)
         self._listener: SocketListener | None = None
         self._ssl_context: ssl.SSLContext | None = None
@@ -89,6 +97,10 @@ class AdminService(Service):
     def url(self) -> str | None:
         return None if self._listener is None else self._listener.url
 
+    @property
+    def socket_path(self) -> str | None:
+        return None if self._control is None else self._control.path
+
     async def load(self) -> None:
         core = self._core
         queues = next(each for each in core.services if isinstance(each, QueueService))
@@ -101,6 +113,10 @@ class AdminService(Service):
                 ReloadRoutes(self._broker),
                 capacity,
                 ClientRoutes(core, self._broker, self._pager),
+                DeviceRoutes(core, self._pager),
+                UserRoutes(core, self._broker, self._pager),
+                BanRoutes(core, self._pager),
+                self._rates,
                 MessageRoutes(core, self._broker, self._pager),
                 QueueRoutes(queues, self._pager),
                 DeadLetterRoutes(queues),
@@ -117,6 +133,8 @@ class AdminService(Service):
         self._forwarder = Forwarder(cluster, self._routes, self._status.transition) if cluster else None
 
     async def start(self) -> None:
+        self._rates.clear()
+        await self._open_socket(self._core.config.http.socket)
         if not self._core.config.http.listen:
             return
         address = parse_http_address(self._core.config.http.listen)
@@ -129,26 +147,48 @@ class AdminService(Service):
             raise OSError(error.errno, f"http.listen: {error.strerror}") from error
         self._listener = listener
 
+    async def _open_socket(self, path: str) -> None:
+        """The broker serves its clients even if this fails."""
+        if not (path and system.has_unix_sockets()):
+            return
+        control = ControlListener(path, self._options, self._serve_requests)
+        try:
+            await control.start()
+        except OSError as error:
+            is_taken = error.errno == errno.EADDRINUSE  # by another broker without a store
+            text = "%s; set http.socket to another file, or `pybroker ctl` needs --url"
+            log.log(logging.INFO if is_taken else logging.WARNING, text, error.strerror)
+            return
+        self._control = control
+
     async def stop(self) -> None:
+        control = self._control
+        self._control = None
+        if control is not None:
+            await control.stop()
         listener = self._listener
         self._listener = None
         if listener is not None:
             await listener.stop()
-        self.sweep(inf)
+        self._expire(inf)
 
-    def prepare_reload(self) -> Callable[[], None]:
-        context = load_certificate(self._core.config)
+    def prepare_settings(self, config: Config) -> SettingsChange:
+        context = load_certificate(config)
 
         def apply() -> None:
             self._ssl_context = context
 
-        return apply
+        return SettingsChange(apply)
 
     def sweep(self, now: float) -> tuple[()]:
+        self._rates.sweep(now)
+        self._expire(now)
+        return ()
+
+    def _expire(self, now: float) -> None:
         self._pager.sweep(now)
         self._sampler.sweep(now)
         self._traces.sweep(now)
-        return ()
 
     @route("GET", f"{API}/openapi.json", {"type": "object"}, public=True)
     async def get_openapi(self) -> Json:
@@ -157,8 +197,18 @@ class AdminService(Service):
 
     async def _serve(self, raw: RawConnection) -> None:
         options = self._options
+        config = self._core.config
+        proxies = (config.proxy, *(each.proxy for each in config.listener_settings))
+        if networks := [network for each in proxies if each.protocol for network in each.networks]:
+            # A load balancer sends its header to the port of its health checks too.
+            trusted = TrustedProxies(networks, True, "none")
+            raw = await trusted.read_header(raw, options.handshake_timeout, is_optional=True)
         if self._ssl_context is not None:
             raw = await tls.handshake(raw, self._ssl_context, options.handshake_timeout)
+        await self._serve_requests(raw)
+
+    async def _serve_requests(self, raw: RawConnection) -> None:
+        options = self._options
         rest = b""
         while True:
             request, rest = await read_head(raw, options, rest, _refuse)
@@ -197,12 +247,14 @@ class AdminService(Service):
                 raise method_not_allowed(("GET", "HEAD"))
             return self._files[request.path]
         found, handler = self._routes.find(request)
-        if not found.is_public:
+        if not found.is_public and call.peer.transport != "unix":  # the mode of its file guards the socket
             await authorize(call, self._core)
         body = await call.body(MAX_BODY_BYTES) if request.method == "POST" else b""
         arguments = found.arguments(request, body)
         if not is_read and (transition := self._status.transition()):
             raise HttpError(503, transition)
+        if found.prepare is not None:
+            arguments = await found.prepare(arguments)
         self._core.flush_pending()
         result = await (self._forwarder.call(found, arguments) if self._forwarder else handler(**arguments))
         if not is_read:

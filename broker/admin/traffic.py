@@ -77,6 +77,7 @@ class TrafficSampler(TopicSink):
         self._whole: OrderedDict[str, tuple[int, bytes]] = OrderedDict()  # QoS and payload by topic
         self._whole_bytes = 0
         self.watches_ordinary_topics = False
+        self.watches_system_topics = False
         core.sinks.add(self)
 
     @route(
@@ -138,6 +139,7 @@ class TrafficSampler(TopicSink):
     def _update_routes(self) -> None:
         self._active = {each: watch for each, watch in self._watches.items() if watch.allowance}
         self.watches_ordinary_topics = any(not each.startswith("$") for each in self._active)
+        self.watches_system_topics = any(each.startswith("$SYS") for each in self._active)
         self._core.sinks.invalidate()
 
     def handles(self, topic_name: str) -> bool:

@@ -8,12 +8,13 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from broker.auth.hashes import PasswordHash
-from broker.auth.password_file import read_passwords
+from broker.auth.hashes import parse_hash
+from broker.auth.password_file import read_encoded_hashes
 from broker.auth.workers import Workers
 from broker.diagnostics import quote
 from broker.errors import NotAuthorized
 from broker.hook.login import Login
+from broker.text_files import in_steps
 
 MAX_REFUSED_DIGESTS = 100_000
 
@@ -22,20 +23,20 @@ class Passwords:
     """The users of one password file. The constructor raises ConfigError."""
 
     def __init__(self, path: str, workers: Workers) -> None:
-        self._path = path
+        self.path = path
         self._workers = workers
         self._key = os.urandom(32)
-        self.hashes: dict[str, PasswordHash] = {}
-        self._decoys: list[PasswordHash] = []
+        self.hashes: dict[str, str] = {}  # as text, which the garbage collector need not visit
+        self._decoys: list[str] = []
         # A keyed digest of each password that has matched, so that reconnecting skips the slow hash.
-        self._verified: dict[PasswordHash, bytes] = {}
+        self._verified: dict[str, bytes] = {}
         self._refused: set[bytes] = set()  # likewise for wrong ones, which outdated devices keep sending
         self.prepare_reload()()
 
     def prepare_reload(self) -> Callable[[], None]:
-        hashes = read_passwords(self._path)
+        hashes = read_encoded_hashes(self.path, self.hashes)
         decoys = list(hashes.values())
-        verified = {each: self._verified[each] for each in decoys if each in self._verified}
+        verified = {each: self._verified[each] for each in in_steps(decoys) if each in self._verified}
 
         def apply() -> None:
             self.hashes = hashes
@@ -58,7 +59,7 @@ class Passwords:
             raise NotAuthorized(f"wrong password for user {quote(user_name)} (auth.password_file)")
         return PasswordLogin(user_name, passwords=self, stored=stored)
 
-    async def _matches(self, user_name: str, stored: PasswordHash, password: bytes) -> bool:
+    async def _matches(self, user_name: str, stored: str, password: bytes) -> bool:
         digest = self._digest(self._digest(user_name.encode()) + password)
         verified = self._verified
         refused = self._refused
@@ -72,7 +73,7 @@ class Passwords:
             """Keep the result here, so that it serves the next attempt of a client that has given up."""
             matches = recall()
             if matches is None:
-                matches = stored.matches(password) and user_name in hashes
+                matches = parse_hash(stored).matches(password) and user_name in hashes
             if matches:
                 verified[stored] = digest
             else:
@@ -92,7 +93,14 @@ class Passwords:
 @dataclass(slots=True, kw_only=True, repr=False)
 class PasswordLogin(Login):
     passwords: Passwords
-    stored: PasswordHash
+    stored: str
+
+    def transfer(self, passwords: Passwords | None) -> bool:
+        """Let another reader of the file watch this login. Return False if it has another password."""
+        if passwords is None or passwords.hashes.get(self.user_name) != self.stored:
+            return False
+        self.passwords = passwords
+        return True
 
     def check(self) -> None:
         current = self.passwords.hashes.get(self.user_name)

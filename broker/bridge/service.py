@@ -1,4 +1,4 @@
-"""Start and stop the configured bridges."""
+"""Start and stop the configured bridges, and follow a reload."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from collections.abc import Iterator
 
 from broker.bridge.backlog import LOG_PREFIX
 from broker.bridge.context import log
+from broker.bridge.dialer import load_tls_files
 from broker.bridge.link import Link
-from broker.core.service import Problem, Service
+from broker.config import Bridge, Config
+from broker.core.service import Problem, Service, SettingsChange
 from broker.core.state import Core
 from broker.futures import cancel_and_wait
 from broker.queue_storage import Logs
@@ -16,25 +18,69 @@ from broker.queue_storage import Logs
 
 class BridgeService(Service):
     def __init__(self, core: Core, logs: Logs) -> None:
+        self._core = core
         self._logs = logs
-        self.links = {settings.name: Link(core, logs, settings) for settings in core.config.bridges}
-        self._tasks: list[asyncio.Task[None]] = []
-        for link in self.links.values():
-            core.sinks.add(link.backlog, first=True)
+        self.links: dict[str, Link] = {}
+        self.is_started = False
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        for settings in core.config.bridges:
+            self._add_link(settings)
+
+    def _add_link(self, settings: Bridge) -> Link:
+        link = self.links[settings.name] = Link(self._core, self._logs, settings)
+        self._core.sinks.add(link.backlog, first=True)
+        return link
+
+    def _remove_link(self, name: str) -> None:
+        link = self.links.pop(name)
+        self._core.sinks.remove(link.backlog)
+        self._core.access.reserved_client_ids.discard(link.context.source.client_id)
 
     async def start(self) -> None:
+        self._warn_about_leftovers()
+        for link in self.links.values():
+            await link.start()
+        self._tasks = {name: asyncio.create_task(link.run()) for name, link in self.links.items()}
+        self.is_started = True
+
+    def _warn_about_leftovers(self) -> None:
         for stored in self._logs.with_prefix(LOG_PREFIX):
             name = stored.name.removeprefix(LOG_PREFIX).partition("/")[0]
             if stored.size and name not in self.links:
                 log.warning(
                     "keeping %d unsent bytes for bridge %s, which is not configured", stored.size, name
                 )
-        for link in self.links.values():
-            await link.start()
-        self._tasks = [asyncio.create_task(link.run()) for link in self.links.values()]
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._tasks)
+        self.is_started = False
+        await cancel_and_wait(list(self._tasks.values()))
+
+    def prepare_settings(self, config: Config) -> SettingsChange:
+        wanted = {settings.name: settings for settings in config.bridges}
+        for settings in wanted.values():
+            if settings.ca or settings.certificate:
+                load_tls_files(settings)
+        return SettingsChange(lambda: None, lambda: self._replace_links(wanted))
+
+    async def _replace_links(self, wanted: dict[str, Bridge]) -> None:
+        """Restart the bridges whose settings differ. Their backlogs take messages throughout."""
+        # A backlog checks its room differently once there are several.
+        affects_all = (len(wanted) > 1) != (len(self.links) > 1)
+        for name in [*self.links, *(name for name in wanted if name not in self.links)]:
+            if name in self.links:
+                if self.links[name].context.settings == wanted.get(name) and not affects_all:
+                    continue
+                if task := self._tasks.pop(name, None):
+                    await cancel_and_wait([task])
+                self._remove_link(name)
+            if name in wanted:
+                link = self._add_link(wanted[name])
+                if self.is_started:
+                    await link.start()
+                if self.is_started:
+                    self._tasks[name] = asyncio.create_task(link.run())
+            else:
+                self._warn_about_leftovers()
 
     def problems(self) -> Iterator[Problem]:
         for name, link in self.links.items():

@@ -55,7 +55,7 @@ class Endpoints:
         connect = Connect(client_id=BROADCASTER, user_name=user_name, password=password)
         if not key:
             self._core.access.apply_certificate_name(call.peer, connect)
-        client = GatewayClient(call.peer, connect, lambda error: None)
+        client = GatewayClient(call.peer, connect, lambda error: None, self._core.clock())
         client.info.protocol = "cable"
         try:
             if not key and (pending := self._core.access.authenticate(client, connect)) is not None:

@@ -63,8 +63,7 @@ class CableStreams(TopicSink):
             core.sinks.add(self)
         else:
             logs.history.on_unrecorded = self._send_skipped
-        if core.router.read_permissions is not None:
-            core.router.read_permissions.on_change.append(self._disconnect_revoked)
+        core.router.on_permission_change.append(self._disconnect_revoked)
 
     @replaceable
     async def define(self, topic_name: str) -> None:

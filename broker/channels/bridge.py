@@ -71,6 +71,8 @@ class Bridge(TopicSink):
         core.on_session_attached.append(self._session_attached)
         core.on_session_detached.append(self._session_detached)
 
+    watches_system_topics = False
+
     def handles(self, topic_name: str) -> bool:
         return topic_name in REQUEST_TOPICS
 

@@ -16,6 +16,7 @@ from broker.cli.banner import cable_logins, is_local
 from broker.config import CONFIG_VARIABLE, Bridge, ListenerSettings, every_setting
 from broker.config.bridge import parse_remote_address
 from broker.config.file import read_text
+from broker.config.http import placeholder_warnings
 from broker.core.listener_policy import ListenerPolicy
 from broker.diagnostics import quote
 from broker.errors import MqttError
@@ -65,6 +66,7 @@ def log_warnings(broker: Broker, config_file: str | None) -> None:
     warnings = [text for each in listeners for text in _listener_warnings(broker, each)]
     warnings += [text for each in broker.config.bridges for text in _bridge_warnings(broker, each)]
     warnings += _user_warnings(broker)
+    warnings += placeholder_warnings(broker.config.http)
     path = os.path.expanduser(config_file or os.environ.get(CONFIG_VARIABLE, ""))
     if _others_may(path, stat.S_IROTH) and _has_secret(read_text(path), broker.config):
         warnings.append(f"every user of this machine can read the secrets in {path}; run chmod o= on it")

@@ -16,6 +16,7 @@ import argparse
 import asyncio
 import os
 
+from broker.certificate_watch import CertificateWatch, read_certificates
 from broker.cli import privileges
 from broker.cli.audit import describe_bridges, describe_permissions, log_warnings
 from broker.cli.banner import describe_front_ends, describe_http, describe_listener, describe_store
@@ -44,6 +45,8 @@ def run(args: argparse.Namespace) -> int:
     check_environment(config)
     warn_about_unused_tls(config)
     log_warnings(broker, args.config)
+    certificates = broker._service(CertificateWatch)
+    certificates.use(read_certificates(config))
     for settings in config.listener_settings:
         print("would listen on", describe_listener(settings.address, broker, settings))
     for line in (*describe_front_ends(config.addresses, config), *describe_permissions(broker)):
@@ -62,5 +65,6 @@ def run(args: argparse.Namespace) -> int:
         if setting.resolver is PATH and isinstance(value, str) and value not in ("", IN_MEMORY):
             value = os.path.abspath(value)
         print(f"set: {key} = {setting.format(value)}")
-    print("the configuration is valid")
+    problems = certificates.problems()
+    print("the configuration is valid" + "".join(f", but {each.text}" for each in problems[:1]))
     return 0

@@ -1,9 +1,13 @@
 """Inspect and control a running broker.
 
-The broker needs an HTTP listener, as in `pybroker --http 9883`. The address
-and token come from --config or from PYBROKER_HTTP_LISTEN and PYBROKER_HTTP_TOKEN.
+Run it as the broker's user or as root. It finds a broker with default settings,
+or with the broker.toml of this folder; otherwise give the settings with -c.
+From another machine, use --url and the variable PYBROKER_HTTP_TOKEN.
 
 examples:
+  pybroker ctl devices
+  pybroker ctl user add ann --read 'plant/#' --write 'plant/line1/#'
+  pybroker ctl ban --address 203.0.113.0/24 --for 1d
   pybroker ctl clients sensor
   pybroker ctl retained 'plant/#' --json
   pybroker ctl trim queue orders --keep 1000
@@ -20,22 +24,18 @@ import sys
 import unicodedata
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from broker.cli import ctl_bridges, ctl_capacity, ctl_dead, ctl_nodes, ctl_trace
-from broker.config import load
-from broker.config.http import DEFAULT_HTTP_PORT, parse_http_address
-from broker.errors import ConfigError
+from broker.cli import ctl_bridges, ctl_capacity, ctl_dead, ctl_devices, ctl_nodes, ctl_trace, ctl_users
+from broker.cli.ctl_target import find_broker
 
 if TYPE_CHECKING:
     from broker.admin.remote import RemoteBroker
 
 MAX_COLUMN_WIDTH = 60
-LOOPBACK_FOR_WILDCARD = {"": "localhost", "0.0.0.0": "127.0.0.1", "::": "::1"}
 PATHS = {"consumers": "/queue-clients"}  # where the API has another name
 
 # The summary and the columns of each list.
@@ -66,6 +66,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
     add_action("status", "show the statistics", _status)
     add_action("capacity", ctl_capacity.SUMMARY, partial(ctl_capacity.show_capacity, _table))
+    ctl_devices.add_actions(add_action, _table)
+    ctl_users.add_actions(add_action, _table)
     ctl_bridges.add_actions(add_action, _table)
     ctl_dead.add_actions(add_action, _table)
     add_action("nodes", ctl_nodes.SUMMARY, partial(ctl_nodes.show_nodes, _table))
@@ -92,18 +94,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = trim.add_mutually_exclusive_group(required=True).add_argument
     add("--keep", metavar="N", type=_count, help="keep this many of the newest messages")
     add("--before", metavar="INDEX", type=int, help="delete the messages below this index")
-    add = add_action("explain", "say why a client does or does not get a topic", _explain).add_argument
+    add = add_action(
+        "explain", "say why a client is not connected, or does not get a topic", _explain
+    ).add_argument
     add("--client", metavar="ID", required=True, help="the client ID")
-    add("--topic", required=True, help="the topic name")
+    add("--topic", default="", help="the topic name")
     add("--qos", type=int, choices=(0, 1, 2), default=1, help="the publisher's QoS (default: 1)")
     add("--size", metavar="BYTES", type=_count, default=0, help="the size of the payload")
     ctl_trace.add_arguments(add_action("trace", ctl_trace.SUMMARY, None))
-    add_action("reload", "read passwords, access rules and certificates again", _reload)
+    add_action("reload", "apply changed settings, passwords, access rules and certificates", _reload)
 
     for each in (parser, *actions.choices.values()):  # accept these before and after the action
         add = each.add_argument_group("common options", argument_default=argparse.SUPPRESS).add_argument
-        add("--url", help=f"URL, HOST:PORT or port (default: http.listen, or port {DEFAULT_HTTP_PORT})")
-        add("-c", "--config", metavar="FILE", help="read http.listen and http.token from this file")
+        add("--url", help="URL, HOST:PORT or port of the admin API, or unix:PATH of a control socket")
+        add("-c", "--config", metavar="FILE", help="the broker's settings")
         add("--cafile", metavar="FILE", help="the certificate authority of an https:// URL")
         add("--json", action="store_true", help="print JSON instead of text")
     parser.set_defaults(url="", config=None, cafile=None, json=False)
@@ -116,11 +120,7 @@ def _count(text: str) -> int:
 
 
 def run(args: argparse.Namespace) -> int:
-    from broker.admin.remote import RemoteBroker  # every command imports this module
-
-    settings = load(args.config).http
-    url = args.url if "://" in args.url else _url_of(args.url or settings.listen or str(DEFAULT_HTTP_PORT))
-    with closing(RemoteBroker(url, settings.token or settings.read_token, args.cafile)) as broker:
+    with closing(find_broker(args.url, args.config, args.cafile)) as broker:
         if args.action == "trace":
             ctl_trace.follow(_escape, broker, args)
             return 0
@@ -129,14 +129,6 @@ def run(args: argparse.Namespace) -> int:
     for name in broker.unreachable:
         print(f"pybroker: the list is incomplete, because node {name!r} does not answer", file=sys.stderr)
     return 1 if broker.unreachable else 0
-
-
-def _url_of(listen: str) -> str:
-    try:
-        address = parse_http_address(listen)
-    except ValueError as error:
-        raise ConfigError(f"--url must be {error}") from None
-    return str(replace(address, host=LOOPBACK_FOR_WILDCARD.get(address.host, address.host)))
 
 
 # ---- actions, which return their result as a JSON value and as lines of text
@@ -215,7 +207,11 @@ def _explain(broker: RemoteBroker, args: argparse.Namespace) -> Output:
 
 def _reload(broker: RemoteBroker, args: argparse.Namespace) -> Output:
     result = broker.call("POST", "/reload")
-    return result, [f"reloaded {name}" for name in result.get("nodes", ())] or ["reloaded"]
+    lines = [f"reloaded {name}" for name in result.get("nodes", ())] or ["reloaded"]
+    for key, label in (("applied", "applied"), ("needs_restart", "waiting for a restart")):
+        if result.get(key):
+            lines.append(f"{label}: {', '.join(result[key])}")
+    return result, [*lines, *(f"warning: {text}" for text in result.get("warnings", ()))]
 
 
 # ---- tables

@@ -17,7 +17,7 @@ SECTIONS = {
     "backlogs": ("Largest backlogs", "client_id connected queued bytes limit_bytes"),
     "slowed": ("Slowed publishers", "publisher subscriber waiting count seconds_ago"),
     "refused": ("Refused clients", "cause count seconds_ago"),
-    "recently_refused": ("Recently refused", "client_id address seconds_ago text"),
+    "recently_refused": ("Recently refused", "client_id address count seconds_ago text"),
 }
 
 

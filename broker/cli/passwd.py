@@ -1,8 +1,8 @@
 """Add, change or remove a user in a password file.
 
 The password is read from a prompt, or from standard input if that is not a
-terminal. The file is created if necessary. Send SIGHUP to a running broker
-to apply the change.
+terminal. The file is created if necessary. A running broker applies the change
+at `pybroker ctl reload` or SIGHUP. `pybroker ctl user` does both in one step.
 
 examples:
   pybroker passwd passwords ann
@@ -17,10 +17,8 @@ import getpass
 import sys
 
 from broker.auth.hashes import DEFAULT_ITERATIONS, hash_argon2, hash_pbkdf2
-from broker.auth.password_file import check_user_name, update_user
+from broker.auth.password_file import MAX_PASSWORD_BYTES, check_password, check_user_name, update_user
 from broker.errors import BrokerError, ConfigError
-
-MAX_PASSWORD_BYTES = 65535  # [MQTT5 3.1.3.6]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -43,26 +41,27 @@ def run(args: argparse.Namespace) -> int:
     if args.password:
         raise ConfigError("give the password at the prompt or on standard input; arguments are not private")
     check_user_name(args.user)
-    encoded_hash = None if args.delete else _hash(_read_password(), args)
+    encoded_hash = None if args.delete else _hash(read_password(), args)
     try:
         existed = update_user(args.file, args.user, encoded_hash)
     except OSError as error:
         raise BrokerError(f"cannot write {args.file}: {error.strerror}") from None
     action = "removed" if args.delete else "changed the password of" if existed else "added"
     print(f"{args.file}: {action} {args.user}")
+    print("a running broker applies this at `pybroker ctl reload` or SIGHUP", file=sys.stderr)
     return 0
 
 
 def _hash(password: bytes, args: argparse.Namespace) -> str:
-    if not 0 < len(password) <= MAX_PASSWORD_BYTES:
-        raise ConfigError(f"the password must have 1 to {MAX_PASSWORD_BYTES} bytes")
+    check_password(password)
     try:
         return hash_argon2(password) if args.argon2 else hash_pbkdf2(password, args.iterations)
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
 
-def _read_password() -> bytes:
+def read_password() -> bytes:
+    """Return a password from the terminal, or else the first line of standard input."""
     if not sys.stdin.isatty():
         line = sys.stdin.buffer.readline(2 * MAX_PASSWORD_BYTES)
         return line.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n")

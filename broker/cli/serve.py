@@ -1,7 +1,7 @@
 """Run the broker (the default command).
 
 Ctrl-C or SIGTERM stops it cleanly. A second signal ends it immediately.
-SIGHUP reloads passwords, access rules and certificates.
+SIGHUP reloads the settings, passwords, access rules and certificates.
 
 examples:
   pybroker serve -c broker.toml
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import errno
 import gc
 import logging
@@ -31,6 +32,7 @@ from broker.cli.banner import (
     describe_store,
     example_command,
 )
+from broker.cli.daemon_settings import DaemonSettings, with_socket
 from broker.cli.options import add_config_options, load_config
 from broker.errors import BrokerError, ConfigError, StoreError
 from broker.transport.loop import new_event_loop
@@ -51,7 +53,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    config = load_config(args)
+    config = with_socket(load_config(args))
+    settings = DaemonSettings(args, config)
     system.raise_descriptor_limit()
     privileges.change_user(config.user)
     if config.log.file:
@@ -62,7 +65,7 @@ def run(args: argparse.Namespace) -> int:
     gc.set_threshold(GC_THRESHOLD_OBJECTS)
     system.grow_descriptor_table()
     with asyncio.Runner(loop_factory=loop_factory(config)) as runner:
-        runner.run(_serve(config, args.config))
+        runner.run(_serve(config, settings))
     return 0
 
 
@@ -100,12 +103,15 @@ async def create_broker(config: Config) -> Broker:
         raise ConfigError(str(error)) from error
 
 
-async def _serve(config: Config, config_file: str | None) -> None:
+async def _serve(config: Config, daemon_settings: DaemonSettings) -> None:
     reload_requested = asyncio.Event()
     for number in system.reload_signals():
         system.add_signal_handler(number, lambda _: reload_requested.set())
     broker = await create_broker(config)
+    daemon_settings.attach(broker)
     _create_store_folder(config.store.path)
+    with contextlib.suppress(OSError):  # the broker reports a socket that it cannot open
+        os.makedirs(os.path.dirname(config.http.socket), 0o700, exist_ok=True)
     try:
         await broker.start()
     except OSError as error:
@@ -114,7 +120,7 @@ async def _serve(config: Config, config_file: str | None) -> None:
             advice = advice.replace("--listen", "--http")
         raise BrokerError(f"{error.strerror or error}{advice}") from error
     _stop_on_signal(broker)
-    log_warnings(broker, config_file)
+    log_warnings(broker, daemon_settings.path)
     privileges.warn_if_root(config)
     listeners = dict(zip(broker.addresses, config.listener_settings, strict=True))
     for url, settings in listeners.items():

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from typing import Any
 
-from broker.errors import ConfigError
-
-MAX_FILE_BYTES = 16 << 20
+from broker.errors import ConfigError, UnreadableFile
+from broker.text_files import MAX_FILE_BYTES, detect_encoding
 
 _MOSQUITTO_OPTION = (
     r"(?m)^[ \t]*(listener|port|bind_address|allow_anonymous|password_file|acl_file|persistence\w*|pid_file"
@@ -23,7 +21,7 @@ def read_text(path: str) -> str:
         with open(path, "rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
+        raise UnreadableFile(f"{path}: cannot be read: {error.strerror}") from None
     if len(data) > MAX_FILE_BYTES:
         raise ConfigError(f"{path}: too large for a configuration file (over {MAX_FILE_BYTES >> 20} MiB)")
     return _decode(data, path).replace("\r\n", "\n").replace("\r", "\n")
@@ -46,21 +44,14 @@ def _parse_float(text: str) -> str:
 
 
 def _decode(data: bytes, path: str) -> str:
-    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        encoding = "utf-32"
-    elif data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    elif b"\0" in data[:2]:
-        encoding = "utf-16-le" if data[0] else "utf-16-be"
-    else:
-        encoding = "utf-8"
+    encoding = detect_encoding(data)
     try:
         return data.decode(encoding).lstrip("\ufeff")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         guess = " (it may be Windows-1252 or Latin-1)" if encoding == "utf-8" else ""
         raise ConfigError(
-            f"{path}: line {line} is not valid {encoding.upper()}{guess}; save the file as UTF-8"
+            f"{path}: line {line} is not valid {encoding[:6].upper()}{guess}; save the file as UTF-8"
         ) from None
 
 

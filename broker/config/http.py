@@ -1,9 +1,11 @@
 """The [http] section."""
 
+import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
-from broker.config.schema import HIDDEN, BadSetting, Like, Resolver, Section
+from broker.config.schema import HIDDEN, BadSetting, FilePath, Like, Resolver, Section
 from broker.errors import ConfigError
 from broker.transport.listen import Address, parse_address
 
@@ -40,6 +42,9 @@ class Http(Section):
     listen: Annotated[str, Resolver(_resolve_address)] = ""
     """A port on loopback, `HOST:PORT`, or an `http://` or `https://` URL. Empty disables the listener. The
     flag `--http` sets this."""
+    socket: FilePath = ""
+    """The Unix socket for `pybroker ctl`, which only the broker's user and root can open. If empty, the
+    daemon puts it beside its store, and an embedded broker has none."""
     token: Token = field(default="", repr=False)
     """The bearer token that grants full access. Direct loopback requests need none, unless
     `http.trust_loopback` is false."""
@@ -57,3 +62,10 @@ class Http(Section):
             raise BadSetting("http.trust_loopback", False, "true, or http.token must be set")
         if self.read_token and self.read_token == self.token:
             raise BadSetting("http.read_token", HIDDEN, "different from http.token")
+
+
+def placeholder_warnings(settings: Http) -> Iterator[str]:
+    """Yield a warning for each token that was evidently copied from an example."""
+    for name in ("token", "read_token"):
+        if re.search("your.?token|token.?here|change.?me", getattr(settings, name), re.IGNORECASE):
+            yield f"http.{name} is a placeholder that anybody can guess; make one with `openssl rand -hex 24`"

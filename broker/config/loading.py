@@ -80,13 +80,17 @@ def variable_name(key: str) -> str:
     return PREFIX + key.replace(".", "_").upper()
 
 
+def is_stream(path: str) -> bool:
+    """Return True if settings at *path* can be read only once, and belong to no folder."""
+    return not os.path.isfile(path) or path.startswith(("/dev/stdin", "/dev/fd/"))
+
+
 def _from_file(path: str) -> dict[str, Given]:
     try:
         path = resolve_path(path)
     except ValueError as error:
         raise ConfigError(f"configuration file {path!r} must be {error}") from None
-    is_stream = not os.path.isfile(path) or path.startswith(("/dev/stdin", "/dev/fd/"))
-    folder = "" if is_stream else os.path.realpath(os.path.dirname(path))
+    folder = "" if is_stream(path) else os.path.realpath(os.path.dirname(path))
     return _read_table(Config, read_toml(path), path, folder, "")
 
 

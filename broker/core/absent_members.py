@@ -9,7 +9,7 @@ The messages that a member has not acknowledged wait for it, unless its user can
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache, partial
 from typing import Final
 
@@ -63,26 +63,27 @@ class AbsentMembers(Service):
 
 
 class RemovedMembers(Service):
-    """Watches the members whose users were removed, by a reload or while the broker was stopped."""
+    """Watches the members whose users were removed, by the operator or while the broker was stopped."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._move_at: dict[str, float] = {}  # by ClientID; the earliest time of the next move
         self._users_have_changed = True
 
-    def prepare_reload(self) -> Callable[[], None]:
-        return self._note_reload
-
-    def _note_reload(self) -> None:
+    def users_changed(self) -> None:
         self._users_have_changed = True
 
-    def sweep(self, now: float) -> tuple[()]:
+    def sweep(self, now: float) -> Iterator[None]:
         core = self._core
-        can_log_in = cache(core.access.can_log_in)
-        if self._users_have_changed:
+        if self._users_have_changed and core.access.verifies_names and core.tree.shared_count:
             self._users_have_changed = False
-            removed = (each for each in core.sessions if not can_log_in(each.user_name))
-            self._move_at = {each.client_id: now for each in removed if _groups_of(each)}
+            for member in list(core.sessions):
+                if _groups_of(member) and not core.access.can_log_in(member.user_name):
+                    self._move_at[member.client_id] = now
+                yield
+        if not self._move_at:
+            return
+        can_log_in = cache(core.access.can_log_in)
         is_served = cache(partial(has_connected_member, core))
         for client_id in [client_id for client_id, move_at in self._move_at.items() if move_at <= now]:
             session = core.sessions.get(client_id)
@@ -93,7 +94,6 @@ class RemovedMembers(Service):
                 if groups := [each for each in _groups_of(session) if is_shared or is_served(each)]:
                     self._move_at[client_id] = now + RETURN_SECONDS
                     self._move(session, groups)
-        return ()
 
     def _move(self, session: Session, groups: list[str]) -> None:
         deliveries = session.pop_unacknowledged_shared()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import chain
@@ -12,6 +11,8 @@ from math import inf
 from typing import Any, Protocol
 
 from broker.config import Config
+from broker.core.bans import NOUNS, BanTable
+from broker.core.devices import Devices, Visit
 from broker.core.grants import Grants
 from broker.core.listener_policy import ListenerPolicy
 from broker.core.login_log import LOGIN_REASONS, LoginLog
@@ -43,6 +44,9 @@ class ConnectedClient(Protocol):
     quota_user_name: str | None  # the user whose quota the connection counts against; see `count_user`
 
     @property
+    def client_id(self) -> str: ...
+
+    @property
     def user_name(self) -> str | None: ...
 
     @property
@@ -56,6 +60,8 @@ class ConnectedClient(Protocol):
 
     def count_drop(self, reason: str) -> None: ...
 
+    def describe_visit(self) -> Visit: ...
+
 
 class GatewayClient:
     """A client of a front end other than MQTT, made by `Access.connect`. It is a Source."""
@@ -63,8 +69,10 @@ class GatewayClient:
     origin: Origin = "client"
     session = None
 
-    def __init__(self, peer: Peer, connect: Connect, close: Callable[[MqttError], None]) -> None:
+    def __init__(self, peer: Peer, connect: Connect, close: Callable[[MqttError], None], now: float) -> None:
         self.peer = peer
+        self.connected_at = now
+        self.active_at = now  # kept up to date by the front end
         self.client_id = connect.client_id
         self.quota_user_name: str | None = None
         self._close = close
@@ -90,6 +98,11 @@ class GatewayClient:
     def count_drop(self, reason: str) -> None:
         self.info.dropped += 1
 
+    def describe_visit(self) -> Visit:
+        info = self.info
+        counts = (info.publish_received, info.publish_sent)
+        return Visit(info.user_name, info.address, self.connected_at, self.active_at, *counts)
+
 
 class Access:
     """Decides which clients may connect and where they may publish. Refusals raise MqttError.
@@ -105,7 +118,8 @@ class Access:
         stats: Stats,
         clock: Callable[[], float],
         mqtt_clients: Mapping[str, ConnectedClient],
-        wall: Callable[[], float] = time.time,
+        wall: Callable[[], float],
+        bans: BanTable,
     ) -> None:
         self._capacity = config.capacity
         self._hooks = hooks
@@ -119,6 +133,22 @@ class Access:
         self._next_expiry = inf  # no connected client's login expires earlier
         self.policies: dict[str, ListenerPolicy] = {}  # by bound URL; these two are set by `Listeners`
         self.default_policy = ListenerPolicy(config, config.tls, config.auth)
+        self.unbound_listeners: set[str] = set()  # they have the top-level settings
+        self.bans = bans
+        self.devices = Devices(clock)
+        self.configure(config)
+        self.protects_cable = config.cable.is_protected  # or a Python controller authenticates
+        self._connect_rate = RateLimiter(config.capacity.maximum_connect_rate)
+        self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
+        self.login_log = LoginLog(clock)
+        self.users: Counter[str] = Counter()  # connections by User Name
+        self.addresses: Counter[str] = Counter()  # open sockets by host, counted by each front end
+        self.grants: Grants | None = None
+        self.permissions: PermissionCache | None = None
+        self.find_permission_hooks()
+
+    def configure(self, config: Config) -> None:
+        """Draw the conclusions from the login settings, at the start and after a reload has changed them."""
         listeners = config.listener_settings or (config,)
         self.verifies_names = any(each.auth.enabled or each.tls.user_name != "connect" for each in listeners)
         # If true, having been admitted once, or on one listener, does not mean that a client would be again.
@@ -126,18 +156,25 @@ class Access:
             self.verifies_names or config.listeners or config.tls.crl or config.auth.anonymous != "auto"
         )
         # Whether a ClientID belongs to its user. Unverified names protect nothing.
-        verifies_users = hooks.verifies_users or self.verifies_names
+        verifies_users = self._hooks.verifies_users or self.verifies_names
         self.protects_client_ids = verifies_users and config.protocol.takeover == "same_user"
         self._has_admitted_anonymous = False
-        self.protects_cable = config.cable.is_protected  # or a Python controller authenticates
-        self._connect_rate = RateLimiter(config.capacity.maximum_connect_rate)
-        self._refusal_log = LogLimiter(logging.getLogger("broker.client"), clock)
-        self.login_log = LoginLog(clock)
-        self.users: Counter[str] = Counter()  # connections by User Name
-        self.addresses: Counter[str] = Counter()  # open sockets by host, counted by each front end
+
+    def find_permission_hooks(self) -> None:
+        """Begin to ask the hooks that handle `may_publish`."""
+        hooks = self._hooks
+        self.invalidate()
         self.grants = next((hook for hook in hooks.all if isinstance(hook, Grants)), None)
-        may_publish = hooks.may_publish.handlers
-        self.permissions = PermissionCache(may_publish, hooks.caller) if may_publish else None
+        if hooks.may_publish.handlers:
+            restored_wills = {} if self.permissions is None else self.permissions.restored_wills
+            self.permissions = PermissionCache(hooks.may_publish.handlers, hooks.caller)
+            self.permissions.restored_wills = restored_wills
+
+    def add_unbound_listener(self, url: str) -> None:
+        """Register a source of clients that has no address of its own, such as an ASGI application."""
+        self.unbound_listeners.add(url)
+        if self.grants is not None:
+            self.grants.add_listener(url, self.grants.sources.default_path)
 
     def find(self, client_id: str) -> ConnectedClient | None:
         """Return the connected client with this ClientID, whichever front end it uses."""
@@ -192,7 +229,7 @@ class Access:
         self._stats.connections += 1
         if not verified:
             self.apply_certificate_name(peer, connect)
-        client = GatewayClient(peer, connect, close)
+        client = GatewayClient(peer, connect, close, self._clock())
         client.info.protocol = protocol
         if rules is not None:
             client.info.login = Login(connect.user_name or "", rules=rules)
@@ -219,20 +256,21 @@ class Access:
         self._gateway_clients[client.client_id] = client
         self.count_user(client, client.user_name)
         self._hooks.on_connack(client.info, ReasonCode.SUCCESS, False)
+        self.devices.arrive(client.client_id, client.describe_visit)
         try:
             if departure := self._departures.get(client.client_id):
                 await departure.wait()
             await self._hooks.on_connected(client.info)
         except BaseException:
-            self._forget(client)
+            self._forget(client, "server", "the connection ended while it was being set up")
             raise
         return client
 
     async def disconnect(self, client: GatewayClient, reason: int = 0, text: str = "") -> None:
         """Release the client's quota and call `on_disconnect`. A second call does nothing."""
         if self._gateway_clients.get(client.client_id) is client:
-            self._forget(client)
             client.info.ended_by = client.info.ended_by or "client"
+            self._forget(client, client.info.ended_by, text or "the connection was closed")
             departure = self._departures[client.client_id] = asyncio.Event()
             try:
                 await self._hooks.on_disconnect(client.info, reason, text)
@@ -241,10 +279,11 @@ class Access:
                 if self._departures.get(client.client_id) is departure:
                     del self._departures[client.client_id]
 
-    def _forget(self, client: GatewayClient) -> None:
+    def _forget(self, client: GatewayClient, ended_by: str, reason: str) -> None:
         del self._gateway_clients[client.client_id]
         self.count_user(client, None)
         self.invalidate(client.info)
+        self.devices.leave(client.client_id, client.describe_visit(), ended_by, reason)
 
     # ---- authentication
 
@@ -270,6 +309,8 @@ class Access:
         """Check the certificate and the credentials, then run `on_connect`. Await any result."""
         peer = client.peer
         policy = self._policy(peer)
+        if self.bans.entries:  # before any password is hashed
+            self._check_bans(client)
         if peer.certificate is not None:
             self.check_login(client)
             if policy.name_source != "connect":
@@ -292,6 +333,8 @@ class Access:
                 await sleep(0)  # makes the caller create a task, which timeouts need
             await policy.authenticator.on_connect(client.info, connect)
         await self._hooks.on_connect(client.info, connect)
+        if self._policy(client.peer) is not policy:
+            raise MqttError("the login settings have changed meanwhile", ReasonCode.SERVER_UNAVAILABLE)
         self._check_identity(client, connect, policy)
         self.check_login(client)
 
@@ -342,10 +385,12 @@ class Access:
         )
 
     def check_login(self, client: ConnectedClient) -> None:
-        """Refuse credentials that have expired or been withdrawn since they were verified.
+        """Refuse a banned client, and credentials that have expired or been withdrawn.
 
         Call this after the last `await` before admitting a client, or a reload could miss it.
         """
+        if self.bans.entries:
+            self._check_bans(client)
         if not (self.has_login_rules or self._hooks.authenticates):
             return
         peer = client.peer
@@ -359,15 +404,19 @@ class Access:
                 raise LoginExpired("the login has expired (a token's exp, or expire_at)", error)
             self._next_expiry = min(self._next_expiry, login.expires_at)
 
-    def end_invalid_logins(self) -> None:
-        """Disconnect every client that fails `check_login`."""
-        for _ in self._check_logins():
-            pass
+    def _check_bans(self, client: ConnectedClient) -> None:
+        if ban := self.bans.find(client.peer.address, client.user_name, client.client_id):
+            is_connected = self.find(client.client_id) is client  # DISCONNECT has no code for a ban
+            reason = ReasonCode.ADMINISTRATIVE_ACTION if is_connected else ReasonCode.BANNED
+            raise MqttError(f"the {NOUNS[ban.kind]} {quote(ban.value)} is banned", reason)
 
-    def _check_logins(self) -> Iterator[None]:
+    def connected_clients(self) -> list[ConnectedClient]:
+        return [*self._mqtt_clients.values(), *self._gateway_clients.values()]
+
+    def end_invalid_logins(self) -> Iterator[None]:
+        """Disconnect every client that fails `check_login`. This is a job for the Slicer."""
         self._next_expiry = inf
-        clients: list[ConnectedClient] = [*self._mqtt_clients.values(), *self._gateway_clients.values()]
-        for client in clients:
+        for client in self.connected_clients():
             try:
                 self.check_login(client)
             except MqttError as error:
@@ -375,9 +424,9 @@ class Access:
             yield
 
     def end_expired_logins(self) -> Iterator[None]:
-        """Do the same if a login has expired, one client for each step."""
+        """Do the same if a login has expired."""
         if self._next_expiry <= self._wall():
-            yield from self._check_logins()
+            yield from self.end_invalid_logins()
 
     def log_refusal(self, peer: Peer, client_id: str, reason: int, cause: str) -> None:
         """Write a rate-limited log line for a connection that ended before it was accepted."""

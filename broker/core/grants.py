@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple, Protocol
 
-from broker.core.reload import prepare_all
+from broker.diagnostics import quote
 from broker.hook.base import ClientInfo, HookBase
 from broker.hook.login import Action, TopicRules, join_topic, move_topic
 
 
 class RuleFile(TopicRules, Protocol):
+    def explain_refusal(self, client: ClientInfo, topic_name: str) -> str: ...
+
     def describe_access(self) -> list[str]: ...
 
     def access_warnings(self, users: frozenset[str] | None) -> list[str]: ...
@@ -20,7 +22,7 @@ class Grant(NamedTuple):
     """The rules of one connection. Its session keeps them while the client is offline."""
 
     login_rules: TopicRules | None
-    listener_rules: TopicRules | None
+    listener_rules: RuleFile | None
 
     def decide(self, action: Action, user_name: str | None, client_id: str, topic_name: str) -> bool | None:
         """Ask the login's rules, then the listener's. Return None if neither mentions the topic."""
@@ -39,8 +41,20 @@ class Grant(NamedTuple):
 UNRESTRICTED = Grant(None, None)
 
 
+class RuleSources(NamedTuple):
+    """Where the topic rules of a broker's clients come from."""
+
+    files: Mapping[str, RuleFile | None]  # by path, with None for ""
+    default_path: str  # for clients that use no listener
+    has_login_rules: bool
+
+    @property
+    def are_empty(self) -> bool:
+        return not (self.has_login_rules or any(self.files))
+
+
 class Grants(HookBase):
-    """Enforces each client's Grant. It replaces the `AclFile` hook when one file cannot serve all clients.
+    """Enforces each client's Grant. A broker has this hook once its settings name any source of rules.
 
     `user_may_receive` does not know the connection, so `ReadPermissions` asks `may_read` instead.
     """
@@ -48,17 +62,22 @@ class Grants(HookBase):
     id = "acl"
     checks_restored_wills = True
 
-    def __init__(
-        self, files: Mapping[str, RuleFile | None], default_path: str, has_login_rules: bool
-    ) -> None:
-        """*files* are by path, with None for "". *default_path* is for clients that use no listener."""
-        self._files = files
-        self._default = Grant(None, files[default_path])
+    def __init__(self, sources: RuleSources) -> None:
         self._by_listener: dict[str, Grant] = {}  # by bound URL
-        self.has_login_rules = has_login_rules
+        self.use(sources)
+
+    def use(self, sources: RuleSources) -> None:
+        """Replace the sources. The caller must then add the listeners again."""
+        self.sources = sources
+        self._files = sources.files
+        self._default = Grant(None, sources.files[sources.default_path])
+        self.has_login_rules = sources.has_login_rules
 
     def add_listener(self, url: str, path: str) -> None:
         self._by_listener[url] = Grant(None, self._files[path])
+
+    def remove_listener(self, url: str) -> None:
+        self._by_listener.pop(url, None)
 
     def of(self, client: ClientInfo) -> Grant:
         grant = self._by_listener.get(client.listener, self._default)
@@ -69,6 +88,16 @@ class Grants(HookBase):
         if client.restored:  # the answer from before the restart applies too
             return self._may_be_allowed("write", client.user_name, client.client_id, topic_name)
         return self.of(client).allows("write", client.user_name, client.client_id, topic_name)
+
+    def explain_refusal(self, client: ClientInfo, topic_name: str) -> str:
+        login_rules, file = self.of(client)
+        is_by_login = login_rules is not None and (
+            login_rules.is_complete
+            or login_rules.decide("write", client.user_name, client.client_id, topic_name) is False
+        )
+        if is_by_login or file is None:
+            return f"the permissions of the login of user {quote(client.user_name)} do not grant it"
+        return file.explain_refusal(client, topic_name)
 
     def may_read(self, grant: Grant | None, user_name: str | None, client_id: str, topic_name: str) -> bool:
         """*grant* is None for a restored session, whose messages are checked again when it resumes."""
@@ -91,15 +120,14 @@ class Grants(HookBase):
             grant.allows(action, user_name, client_id, topic_name) for grant in grants
         )
 
-    def prepare_reload(self) -> Callable[[], None]:
-        return prepare_all(self._files.values())
-
     def describe_access(self) -> Iterator[str]:
         if self.has_login_rules:
             yield "a login may set a client's topics"
         for path, file in self._files.items():
             if file is None:
                 yield "without an ACL file: every topic"
+            elif len(self._files) == 1 and not self.has_login_rules:
+                yield from file.describe_access()
             else:
                 yield f"with {path}:"
                 yield from (f"  {line}" for line in file.describe_access())

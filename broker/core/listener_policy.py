@@ -24,13 +24,14 @@ class ListenerPolicy:
 
     __slots__ = (
         "accepts_tokens", "anonymous", "anonymous_setting", "asks_for_certificates", "authenticator",
-        "name_source", "revoked",
+        "certificate_rules", "name_source", "revoked",
     )  # fmt: skip
 
     def __init__(self, config: Config, tls: Tls, auth: Auth, authenticator: Verifier | None = None) -> None:
         self.authenticator = authenticator
         self.accepts_tokens = auth.jwt.enabled
         self.asks_for_certificates = tls.client_certificates != "none"
+        self.certificate_rules = (tls.client_certificates, tls.client_ca, tls.user_name)
         self.name_source = tls.user_name
         self.revoked = RevocationList()  # replaced when the TLS files are loaded
         self.anonymous_setting = "auth.anonymous"
@@ -42,6 +43,14 @@ class ListenerPolicy:
     @property
     def trusts_loopback_by_default(self) -> bool:
         return self.anonymous == "loopback" and self.anonymous_setting == "protocol.anonymous"
+
+    def has_same_rules(self, other: ListenerPolicy) -> bool:
+        """Return True if a client that one admits would be admitted by the other."""
+        names = ("authenticator", "anonymous", "anonymous_setting", "certificate_rules")
+        return all(getattr(self, name) == getattr(other, name) for name in names)
+
+    def admits_anonymous(self, peer: Peer) -> bool:
+        return self.trusts(peer if self.authenticator is None else peer._replace(certificate=None))
 
     def trusts(self, peer: Peer) -> bool:
         """Return True if the peer needs no credentials on a listener without an authenticator."""

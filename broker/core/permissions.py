@@ -73,9 +73,9 @@ class PermissionCache:
             except (Exception, asyncio.CancelledError) as error:  # raised by the hook itself
                 raise hook_failure_error(method) from error
             if result is False:
+                cause = _explain_refusal(method, client, topic_name)
                 raise NotAuthorized(
-                    f"{quote(client.client_id)} may not publish to {quote(topic_name)}: "
-                    f"{method.hook}.may_publish returned False"
+                    f"{quote(client.client_id)} may not publish to {quote(topic_name)}: {cause}"
                 )
             if result is not True:
                 raise_if_refusal(method, result)
@@ -111,3 +111,8 @@ class PermissionCache:
 def _checks_restored_wills(method: HookMethod) -> bool:
     hook = getattr(method.call, "__self__", None)
     return bool(getattr(hook, "checks_restored_wills", False))
+
+
+def _explain_refusal(method: HookMethod, client: ClientInfo, topic_name: str) -> str:
+    explain = getattr(getattr(method.call, "__self__", None), "explain_refusal", None)
+    return str(explain(client, topic_name)) if explain else f"{method.hook}.may_publish returned False"

@@ -41,8 +41,6 @@ class ReadPermissions:
         self._tree = tree
         self._log = LogLimiter(log, clock)
         self._answers: BoundedCache[AnswerKey, bool] = BoundedCache(MAX_CACHED_ANSWERS)
-        # Services that deliver without the router check their subscribers again in these callbacks.
-        self.on_change: list[Callable[[], None]] = []
 
     def allows_user(
         self, user_name: str | None, client_id: str, topic_name: str, grant: Grant | None = None
@@ -100,8 +98,6 @@ class ReadPermissions:
         """Forget all answers and the routes that were built from them."""
         self._answers.clear()
         self._tree.forget_routes()
-        for callback in self.on_change:
-            callback()
 
 
 def _explain(user_name: str | None, client_id: str, topic_name: str) -> str:

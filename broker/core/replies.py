@@ -14,6 +14,8 @@ from broker.packet.message import Message
 class ReplyTopics(TopicSink):
     """Opens `$reply/` to clients. Each topic is used once, so nothing is retained."""
 
+    watches_system_topics = False
+
     def handles(self, topic_name: str) -> bool:
         return topic_name.startswith(REPLY_PREFIX)
 

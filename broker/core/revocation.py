@@ -6,7 +6,7 @@ it resumes, so it loses nothing to a wrong rule that is corrected in time.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterator
 
 from broker.core.state import Core
 from broker.core.will_permissions import save_will_permission
@@ -18,6 +18,16 @@ from broker.session.session import Session
 
 def refresh_permissions(core: Core, client_id: str | None = None) -> None:
     """Ask the hooks again about one client, or about all. This implements `Broker.ask_again`."""
+    forget_permissions(core, client_id)
+    if client_id is None:
+        for _ in recheck_sessions(core):
+            pass
+    elif (session := core.sessions.get(client_id)) is not None:
+        recheck_session(core, session)
+
+
+def forget_permissions(core: Core, client_id: str | None = None) -> None:
+    """Empty the caches, so that changed permissions apply to every further message."""
     core.flush_pending()
     access = core.access
     if client_id is None:
@@ -26,25 +36,36 @@ def refresh_permissions(core: Core, client_id: str | None = None) -> None:
         access.invalidate(client.info)
     if core.router.read_permissions is not None:
         core.router.read_permissions.invalidate()
-    checks_reads = core.router.read_permissions is not None or core.hooks.can_read.is_handled
-    stores_wills = core.journal.has_store or core.sessions.directory.is_shared
-    checks_wills = access.permissions is not None and stores_wills
-    if not (checks_reads or checks_wills) or core.hooks.is_rechecking:
+        for callback in core.router.on_permission_change:
+            callback()
+
+
+def recheck_sessions(core: Core) -> Iterator[None]:
+    """Check the wills and the waiting messages of all sessions. This is a job for the Slicer."""
+    if not core.hooks.is_rechecking and (core.access.permissions is not None or _checks_reads(core)):
+        for session in list(core.sessions):
+            if core.sessions.get(session.client_id) is session:
+                recheck_session(core, session)
+            yield
+
+
+def recheck_session(core: Core, session: Session) -> None:
+    if core.hooks.is_rechecking:
         return
-    sessions: Iterable[Session] = core.sessions
-    if client_id is not None:
-        sessions = filter(None, [core.sessions.get(client_id)])
     core.hooks.is_rechecking = True
     try:
-        for session in sessions:
-            if session.will is not None:
-                save_will_permission(core, session)
-            if checks_reads and session.backlog_bytes:
-                session.ensure_optional().recheck = Recheck.ALL_HOOKS
-                if session.connected:
-                    _remove_unreadable(core, session, Recheck.ALL_HOOKS)
+        if session.will is not None:
+            save_will_permission(core, session)
+        if session.backlog_bytes and _checks_reads(core):
+            session.ensure_optional().recheck = Recheck.ALL_HOOKS
+            if session.connected:
+                _remove_unreadable(core, session, Recheck.ALL_HOOKS)
     finally:
         core.hooks.is_rechecking = False
+
+
+def _checks_reads(core: Core) -> bool:
+    return core.router.read_permissions is not None or core.hooks.can_read.is_handled
 
 
 def mark_restored_session(core: Core, session: Session) -> None:

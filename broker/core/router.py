@@ -36,12 +36,13 @@ class Router:
         dropped: DropCallback,
         shared_choice: Choice = "round_robin",
         flow: FlowControl | None = None,
-        read_permissions: ReadPermissions | None = None,
     ) -> None:
         self.tree = tree
-        self.read_permissions = read_permissions
+        self.read_permissions: ReadPermissions | None = None
+        # Services that deliver without the router check their subscribers again in these callbacks.
+        self.on_permission_change: list[Callable[[], None]] = []
         # Lets `route` use a cached route without testing for read permissions.
-        self._unrestricted_routes: dict[str, Route[Any]] = tree.routes if read_permissions is None else {}
+        self._unrestricted_routes: dict[str, Route[Any]] = tree.routes
         self.retained = retained
         self._hooks = hooks
         self._clock = clock
@@ -53,6 +54,13 @@ class Router:
         self.deferred: tuple[tuple[Subscription, ...], list[Subscription]] | None = None
         self.fan_outs: dict[str, FanOut] = {}  # the unfinished ones, by topic
         self.directory: GroupDirectory | None = None  # set in a cluster
+
+    def restrict(self, read_permissions: ReadPermissions) -> None:
+        """Deliver only what *read_permissions* allow from now on."""
+        self.read_permissions = read_permissions
+        self._unrestricted_routes = {}
+        self.tree.shares_routes = False
+        self.tree.forget_routes()
 
     def route(self, message: Message, *, may_defer: bool = False, to_groups: bool = True) -> bool:
         """Deliver the message to every matching subscriber. Return False if there is none [MQTT5 3.3.4].

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
+    from broker.config import Config
     from broker.core.slices import Step
     from broker.transport.websocket import Handler
 
@@ -15,6 +16,13 @@ class Problem(NamedTuple):
 
     text: str  # a clause without a final stop, such as "the bridge 'cloud' is not connected: ..."
     page: str = ""  # the dashboard's page that shows more, such as "capacity"
+
+
+class SettingsChange(NamedTuple):
+    """How a service follows a reload. See `broker.reloading`."""
+
+    apply: Callable[[], None]  # must not raise
+    finish: Callable[[], Awaitable[None]] | None = None  # runs once all changes have been applied
 
 
 class Service:
@@ -31,6 +39,10 @@ class Service:
 
         After a failed start this is called for every service whose `load` was called.
         """
+
+    def prepare_settings(self, config: Config) -> SettingsChange | None:
+        """Read and check what a reload to *config* needs, in a worker thread. Raise ConfigError."""
+        return None
 
     def sweep(self, now: float) -> Iterable[Step]:
         """Act on the deadlines that have passed. The result is a job for the Slicer.

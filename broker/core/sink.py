@@ -23,6 +23,8 @@ class TopicSink:
 
     # While this is False, the sink is asked only about `$` topics and costs other messages nothing.
     watches_ordinary_topics: bool = False
+    # While this is False for all sinks, and nobody subscribes to `$SYS`, online events are not even built.
+    watches_system_topics: bool = True
     # True if a write at PUBREL survives a failed commit, so that the message must not be held again.
     retries_release: bool = False
     # True if `write_run` takes ordinary topics, several in one call, and adds no properties to a PUBACK.
@@ -83,6 +85,7 @@ class SinkRegistry:
         self._sinks: list[TopicSink] = []
         self._by_topic: BoundedCache[str, Sinks] = BoundedCache(MAX_CACHED_TOPICS, MAX_CACHED_TOPIC_LENGTH)
         self.watch_ordinary_topics = False  # otherwise only `$` topics can have a sink
+        self.watch_system_topics = False
         self.takes_mixed_runs = False  # at least one sink does
 
     def add(self, sink: TopicSink, first: bool = False) -> None:
@@ -90,9 +93,14 @@ class SinkRegistry:
         self._sinks.insert(0 if first else len(self._sinks), sink)
         self.invalidate()
 
+    def remove(self, sink: TopicSink) -> None:
+        self._sinks.remove(sink)
+        self.invalidate()
+
     def invalidate(self) -> None:
         """Forget which topics have sinks, here and in the fast lane."""
         self.watch_ordinary_topics = any(sink.watches_ordinary_topics for sink in self._sinks)
+        self.watch_system_topics = any(sink.watches_system_topics for sink in self._sinks)
         self.takes_mixed_runs = any(sink.takes_mixed_runs for sink in self._sinks)
         self._by_topic.clear()
         self._expire_routes()

@@ -72,6 +72,10 @@ class Core:
     on_session_attached: list[Callable[[Session, Connect], None]] = field(default_factory=list)
     on_session_detached: list[Callable[[Session], None]] = field(default_factory=list)
 
+    def replace_config(self, config: Config) -> None:
+        """Put reloaded settings in force. They differ only in those that the parts can follow."""
+        object.__setattr__(self, "config", config)
+
     @property
     def cluster(self) -> ClusterNode | None:
         """This broker's node, or None with the local engine and until the services have been built."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 
 from broker.config import Config, load
+from broker.config.loading import is_stream
 from broker.errors import ConfigError, ProtocolError
 from broker.hook.base import HookBase
 
@@ -47,6 +49,13 @@ def make_config(config: object, listen: object, store: object) -> Config:
             raise wrong_type("listen", 'a URL such as "tcp://127.0.0.1:1883", or a list of URLs', listen)
         result = replace(result, listen=(listen,) if isinstance(listen, str) else tuple(listen))
     return result
+
+
+def settings_reader(config: object, listen: object, store: object) -> Callable[[], Config] | None:
+    """Return a function that repeats `make_config`, or None unless *config* is a file that allows it."""
+    if not isinstance(config, str | os.PathLike) or is_stream(path := os.path.expanduser(config)):
+        return None
+    return partial(make_config, os.path.abspath(path), listen, store)
 
 
 def _base_config(config: object) -> Config:

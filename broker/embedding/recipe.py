@@ -19,6 +19,7 @@ class Recipe:
     added_hooks: Sequence[HookBase]  # those that the settings name, or those of a test
     clock: Callable[[], float]
     wall: Callable[[], float]
+    read_settings: Callable[[], Config] | None = None  # for a reload; None if they came from no file
 
     def for_test(
         self, config: Config, hooks: Sequence[HookBase], clock: Callable[[], float], wall: Callable[[], float]

@@ -93,6 +93,15 @@ class Hooks:
         self._publish_handlers = self.on_publish.handlers + self.on_publish_received.handlers
         self._set_flags()
 
+    def add_topic_rules(self, hook: HookBase) -> None:
+        """Add a hook to a running broker. It has no `init`, and handles only the events below."""
+        caller = self.caller
+        self.all = caller.hooks = (*caller.hooks, hook)
+        self.may_publish = dispatch.Event(caller, HookBase.may_publish)
+        self.may_join_group = dispatch.AllMustPass(caller, HookBase.may_join_group)
+        self.may_move_group = dispatch.AllMustPass(caller, HookBase.may_move_group)
+        self._set_flags()
+
     def _set_flags(self) -> None:
         """Answer the questions that span several events. For a single event, read its `is_handled`."""
         self.has_hooks = bool(self.all)  # connections need a ClientInfo

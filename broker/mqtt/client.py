@@ -22,6 +22,7 @@ from struct import Struct
 from typing import Any, Final
 
 from broker.config import Protocol
+from broker.core.devices import Visit
 from broker.diagnostics import quote
 from broker.errors import (
     DisconnectedByClient,
@@ -106,9 +107,9 @@ class Client:
     """One MQTT connection. Use it only in the event loop's thread."""
 
     __slots__ = (
-        "_client_id", "_user_name", "cached_info", "close_reason", "connection", "context", "last_packet_at",
-        "optional", "options", "output", "parked_in", "phase", "quota_user_name", "read_state", "reader",
-        "reads_without_lane", "session", "task", "version",
+        "_client_id", "_user_name", "cached_info", "close_reason", "connected_at", "connection", "context",
+        "last_packet_at", "optional", "options", "output", "parked_in", "phase", "publish_received",
+        "quota_user_name", "read_state", "reader", "reads_without_lane", "session", "task", "version",
     )  # fmt: skip
 
     origin: Final = "client"  # for the publish pipeline
@@ -133,8 +134,10 @@ class Client:
         self.task: asyncio.Task[Any] | None = None  # the task of the read loop, if it needs one
         self.last_packet_at = 0.0  # before CONNECT, the time at which the connection was accepted
         self.parked_in: list[Client] | None = None  # owned by the server's SweepSchedule
+        self.publish_received = 0
         self.output = OutputQueue(connection, context, self)
         self.record_activity()
+        self.connected_at = self.last_packet_at
 
     # ---- identity
 
@@ -274,7 +277,15 @@ class Client:
         if self.cached_info is not None:
             self.cached_info.dropped += 1
 
+    def describe_visit(self) -> Visit:
+        active_at = min(self.last_packet_at, self.context.coarse_time)
+        return Visit(
+            self.user_name, self.peer.address, self.connected_at, active_at, self.publish_received,
+            self.output.publish_sent,
+        )  # fmt: skip
+
     def count_publish_sent(self, count: int) -> None:
+        self.output.publish_sent += count
         if self.cached_info is not None:
             self.cached_info.publish_sent += count
 
@@ -395,6 +406,7 @@ class Client:
         else:
             data = message.frame(self.version, 0, retain)[0]  # all such subscribers share the packet
         context.stats.publish_sent += 1
+        output.publish_sent += 1
         if self.cached_info is not None:
             self.cached_info.publish_sent += 1
         if self.phase is CLOSED:
@@ -444,6 +456,7 @@ class Client:
         else:
             self.output.put(run.packets, run.count)
         context.stats.publish_sent += run.count
+        self.output.publish_sent += run.count
         return True
 
     @property
@@ -455,8 +468,7 @@ class Client:
 
     def publish_encoded(self, packets: bytes, count: int) -> None:
         self.context.stats.publish_sent += count
-        if self.cached_info is not None:
-            self.cached_info.publish_sent += count
+        self.count_publish_sent(count)
         self.output.put(packets, count)
 
     def _encode_publish(

@@ -218,7 +218,7 @@ class OutputQueue:
 
     __slots__ = (
         "_connection", "_context", "_gated_bytes", "_packets", "_queued_bytes", "backpressure", "gate",
-        "owner",
+        "owner", "publish_sent",
     )  # fmt: skip
 
     def __init__(self, connection: Connection, context: OutputContext, owner: OutputOwner) -> None:
@@ -229,6 +229,7 @@ class OutputQueue:
         self.gate: deque[GateEntry] | None = None  # the packets that wait for a commit, oldest first
         self._gated_bytes = 0  # their share of the memory budget
         self.backpressure = NO_BACKPRESSURE
+        self.publish_sent = 0  # counted by whoever puts the packets
         # `close` clears this reference, so that a closed client is freed without the garbage collector.
         self.owner: OutputOwner | None = owner
 

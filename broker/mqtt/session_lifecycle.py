@@ -82,7 +82,7 @@ def earlier_hooks(core: MqttState, client_id: str) -> list[asyncio.Future[None]]
 
 def _report_end(core: MqttState, client: Client) -> MqttError:
     """Log why the connection ended, record it for the hooks, and return it."""
-    cause = client.close_reason or MqttError("connection ended", ReasonCode.NORMAL_DISCONNECTION)
+    cause = _cause_of_end(client)
     if isinstance(cause, ProbeEnded):
         core.stats.probes += 1
         log.debug("%s closed the connection without sending anything", client.peer.address)
@@ -99,6 +99,10 @@ def _report_end(core: MqttState, client: Client) -> MqttError:
         if client.session is None and (client.info.ended_by != "network" or client.client_id):
             core.hooks.on_connack(client.info, cause.reason, False)
     return cause
+
+
+def _cause_of_end(client: Client) -> MqttError:
+    return client.close_reason or MqttError("connection ended", ReasonCode.NORMAL_DISCONNECTION)
 
 
 def _ended_by(cause: MqttError) -> str:
@@ -137,7 +141,8 @@ async def detach_session(core: MqttState, client: Client, *, is_own_cleanup: boo
 
 async def _detach(core: MqttState, client: Client, session: Session) -> None:
     """Detach, unless a newer connection owns the session. This suspends only if `_detach_may_wait`."""
-    if core.clients.get(session.client_id) is client:
+    was_connected = core.clients.get(session.client_id) is client
+    if was_connected:
         del core.clients[session.client_id]
         if core.hooks.on_disconnect.is_handled:
             departures = core.departures.setdefault(session.client_id, {})
@@ -145,7 +150,13 @@ async def _detach(core: MqttState, client: Client, session: Session) -> None:
     if client.quota_user_name is not None:
         core.access.count_user(client, None)
     closed_at = core.clock()
-    if not session.detach(client):
+    was_attached = session.detach(client)
+    if was_connected:
+        cause = _cause_of_end(client)
+        core.access.devices.leave(
+            session.client_id, client.describe_visit(), _ended_by(cause), describe(cause)
+        )
+    if not was_attached:
         return
     for callback in core.on_session_detached:
         callback(session)

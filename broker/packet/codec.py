@@ -56,7 +56,7 @@ from broker.packet.properties import EncodedProperties, Place, write_properties
 from broker.packet.wire import (
     TopicNames,
     check_count,
-    read_string,
+    read_field,
     read_uint8,
     read_varint,
     string_bytes,
@@ -220,7 +220,7 @@ def decode_subscribe(flags: int, body: bytes, dialect: Dialect) -> Subscribe:
     properties, at = read_block(body, at, Place.SUBSCRIBE, dialect)
     requests = []
     while at < len(body):
-        topic_filter, at = read_string(body, at, dialect.strings)
+        topic_filter, at = read_field(body, at, dialect.strings, "a Topic Filter of SUBSCRIBE")
         options, at = read_uint8(body, at)
         requests.append(_subscribe_request(topic_filter, options, dialect.five))
         check_count(len(requests))
@@ -284,7 +284,7 @@ def decode_unsubscribe(flags: int, body: bytes, dialect: Dialect) -> Unsubscribe
     properties, at = read_block(body, at, Place.UNSUBSCRIBE, dialect)
     topic_filters = []
     while at < len(body):
-        topic_filter, at = read_string(body, at, dialect.strings)
+        topic_filter, at = read_field(body, at, dialect.strings, "a Topic Filter of UNSUBSCRIBE")
         topic_filters.append(topic_filter)
         check_count(len(topic_filters))
     if not topic_filters:

@@ -30,7 +30,7 @@ from broker.packet.packets import Connack, Connect, Will
 from broker.packet.properties import Place
 from broker.packet.wire import (
     read_binary,
-    read_string,
+    read_field,
     read_uint8,
     read_uint16,
     write_binary,
@@ -81,13 +81,13 @@ def decode_connect(flags: int, body: bytes, dialect: Dialect) -> Connect:
     keep_alive, at = read_uint16(body, at)
     properties, at = read_block(body, at, Place.CONNECT, dialect)
     check_authentication(properties)
-    client_id, at = read_string(body, at, dialect.strings)
+    client_id, at = read_field(body, at, dialect.strings, "the ClientID of CONNECT")
     will = None
     if bits & 0x04:
         will, at = _read_will(bits, body, at, dialect)
     user_name = password = None
     if bits & 0x80 and not _left_out(body, at, version):
-        user_name, at = read_string(body, at, dialect.strings)
+        user_name, at = read_field(body, at, dialect.strings, "the User Name of CONNECT", may_be_secret=True)
     if bits & 0x40 and not _left_out(body, at, version):
         password, at = read_binary(body, at)
     check_end(body, at)
@@ -114,7 +114,8 @@ def _check_connect_flags(bits: int, dialect: Dialect) -> None:
 
 def _read_will(bits: int, body: bytes, at: int, dialect: Dialect) -> tuple[Will, int]:
     properties, at = read_block(body, at, Place.WILL, dialect)
-    topic_name, at = read_string(body, at, dialect.strict)  # forwarded, so strict in 3.1 too
+    # The topic is forwarded, so it is strict in 3.1 too.
+    topic_name, at = read_field(body, at, dialect.strict, "the Will Topic of CONNECT")
     payload, at = read_binary(body, at)
     return Will(topic_name, payload, bits >> 3 & 3, bits & 0x20 != 0, properties), at
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, ClassVar, Final, NamedTuple
 
-from broker.errors import MalformedPacket, MqttError, ProtocolError, TopicAliasInvalid
+from broker.errors import InvalidString, MalformedPacket, MqttError, ProtocolError, TopicAliasInvalid
 from broker.packet.packets import NO_PROPERTIES, Properties, PropertyBlock
 from broker.packet.wire import (
     BINARY,
@@ -165,7 +165,11 @@ def read_block(block: bytes, where: Place, strict: bool) -> Properties:
         if row is None:
             raise MalformedPacket(f"property 0x{identifier:02X} is not allowed in {where.name}")
         name, read, valid, repeats = row
-        value, at = read(block, at + 1, strict)
+        try:
+            value, at = read(block, at + 1, strict)
+        except InvalidString as error:
+            may_be_secret = name == "user_property" or where.name in ("CONNECT", "AUTH")
+            raise error.in_field(f"the {name} of {where.name}", may_be_secret) from None
         if valid is not None and not valid(value):
             raise _BY_IDENTIFIER[where][identifier].breach(f"{name} out of range")
         if name not in found:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, NamedTuple
 
-from broker.errors import MalformedPacket, QuotaExceeded, TopicNameInvalid
+from broker.errors import EXCERPT_BYTES, InvalidString, MalformedPacket, QuotaExceeded, TopicNameInvalid
 
 VARINT_MAX: Final = 268_435_455
 STRING_MAX: Final = 65_535  # bytes, for strings and binary data
@@ -87,6 +87,16 @@ def read_string(buffer: bytes, at: int, strict: bool = True) -> tuple[str, int]:
     return decode_text(raw, strict), at
 
 
+def read_field(
+    buffer: bytes, at: int, strict: bool, field: str, may_be_secret: bool = False
+) -> tuple[str, int]:
+    """Like `read_string`, but an error names the *field*."""
+    try:
+        return read_string(buffer, at, strict)
+    except InvalidString as error:
+        raise error.in_field(field, may_be_secret) from None
+
+
 def read_string_pair(buffer: bytes, at: int, strict: bool = True) -> tuple[tuple[str, str], int]:
     name, at = read_string(buffer, at, strict)
     value, at = read_string(buffer, at, strict)
@@ -97,14 +107,15 @@ def decode_text(raw: bytes, strict: bool) -> str:
     """Decode and validate UTF-8. U+FEFF is kept [MQTT-1.5.4-3]."""
     try:
         text = raw.decode()
-    except UnicodeDecodeError:
-        raise MalformedPacket("string is not UTF-8") from None
+    except UnicodeDecodeError as error:
+        raise InvalidString("is not UTF-8", raw, error.start) from None
     if text.isascii() and text.isprintable():
         return text
     if "\0" in text:
-        raise MalformedPacket("string contains U+0000")
-    if strict and _DISALLOWED.search(text):
-        raise MalformedPacket("string contains a control character or a non-character")
+        raise InvalidString("contains U+0000", raw, raw.index(0))
+    if strict and (found := _DISALLOWED.search(text)):
+        position = len(text[: found.start()].encode())
+        raise InvalidString("contains a control character or a non-character", raw, position)
     return text
 
 
@@ -158,9 +169,14 @@ class TopicNames(dict[bytes, str]):
         self.dialects: dict[Any, Any] = {}  # see dialect_of
 
     def __missing__(self, raw: bytes) -> str:
-        name = decode_text(raw, self.strict)
+        try:
+            name = decode_text(raw, self.strict)
+        except InvalidString as error:
+            raise error.in_field("the Topic Name of PUBLISH") from None
         if "+" in name or "#" in name:
-            raise TopicNameInvalid("topic name must not contain the wildcards + or #")
+            raise TopicNameInvalid(
+                f"topic name must not contain the wildcards + or #: {name[:EXCERPT_BYTES]!r}"
+            )
         if len(raw) <= self.LONGEST and self.seen.add(raw):
             if len(self) >= self.MAXIMUM:
                 self.clear()

@@ -48,8 +48,7 @@ class Membership(ABC):
         self._waiting: dict[Member, Feed] = {}  # connected members without a consumer
         # Each stream cursor belongs to one subscription, so one lease that never ends serves them all.
         self._stream_lease = Leases("").acquire("")
-        if context.core.router.read_permissions is not None:
-            context.core.router.read_permissions.on_change.append(self._apply_permissions)
+        context.core.router.on_permission_change.append(self._apply_permissions)
 
     def _apply_permissions(self) -> None:
         for feeds in self._feeds.values():

@@ -89,14 +89,18 @@ class LogSink(TopicSink):
         self._warnings = LogLimiter(logging.getLogger("broker.queues"), core.clock)
         # The log names, by topic.
         self._destinations = BoundedCache[str, tuple[str, ...]](MAX_CACHED_TOPICS, MAX_CACHED_TOPIC_LENGTH)
-        self.watches_ordinary_topics = self._has_filters
+        self._update_interest()
+
+    def _update_interest(self) -> None:
+        self.watches_ordinary_topics = self._has_filters or bool(self._streams)
+        self.watches_system_topics = any(each.startswith("$SYS") for each, _ in self._rules)
 
     def set_handler_rules(self, rules: Sequence[tuple[str, str]]) -> None:
         """Feed the queues of handlers, which are given as in `queues.rules`."""
         self._rules = [*self._configured_rules, *rules] if self._has_queues else []
         self._has_filters = bool(self._rules or self._stream_filters)
         self._destinations.clear()
-        self.watches_ordinary_topics = self._has_filters or bool(self._streams)
+        self._update_interest()
         self._core.sinks.invalidate()
 
     def log_changed(self, log_name: str) -> None:
@@ -108,7 +112,7 @@ class LogSink(TopicSink):
         else:
             self._streams.discard(log_name)
         self._destinations.pop(log_name, None)
-        self.watches_ordinary_topics = self._has_filters or bool(self._streams)
+        self._update_interest()
         self._core.sinks.invalidate()
 
     def _is_configured_stream(self, topic_name: str) -> bool:

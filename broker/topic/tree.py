@@ -61,13 +61,14 @@ class SubscriptionTree(Generic[S]):
         self.generation = 0
         self.count = 0  # subscriptions
         self.shared_count = 0  # those of them that are shared
+        self.system_count = 0  # those whose filter can match a topic under `$SYS`
         # Called with the filter and 1 or -1 when a subscription that is not shared begins or ends.
         self.on_filter_change: Callable[[str, int], None] | None = None
         self._lock = Lock()
         self._merges = overlap == "merge"
         self._max_cached_routes = max_cached_routes
         self._should_cache = should_cache
-        self._shares_routes = shares_routes
+        self.shares_routes = shares_routes
         self._cached_subscriptions = 0
         # The keys of `routes`. They are sorted only when those with a prefix have to be found.
         self._sorted_names: list[str] = []
@@ -101,6 +102,7 @@ class SubscriptionTree(Generic[S]):
                 if self.on_filter_change is not None and not existed:
                     self.on_filter_change(topic_filter, 1)
             self.count += not existed
+            self.system_count += not existed and topic_filter.startswith("$SYS")
             self._invalidate(topic_filter)
         return existed
 
@@ -111,6 +113,7 @@ class SubscriptionTree(Generic[S]):
             if not self._remove(topic_filter, share_name, subscriber):
                 return False
             self.count -= 1
+            self.system_count -= topic_filter.startswith("$SYS")
             self.shared_count -= bool(share_name)
             if self.on_filter_change is not None and not share_name:
                 self.on_filter_change(topic_filter, -1)
@@ -147,7 +150,7 @@ class SubscriptionTree(Generic[S]):
             route = self._route(topic_name)
             if len(topic_name) > MAX_CACHED_NAME_LENGTH or topic_name in self.routes:  # a thread was faster
                 return route
-            if not (route.is_common and self._shares_routes):
+            if not (route.is_common and self.shares_routes):
                 if not self._should_cache(topic_name):
                     return route
                 route = Route(route.direct, route.groups, route.size)

@@ -256,6 +256,8 @@ class TransportOptions:
     loop_iteration: LoopIteration = field(default_factory=LoopIteration)
     # A function is called for each connection, so that a reload can replace the context.
     ssl_context: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None
+    # Called with the peer's address when a handshake fails.
+    on_refusal: Callable[[str, OSError], None] = lambda address, error: None
     backlog: int = 1024
     paced_accept: bool = False  # see Acceptor
     handshake_timeout: float = 10.0  # seconds for TLS, and again for the HTTP upgrade

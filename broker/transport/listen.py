@@ -370,6 +370,7 @@ class SocketListener:
         except OSError as error:
             cause = error.cause if isinstance(error, HandshakeError) else "network"
             self._log_refusal(logging.INFO, cause, raw.peer.address, str(error))
+            self._options.on_refusal(raw.peer.address, error)
             raw.close()
         except asyncio.CancelledError:
             raw.abort()

@@ -37,9 +37,16 @@ class TrustedProxies:
         host = _parse_ip(host_of(address))
         return any(host in network for network in self._networks)
 
-    async def read_header(self, raw: RawConnection, seconds: float) -> RawConnection:
-        """Consume the PROXY header. Raise HandshakeError or SilentPeerError."""
+    async def read_header(
+        self, raw: RawConnection, seconds: float, is_optional: bool = False
+    ) -> RawConnection:
+        """Consume the PROXY header. Raise HandshakeError or SilentPeerError.
+
+        If it *is_optional*, a connection without one, or from outside the networks, keeps its own address.
+        """
         if not self._trusts(raw.peer.address):
+            if is_optional:
+                return raw
             raise HandshakeError("PROXY source", "only proxies in proxy.networks may use this listener")
         data = bytearray()
         try:
@@ -51,6 +58,10 @@ class TrustedProxies:
                         return ProxiedConnection(raw, address or raw.peer.address, bytes(data[size:]))
             raise SilentPeerError("end of stream")
         except ValueError:
+            if is_optional and not data.startswith((V1_SIGNATURE, V2_SIGNATURE)):
+                direct = ProxiedConnection(raw, raw.peer.address, bytes(data))
+                direct.peer = raw.peer
+                return direct
             raise HandshakeError("PROXY", "the PROXY header is missing or invalid (proxy.protocol)") from None
         except OSError as error:
             raise interrupted("PROXY header", bytes(data), error, seconds) from None

@@ -287,6 +287,8 @@ class WebSocket:
         if data and not self.closed:
             self._bytes_received += len(data)
             self._group.core.stats.bytes_received += len(data)
+            if self.client is not None:
+                self.client.active_at = self._group.core.clock()
             self._events = self._protocol.feed_text(data)
             self._events.reverse()
         events = self._events

@@ -222,7 +222,7 @@ BAD_REQUESTS = [
     ("DELETE", "retained/%23", None, 400, "wildcard"),
     ("GET", "retained?filter=a%23", None, 400, "#"),
     ("GET", "queues/a%2Bb", None, 400, "invalid queue name"),
-    ("GET", "explain?client=a", None, 400, "topic is required"),
+    ("GET", "explain?topic=a", None, 400, "client is required"),
     ("POST", "publish", "{", 400, "not valid JSON"),
     ("POST", "publish", "[" * 1000, 400, "not valid JSON"),
     ("POST", "publish", "[]", 400, "JSON object"),

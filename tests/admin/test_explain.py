@@ -104,7 +104,7 @@ def test_last_refusal_is_explained(start):
             await Peer(site.broker).connect(client_id)
 
     site.run(connect())
-    _, refusal = site.get("explain", client="display", topic="t")["findings"]
+    refusal, _ = site.get("explain", client="display", topic="t")["findings"]
     assert refusal["code"] == "connection_refused" and 'auth.anonymous = "never"' in refusal["text"]
 
 

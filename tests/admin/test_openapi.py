@@ -5,10 +5,10 @@ import pytest
 
 from tests.admin.support import TOKEN
 
-# The schema cannot express the grammar of topics and cursors, so a request that fits it may get a 400.
+# The schema cannot express the grammar of topics, rules and cursors, so a fitting request may be refused.
 CONFIG = """
 [checks.positive_data_acceptance]
-expected-statuses = ["2xx", "400", "404", "409", "410"]
+expected-statuses = ["2xx", "400", "404", "409", "410", "422"]
 """
 
 

@@ -13,6 +13,7 @@ from broker.__main__ import main
 from broker.auth.password_file import read_passwords
 from tests.auth.support import PASSWORDS, entry, write_users
 
+HOW_TO_APPLY = "a running broker applies this at `pybroker ctl reload` or SIGHUP\n"
 SECRET = "hunter2" * 5
 BRIDGE = '[[bridges]]\nname = "up"\naddress = "wss://127.0.0.1/?token=hunter2"\ntopics = [{filter = "a"}]\n'
 BRIDGE_LOGIN = 'user_name = "u"\npassword = "hunter2"'
@@ -37,7 +38,7 @@ def run(capsys, caplog, monkeypatch):
 
 
 def test_passwd_adds_changes_and_removes(run):
-    assert run("passwd new Zoë") == (0, "new: added Zoë\n")
+    assert run("passwd new Zoë") == (0, "new: added Zoë\n" + HOW_TO_APPLY)
     assert os.stat("new").st_mode & 0o777 == 0o600
     assert read_passwords("new")["Zoë"].matches(b"hunter2")
     assert run("passwd --argon2 new Zoë", typed=["ä", "ä"])[0] == 0
@@ -47,13 +48,13 @@ def test_passwd_adds_changes_and_removes(run):
     assert Path("new").read_text() == ""
 
 
-def test_passwd_keeps_other_lines_links_and_group_access(run):
+def test_passwd_keeps_other_lines_links_and_mode(run):
     Path("passwords").write_text(f"# staff\nbob:plain\n{entry('ann')}bob:again")
     os.chmod("passwords", 0o644)
     os.symlink("passwords", "link")
     assert run("passwd -D link bob")[0] == 0
     assert Path("passwords").read_text() == f"# staff\n{entry('ann')}"
-    assert os.stat("passwords").st_mode & 0o777 == 0o640
+    assert os.stat("passwords").st_mode & 0o777 == 0o644
 
 
 @pytest.mark.parametrize(

@@ -95,4 +95,4 @@ def test_sections_compare_by_type_and_values_and_hide_secrets():
     first, equal, other = (Config(http=Http(token=letter * 16)) for letter in "aab")
     assert first == equal and hash(first) == hash(equal)
     assert first != other and first != first.http
-    assert repr(first.http) == "Http(listen='', trust_loopback=True)"
+    assert repr(first.http) == "Http(listen='', socket='', trust_loopback=True)"

@@ -150,7 +150,7 @@ async def test_an_idle_client_with_a_session_takes_few_bytes() -> None:
             taken = sum(each.size_diff for each in (await idle(count)).compare_to(before, "filename"))
         finally:
             tracemalloc.stop()
-        most = 900 if COMPILED else 680
+        most = 924 if COMPILED else 704
         assert 300 < taken / count < most
 
 

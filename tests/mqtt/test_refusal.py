@@ -208,7 +208,7 @@ def test_every_error_class_has_its_code() -> None:
         if (
             isinstance(kind, type)
             and issubclass(kind, MqttError)
-            and kind not in (MqttError, *NAMED_AFTER_CAUSE, *WHAT_HAPPENED)
+            and kind not in (MqttError, errors.InvalidString, *NAMED_AFTER_CAUSE, *WHAT_HAPPENED)
         ):
             words = "".join(f"_{letter}" if letter.isupper() else letter.upper() for letter in name).strip(
                 "_"

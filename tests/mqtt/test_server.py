@@ -299,7 +299,7 @@ async def test_what_a_turn_brings_is_written_before_the_loop_goes_on() -> None:
     broker = Broker(config)
     for _ in range(2):
         async with broker:
-            for number, listener in enumerate(broker._listeners):
+            for number, listener in enumerate(broker.listeners):
                 assert isinstance(listener, SocketListener) and listener._engine is not None
                 port = int(broker.addresses[number].rpartition(":")[2])
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)

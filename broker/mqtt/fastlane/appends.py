@@ -31,7 +31,7 @@ class AppendPath:
         # By encoded topic: its name, and the sink that takes it in a mixed run. Dropped with the routes.
         self._targets: dict[bytes, tuple[str, TopicSink | None]] = {}
         self._clear_count = 0
-        self._permissions = core.access.permissions
+        self._access = core.access
         hooks = core.hooks
         exports = hooks.on_taken.is_handled or hooks.on_taken_run.is_handled
         self.enabled = not (hooks.inspects_publish or exports)
@@ -50,7 +50,8 @@ class AppendPath:
         if not is_reserved:
             return self._consume_mixed(client, data, offset, session.client_id)
         topic = data[start : start + 2 + (data[start] << 8 | data[start + 1])]
-        if self._permissions is not None and topic not in self._permissions.allowed_topics(client.info):
+        permissions = self._access.permissions
+        if permissions is not None and topic not in permissions.allowed_topics(client.info):
             return offset  # the handler asks `may_publish`, which caches a permission
         topic_name = self._route_cache.decode_topic(topic)
         sink = self._bypass.run_sink(topic_name) if topic_name else None
@@ -83,7 +84,8 @@ class AppendPath:
         if self._clear_count != self._route_cache.clear_count or len(targets) >= MAX_CACHED_TOPICS:
             self._clear_count = self._route_cache.clear_count
             targets.clear()
-        allowed_topics = None if self._permissions is None else self._permissions.allowed_topics(client.info)
+        permissions = self._access.permissions
+        allowed_topics = None if permissions is None else permissions.allowed_topics(client.info)
         is_v5 = client.version is Version.MQTT_5
         run_sink: TopicSink | None = None
         packet_ids: list[bytes] = []

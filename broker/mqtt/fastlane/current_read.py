@@ -16,10 +16,10 @@ from broker.mqtt.fastlane.route_cache import RouteCache
 class CurrentRead:
     """State that the paths share during one read. The lane reuses one instance for all reads."""
 
-    __slots__ = ("_permissions", "_route_cache", "allowed_topics", "unchecked_topic", "work_left")
+    __slots__ = ("_access", "_route_cache", "allowed_topics", "unchecked_topic", "work_left")
 
     def __init__(self, core: Core, route_cache: RouteCache) -> None:
-        self._permissions = core.access.permissions
+        self._access = core.access
         self._route_cache = route_cache
         self.work_left = 0  # see MAX_WORK_PER_READ in lane.py
         self.allowed_topics: set[bytes] | None = None  # encoded topics; None if every topic is allowed
@@ -27,8 +27,9 @@ class CurrentRead:
 
     def load_permissions(self, client: Client) -> None:
         """Set `allowed_topics` to the cached permissions of *client*."""
-        if self._permissions is not None:
-            self.allowed_topics = self._permissions.allowed_topics(client.info)
+        permissions = self._access.permissions
+        if permissions is not None:
+            self.allowed_topics = permissions.allowed_topics(client.info)
             self.unchecked_topic = b""
 
     def authorize(self, client: Client, topic: bytes) -> bool:
@@ -36,7 +37,7 @@ class CurrentRead:
 
         A refusal is not reported here: the PUBLISH handler asks again and replies to the client.
         """
-        permissions = self._permissions
+        permissions = self._access.permissions
         assert permissions is not None
         topic_name = self._route_cache.name_if_eligible(topic)
         if not topic_name:

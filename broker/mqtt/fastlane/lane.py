@@ -123,6 +123,7 @@ class FastLane:
         if aliases is not None:
             data = self._expand_aliases(aliases.names, data)
 
+        others_received = self._stats.publish_received - client.publish_received
         notifier = self._run_notifier
         if notifier.enabled:
             notifier.start_at(0)
@@ -135,6 +136,7 @@ class FastLane:
             offset = self._acks.consume_run_pubacks(client, client.session, data, 0)
         if offset < len(data) and data[offset] != SUBSCRIBE:
             offset = self._consume_mixed(client, data, offset, pubacks_only)
+        client.publish_received = self._stats.publish_received - others_received
         if notifier.enabled:
             notifier.notify(client, data, offset)
         return data[offset:]

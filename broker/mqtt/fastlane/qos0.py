@@ -27,6 +27,7 @@ class Qos0Path:
         self._read = read
         self._blocks = blocks
         self._pass_number = 1
+        self._used: list[Qos0Recipients] = []  # in this pass
 
     def consume(self, client: Client, data: bytes, offset: int) -> int:
         """Forward the QoS 0 packets from *offset* on, and return the offset after them."""
@@ -43,7 +44,7 @@ class Qos0Path:
         recipients: Qos0Recipients | None = None
         previous_topic = b""
         slice_start = offset
-        fanout = received = sent = 0
+        received = counted = 0
         while offset + 4 < size and data[offset] == PUBLISH_0:
             length = data[offset + 1]
             topic_start = offset + 2
@@ -92,23 +93,26 @@ class Qos0Path:
                     if found.checked_in_pass != pass_number and not self.start_collecting(found, collecting):
                         break
                     entry.group.next_place = next_place
-                if slice_start < offset and recipients is not None:
-                    collect_slice(recipients, data, slice_start, offset, is_v5)
+                if recipients is not None:
+                    recipients.collected += received - counted
+                    counted = received
+                    if slice_start < offset:
+                        collect_slice(recipients, data, slice_start, offset, is_v5)
                 recipients = found
                 slice_start = offset
-                fanout = found.size
-                read.work_left -= fanout
+                read.work_left -= found.size
 
             if rewritten_packet is not None and recipients is not None:
                 packets = data[slice_start:offset] + rewritten_packet
                 collect_slice(recipients, packets, 0, len(packets), is_v5)
                 slice_start = end
             received += 1
-            sent += fanout
             offset = end
-        if slice_start < offset and recipients is not None:
-            collect_slice(recipients, data, slice_start, offset, is_v5)
-        self.flush(collecting, received, sent)
+        if recipients is not None:
+            recipients.collected += received - counted
+            if slice_start < offset:
+                collect_slice(recipients, data, slice_start, offset, is_v5)
+        self.flush(collecting, received)
         return offset
 
     def start_collecting(self, recipients: Qos0Recipients, collecting: list[Recipient]) -> bool:
@@ -121,13 +125,21 @@ class Qos0Path:
                     member.is_collecting = True
                     collecting.append(member)
             recipients.checked_in_pass = self._pass_number
+            self._used.append(recipients)
         return True
 
-    def flush(self, collecting: list[Recipient], received: int, sent: int) -> None:
-        """End a pass: queue the collected packets, and count the messages *received* and *sent*."""
+    def flush(self, collecting: list[Recipient], received: int) -> None:
+        """End a pass: queue the collected packets, and count the messages *received* and sent."""
         self._pass_number += 1
         for member in collecting:
             member.flush()
+        sent = 0
+        for recipients in self._used:
+            sent += recipients.collected * recipients.size
+            for member in recipients.members:
+                member.output.publish_sent += recipients.collected
+            recipients.collected = 0
+        self._used.clear()
         stats = self._stats
         stats.publish_received += received
         stats.messages_received += received

@@ -237,8 +237,10 @@ class Qos1Path:
                     encodings[key] = convert_publishes(packets, is_v5, 1, member.is_v5, 1)
                 packets = encodings[key]
             member.output.put(packets, count)
+            member.output.publish_sent += count
         for member in recipients.qos0_members:
             member.output.put(run.as_qos0(member.is_v5), count)
+            member.output.publish_sent += count
         stats = self._stats
         stats.publish_received += count
         stats.messages_received += count

@@ -76,7 +76,14 @@ class Recipient:
 class Qos0Recipients:
     """The recipients of QoS 0 messages, grouped by whether they use the publisher's packet format."""
 
-    __slots__ = ("append_other_version", "append_same_version", "checked_in_pass", "members", "size")
+    __slots__ = (
+        "append_other_version",
+        "append_same_version",
+        "checked_in_pass",
+        "collected",
+        "members",
+        "size",
+    )
 
     def __init__(self, members: Iterable[Recipient], is_v5: bool) -> None:
         self.members = tuple(members)
@@ -88,6 +95,7 @@ class Qos0Recipients:
             member.pending_packets.append for member in self.members if member.is_v5 != is_v5
         )
         self.checked_in_pass = 0  # the latest pass of `Qos0Path` that found all members ready
+        self.collected = 0  # messages in that pass
 
 
 class AckedRecipients:

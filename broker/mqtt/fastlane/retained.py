@@ -44,7 +44,6 @@ class RetainedPath:
         free_slots = self._core.retained.free_slots(size - offset)
         collecting: list[Recipient] = []
         to_store: list[Plain] = []
-        sent = 0
         while offset + 4 < size and data[offset] == PUBLISH_RETAINED:
             if len(to_store) >= free_slots or read.work_left <= 0:
                 break
@@ -69,13 +68,13 @@ class RetainedPath:
                     break
                 without_retain = b"\x30" + data[offset + 1 : end]  # [MQTT-3.3.1-12]
                 collect_slice(recipients, without_retain, 0, end - offset, is_v5)
-                sent += recipients.size
+                recipients.collected += 1
             packet = encode_retained_packet(topic, data[payload_start:end]) if is_v5 else data[offset:end]
             to_store.append((packet, topic_name, client_id))
             read.work_left -= WORK_PER_RETAINED_MESSAGE + recipients.size
             offset = end
         self._core.retained.put_encoded(to_store)
-        self._qos0.flush(collecting, len(to_store), sent)
+        self._qos0.flush(collecting, len(to_store))
         return offset
 
     def _decode_simple_topic(self, raw_name: bytes) -> str:

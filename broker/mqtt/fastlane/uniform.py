@@ -33,7 +33,7 @@ class UniformPath:
     ) -> None:
         self._session_context = core.sessions.context
         self._stats = core.stats
-        self._permissions = core.access.permissions
+        self._access = core.access
         self._route_cache = route_cache
         self._read = read
         self.qos1 = qos1
@@ -64,9 +64,10 @@ class UniformPath:
             return 0 if packet_size < size else NEEDS_HANDLERS  # it has properties
         self._route_cache.clear_if_stale()
         topic = data[topic_start:topic_end]
+        permissions = self._access.permissions
         if (
-            self._permissions is not None
-            and topic not in self._permissions.allowed_topics(client.info)
+            permissions is not None
+            and topic not in permissions.allowed_topics(client.info)
             and not self._read.authorize(client, topic)
         ):
             return NEEDS_HANDLERS
@@ -99,6 +100,7 @@ class UniformPath:
             converted = convert_publishes(bytes(packets), is_v5, 0, not is_v5, 0)
         for member in recipients.members:
             member.output.put(packets if member.is_v5 == is_v5 else converted, count)
+            member.output.publish_sent += count
         stats = self._stats
         stats.publish_received += count
         stats.messages_received += count

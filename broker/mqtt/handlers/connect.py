@@ -347,6 +347,7 @@ def _attach_session(
     session.send_pending()
     for callback in core.on_session_attached:
         callback(session, packet)
+    core.access.devices.arrive(session.client_id, client.describe_visit)
 
 
 def _send_connack(client: Client, present: bool, properties: dict[str, Any]) -> None:

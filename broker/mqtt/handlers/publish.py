@@ -52,6 +52,7 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
     session = client.session
     assert session is not None
     core.stats.publish_received += 1
+    client.publish_received += 1
     client_id = session.client_id
     if core.hooks.has_hooks:
         info = client.info

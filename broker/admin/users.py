@@ -1,0 +1,163 @@
+"""Routes for users, their rules, and bans. None of them returns a password or its hash."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from broker.admin.controls import Controls
+from broker.admin.openapi import BOOLEAN, INTEGER, STRING, array, nullable, record
+from broker.admin.paging import PAGING, Pager, contains, page_of
+from broker.admin.routing import API, Field, Json, not_found, route
+from broker.core.ban_service import BanService
+from broker.core.bans import KINDS, Ban, BanKind
+from broker.core.state import Core
+
+if TYPE_CHECKING:
+    from broker.accounts import Audience, User
+
+MAX_BAN_SECONDS = 100 * 366 * 24 * 3600
+USER = record(user_name=STRING, has_password=BOOLEAN, rules=array(STRING), connections=INTEGER)
+ACCESS = record(
+    password_file=nullable(STRING), acl_file=nullable(STRING), everyone=array(STRING), anonymous=array(STRING)
+)
+DONE = record(status=STRING)
+BAN = record(kind={**STRING, "enum": KINDS}, value=STRING, reason=STRING, expires_in=nullable(INTEGER))
+
+LISTENER = Field("listener", "The address of a listener that has files of its own.", "")
+USER_NAME = Field("user_name", "The user's name.")
+PASSWORD = Field("password", "The password.")
+RULES = Field("rules", "Rules such as `read sensors/#`, with read, write, readwrite or deny.", ())
+BAN_KIND = Field("kind", "What the ban names.", "address", choices=KINDS)
+BAN_VALUE = Field("value", "An IP address or network, a user name or a client ID.")
+
+
+async def _hash_password(arguments: Json) -> Json:
+    """Hash it once, so that all nodes of a cluster write the same line and none is sent the password."""
+    from broker.accounts import hash_password
+
+    return arguments | {"password": await hash_password(arguments["password"])}
+
+
+class UserRoutes:
+    def __init__(self, core: Core, broker: Controls, pager: Pager) -> None:
+        self._core = core
+        self._broker = broker
+        self._pager = pager
+
+    @route("GET", f"{API}/users", page_of(USER), Field("search", "Part of a name.", ""), LISTENER, *PAGING)
+    async def list_users(self, search: str, listener: str, limit: int, cursor: str) -> Json:
+        """List the users in the password file, and those that only have access rules."""
+        accounts = self._broker._accounts(listener)
+
+        def select(user_name: str) -> Iterator[User]:
+            if contains(search, user_name) and (user := accounts.find_user(user_name)):
+                yield user
+
+        return await self._pager.page("users", accounts.user_names, select, asdict, limit, cursor)
+
+    @route("GET", API + "/users/{user_name}", USER, LISTENER)
+    async def get_user(self, user_name: str, listener: str) -> Json:
+        """Describe a user."""
+        user = self._broker._accounts(listener).find_user(user_name)
+        if user is None:
+            raise not_found("user", user_name)
+        return asdict(user)
+
+    @route(
+        "POST",
+        f"{API}/users",
+        DONE,
+        USER_NAME,
+        PASSWORD,
+        RULES,
+        LISTENER,
+        scope="all",
+        prepare=_hash_password,
+    )
+    async def add_user(self, user_name: str, password: str, rules: list[str], listener: str) -> Json:
+        """Add a user to the password file, and its rules to the ACL file."""
+        await self._broker._change_accounts(listener, lambda each: each.add_user(user_name, password, rules))
+        return {"status": "added"}
+
+    @route("DELETE", API + "/users/{user_name}", DONE, LISTENER, scope="all")
+    async def delete_user(self, user_name: str, listener: str) -> Json:
+        """Remove a user's password and rules, and disconnect its clients."""
+        await self._broker._change_accounts(listener, lambda each: each.delete_user(user_name))
+        return {"status": "removed"}
+
+    @route(
+        "POST", f"{API}/passwords", DONE, USER_NAME, PASSWORD, LISTENER, scope="all", prepare=_hash_password
+    )
+    async def set_password(self, user_name: str, password: str, listener: str) -> Json:
+        """Change a user's password, and disconnect its clients."""
+        await self._broker._change_accounts(listener, lambda each: each.set_password(user_name, password))
+        return {"status": "changed"}
+
+    @route("POST", f"{API}/rules", DONE, USER_NAME, RULES, LISTENER, scope="all")
+    async def set_rules(self, user_name: str, rules: list[str], listener: str) -> Json:
+        """Replace a user's access rules."""
+        await self._broker._change_accounts(listener, lambda each: each.set_rules(user_name, rules))
+        return {"status": "changed"}
+
+    @route("GET", f"{API}/common-rules", ACCESS, LISTENER)
+    async def get_common_rules(self, listener: str) -> Json:
+        """Name the files, and list the patterns for every client and the rules for anonymous ones."""
+        from broker.accounts import AUDIENCES
+
+        accounts = self._broker._accounts(listener)
+        rules = {audience: accounts.rules_of(subject) for audience, subject in AUDIENCES.items()}
+        return {"password_file": accounts.password_path, "acl_file": accounts.acl_path, **rules}
+
+    @route(
+        "POST",
+        f"{API}/common-rules",
+        DONE,
+        Field("audience", "Whose rules to replace.", choices=("everyone", "anonymous")),
+        RULES,
+        LISTENER,
+        scope="all",
+    )
+    async def set_common_rules(self, audience: Audience, rules: list[str], listener: str) -> Json:
+        """Replace the patterns for every client, or the rules for anonymous ones."""
+        await self._broker.set_common_rules(audience, rules, listener=listener)
+        return {"status": "changed"}
+
+
+class BanRoutes:
+    def __init__(self, core: Core, pager: Pager) -> None:
+        self._service = next(each for each in core.services if isinstance(each, BanService))
+        self._pager = pager
+
+    @route(
+        "GET", f"{API}/bans", page_of(BAN), Field("search", "Part of a value.", ""), *PAGING, scope="shared"
+    )
+    async def list_bans(self, search: str, limit: int, cursor: str) -> Json:
+        """List the bans that are in force."""
+        table = self._service.table
+
+        def select(key: str) -> Iterator[Ban]:
+            if (ban := table.describe(key)) and contains(search, ban.value, ban.reason):
+                yield ban
+
+        return await self._pager.page("bans", table.entries.keys, select, asdict, limit, cursor)
+
+    @route(
+        "POST",
+        f"{API}/bans",
+        BAN,
+        BAN_KIND,
+        BAN_VALUE,
+        Field("seconds", "How long the ban lasts. 0 means until it is lifted.", 0, maximum=MAX_BAN_SECONDS),
+        Field("reason", "A note for other operators.", ""),
+        scope="shared",
+    )
+    async def add_ban(self, kind: BanKind, value: str, seconds: int, reason: str) -> Json:
+        """Disconnect and refuse the clients of an address, a network, a user or a client ID."""
+        return asdict(await self._service.add(kind, value, seconds or None, reason))
+
+    @route("DELETE", f"{API}/bans", None, BAN_KIND, BAN_VALUE, scope="shared")
+    async def remove_ban(self, kind: BanKind, value: str) -> None:
+        """Lift a ban."""
+        await self._service.remove(kind, value)

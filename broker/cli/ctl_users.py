@@ -1,0 +1,206 @@
+"""`pybroker ctl users`, `user`, `rules`, `bans`, `ban` and `unban`."""
+
+from __future__ import annotations
+
+import argparse
+import secrets
+from functools import partial
+from itertools import islice
+from math import ceil
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from broker.acl.file import ACCESS_WORDS
+from broker.cli.ctl_bridges import AddAction, Output, index_or_all
+from broker.cli.ctl_capacity import Table
+from broker.cli.passwd import read_password
+from broker.config.units import SECONDS
+from broker.core.bans import NOUNS
+from broker.diagnostics import describe_duration
+from broker.errors import ConfigError
+
+if TYPE_CHECKING:
+    from broker.admin.remote import RemoteBroker
+
+RULE_HELP = {
+    "read": "may receive these topics",
+    "write": "may publish to these topics",
+    "readwrite": "may do both",
+    "deny": "may do neither, whatever other rules grant",
+}
+BAN_FLAGS = {"address": "--address", "user_name": "--user", "client_id": "--client"}
+RANDOM_PASSWORD_BYTES = 12
+
+
+def add_actions(add_action: AddAction, table: Table) -> None:
+    users = add_action("users", "list the users and their rules", partial(_users, table))
+    users.add_argument("search", metavar="TEXT", nargs="?", default="", help="list only names with this")
+    users.add_argument("--limit", metavar="N", type=index_or_all, default=0, help="list only this many")
+
+    user = add_action("user", "add or delete a user, or change its password", _user)
+    user.add_argument("change", choices=("add", "passwd", "delete"))
+    user.add_argument("name", metavar="NAME", help="the user name")
+    user.add_argument("password", nargs="*", help=argparse.SUPPRESS)  # argparse's error would print it
+    user.add_argument("--random", action="store_true", help="print a new password instead of asking for one")
+    _add_rule_flags(user)
+
+    rules = add_action("rules", "show access rules, or replace them with those given", _rules)
+    add = rules.add_mutually_exclusive_group().add_argument
+    add("name", metavar="USER", nargs="?", help="the user whose rules they are")
+    add("--everyone", dest="audience", action="store_const", const="everyone", help="the patterns for all")
+    add("--anonymous", dest="audience", action="store_const", const="anonymous", help="anonymous clients")
+    _add_rule_flags(rules)
+    add = rules.add_mutually_exclusive_group().add_argument
+    add("--add", action="store_true", help="keep the present rules too")
+    add("--none", action="store_true", help="remove all rules")
+    for each in (users, user, rules):
+        each.add_argument("--listener", metavar="ADDRESS", default="", help="use this listener's own files")
+
+    bans = add_action("bans", "list the bans", partial(_bans, table))
+    bans.add_argument("search", metavar="TEXT", nargs="?", default="", help="list only bans with this")
+    ban = add_action("ban", "disconnect and refuse an address, a network, a user or a client ID", _ban)
+    ban.add_argument(
+        "--for", dest="seconds", metavar="TIME", type=_seconds, default=0, help="such as 2h or 7d"
+    )
+    ban.add_argument("--reason", metavar="TEXT", default="", help="a note for the list of bans")
+    for each in (ban, add_action("unban", "lift a ban", _unban)):
+        add = each.add_mutually_exclusive_group(required=True).add_argument
+        add("--address", help="an IP address, or a network such as 10.1.0.0/16")
+        add("--user", dest="user_name", metavar="NAME", help="a user name")
+        add("--client", dest="client_id", metavar="ID", help="a client ID")
+
+
+def _add_rule_flags(parser: argparse.ArgumentParser) -> None:
+    for access in ACCESS_WORDS:
+        parser.add_argument(
+            f"--{access}",
+            metavar="FILTER",
+            dest="rules",
+            action="append",
+            default=[],
+            type=f"{access} {{}}".format,
+            help=f"{RULE_HELP[access]}; repeatable",
+        )
+
+
+def _seconds(text: str) -> int:
+    seconds = int(text) if text.isdecimal() else SECONDS.parse(text)
+    if not seconds or seconds < 0:
+        raise argparse.ArgumentTypeError(f"expected a time such as {SECONDS.examples}, got {text!r}")
+    return ceil(seconds)
+
+
+def _user_path(name: str) -> str:
+    return f"/users/{quote(name, safe='', errors='surrogateescape')}"
+
+
+def _on_nodes(result: dict[str, Any]) -> str:
+    return f" on {', '.join(result['nodes'])}" if "nodes" in result else ""
+
+
+def _users(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    users = list(
+        islice(broker.items("/users", search=args.search, listener=args.listener), args.limit or None)
+    )
+    files = broker.call("GET", "/common-rules", listener=args.listener)
+    default = "(none)" if files["acl_file"] else "(every topic: there is no acl.file)"
+    rows = [each | {"rules": ", ".join(each["rules"]) or default} for each in users]
+    lines = table(rows, ["user_name", "has_password", "connections", "rules"])
+    if not files["password_file"]:
+        lines.append("this broker has no auth.password_file")
+    return users, lines
+
+
+def _user(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    if args.password:
+        raise ConfigError("give the password at the prompt or on standard input; arguments are not private")
+    if args.rules and args.change != "add":
+        raise ConfigError("to change the rules of a user that exists, use `pybroker ctl rules`")
+    if args.change == "delete":
+        result = broker.call("DELETE", _user_path(args.name), listener=args.listener)
+        return result, [f"removed {args.name}{_on_nodes(result)}, and disconnected its clients"]
+    files = broker.call("GET", "/common-rules", listener=args.listener)  # fails before anything is typed
+    password = secrets.token_hex(RANDOM_PASSWORD_BYTES) if args.random else _read_text_password()
+    body = {"user_name": args.name, "password": password, "listener": args.listener}
+    if args.change == "add":
+        result = broker.call("POST", "/users", body | {"rules": args.rules})
+        lines = [f"added {args.name}{_on_nodes(result)}"]
+        if files["acl_file"] and not args.rules:
+            lines.append("it has no topics of its own yet; grant some with `pybroker ctl rules`")
+    else:
+        result = broker.call("POST", "/passwords", body)
+        lines = [f"changed the password of {args.name}{_on_nodes(result)}, and disconnected its clients"]
+    if args.random:
+        return result | {"password": password}, [*lines, f"password: {password}"]
+    return result, lines
+
+
+def _read_text_password() -> str:
+    try:
+        return read_password().decode()
+    except UnicodeDecodeError:
+        raise ConfigError("the password is not UTF-8; use `pybroker passwd` for such a password") from None
+
+
+def _rules(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    is_change = bool(args.rules or args.none)
+    if args.rules and args.none:
+        raise ConfigError("give either rules or --none")
+    common = broker.call("GET", "/common-rules", listener=args.listener)
+    if args.name is None and args.audience is None:
+        if is_change:
+            raise ConfigError("name a user, or use --everyone or --anonymous")
+        lines = [f"{who}: {rule}" for who in ("everyone", "anonymous") for rule in common[who]]
+        if not common["acl_file"]:
+            return common, ["there is no acl.file, so every client may use every topic"]
+        return common, [*lines, "`pybroker ctl users` lists the rules of the users"]
+    rules: list[str] = []
+    if args.add or not is_change:
+        is_user = args.audience is None
+        found = broker.call("GET", _user_path(args.name), listener=args.listener) if is_user else common
+        rules = found["rules" if is_user else args.audience]
+    if not is_change:
+        return rules, rules or ["no rules"]
+    rules = list(dict.fromkeys([*rules, *args.rules]))
+    body = {"rules": rules, "listener": args.listener}
+    if args.audience:
+        result = broker.call("POST", "/common-rules", body | {"audience": args.audience})
+    else:
+        result = broker.call("POST", "/rules", body | {"user_name": args.name})
+    lines = [
+        f"the rules of {args.audience or args.name}{_on_nodes(result)} are now: {', '.join(rules) or 'none'}"
+    ]
+    needs_password = args.name and rules and common["password_file"]
+    if (
+        needs_password
+        and not broker.call("GET", _user_path(args.name), listener=args.listener)["has_password"]
+    ):
+        lines.append(f"warning: {args.name} is not in the password file")
+    return result | {"rules": rules}, lines
+
+
+def _bans(table: Table, broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    bans = list(broker.items("/bans", search=args.search))
+    rows = [each | {"expires_in": _time_left(each["expires_in"])} for each in bans]
+    return bans, table(rows, ["kind", "value", "expires_in", "reason"])
+
+
+def _time_left(seconds: int | None) -> str:
+    return "never" if seconds is None else describe_duration(seconds)
+
+
+def _ban_subject(args: argparse.Namespace) -> dict[str, Any]:
+    kind = next(kind for kind in BAN_FLAGS if getattr(args, kind) is not None)
+    return {"kind": kind, "value": getattr(args, kind)}
+
+
+def _ban(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    ban = broker.call("POST", "/bans", _ban_subject(args) | {"seconds": args.seconds, "reason": args.reason})
+    period = f"for {describe_duration(args.seconds)}" if args.seconds else "until you lift the ban"
+    return ban, [f"banned the {NOUNS[ban['kind']]} {ban['value']} {period}"]
+
+
+def _unban(broker: RemoteBroker, args: argparse.Namespace) -> Output:
+    subject = _ban_subject(args)
+    broker.call("DELETE", "/bans", **subject)
+    return subject, [f"lifted the ban of the {NOUNS[subject['kind']]} {subject['value']}"]

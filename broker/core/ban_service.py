@@ -1,0 +1,90 @@
+"""Stores the bans, and ends those that expire."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from math import inf
+
+from broker.core.bans import MAX_BANS, MAX_TEXT_CHARACTERS, NOUNS, Ban, BanKind, ban_key, encode_ban
+from broker.core.service import Service
+from broker.core.slices import Step
+from broker.core.state import Core
+from broker.diagnostics import quote
+from broker.errors import ConfigError, NotFound, QuotaExceeded
+from broker.extension import replaceable
+
+log = logging.getLogger("broker.access")
+
+NOTE_PREFIX = "$ban/"
+
+
+class BanService(Service):
+    """Keeps each ban as a note in the store."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self.table = core.access.bans
+
+    async def load(self) -> None:
+        for key, stored in self._core.notes.items_with_prefix(NOTE_PREFIX):
+            self.table.apply(key.removeprefix(NOTE_PREFIX), stored)
+
+    async def add(self, kind: BanKind, value: str, seconds: float | None, reason: str) -> Ban:
+        """Add or replace a ban, and disconnect the clients to which it applies. Raise BrokerError."""
+        key = ban_key(kind, value)
+        if seconds is not None and not 0 < seconds < inf:
+            raise ConfigError(f"the duration of a ban must be more than 0 seconds, got {seconds}")
+        if len(reason) > MAX_TEXT_CHARACTERS:
+            raise ConfigError(f"the reason has at most {MAX_TEXT_CHARACTERS} characters")
+        if key not in self.table.entries and len(self.table.entries) >= MAX_BANS:
+            raise QuotaExceeded(f"there are {MAX_BANS} bans already; replace addresses with their networks")
+        value = key.partition("/")[2]
+        log.info("banned the %s %s%s", NOUNS[kind], quote(value), f" for {seconds:.0f} s" if seconds else "")
+        try:
+            await self.save(key, encode_ban(reason, self._core.store_time.now() + (seconds or inf)))
+        finally:  # a ban that cannot be stored is in force nevertheless
+            await self._core.slicer.add(self._core.access.end_invalid_logins())
+        return Ban(
+            kind=kind, value=value, reason=reason, expires_in=None if seconds is None else round(seconds)
+        )
+
+    async def remove(self, kind: BanKind, value: str) -> None:
+        """Lift a ban. Raise NotFound, or another BrokerError if the store cannot be written."""
+        key = ban_key(kind, value)
+        if self.table.describe(key) is None:
+            raise NotFound(f"there is no ban of the {NOUNS[kind]} {quote(value)}")
+        log.info("lifted the ban of the %s %s", NOUNS[kind], quote(value))
+        await self.save(key, b"")
+
+    @replaceable
+    async def save(self, key: str, stored: bytes) -> None:
+        """Apply a change to the table, and wait until it is stored. An empty value removes the ban."""
+        journal = self._core.journal
+        journal.check_open()
+        changes = journal.change_count
+        self.table.apply(key, stored)
+        if stored:
+            self._core.notes.put(NOTE_PREFIX + key, stored)
+        else:
+            self._core.notes.delete(NOTE_PREFIX + key)
+        await journal.wait_committed(journal.require_commit(changes), None)
+
+    @replaceable
+    def discard(self, key: str) -> Step:
+        """Delete a ban that has expired."""
+        self.table.apply(key, b"")
+        self._core.notes.delete(NOTE_PREFIX + key)
+        return None
+
+    def sweep(self, now: float) -> Iterator[Step]:
+        table = self.table
+        if not table.entries or table.next_expiry > self._core.store_time.now():
+            return
+        table.next_expiry = inf
+        for key in list(table.entries):
+            if key in table.entries and table.describe(key) is None:
+                yield self.discard(key)
+            elif key in table.entries:
+                table.next_expiry = min(table.next_expiry, table.entries[key][1])
+                yield None

@@ -1,0 +1,52 @@
+"""Publishes the arrivals and departures of clients under `$SYS/clients/`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any, Final
+
+from broker.core.devices import MAX_TEXT_CHARACTERS, Visit
+from broker.core.publishing import PublishPipeline
+from broker.core.sink import SinkRegistry
+from broker.core.source import SYS
+from broker.packet.message import Message
+from broker.topic.tree import SubscriptionTree
+
+EVENT_PREFIX: Final = "$SYS/clients/"
+LEVEL_ESCAPES: Final = str.maketrans({"%": "%25", "/": "%2F", "+": "%2B", "#": "%23"})
+
+
+class DeviceEvents:
+    """Publishes `$SYS/clients/CLIENT_ID/online` and `/offline`. Callers first ask `are_wanted`."""
+
+    def __init__(
+        self,
+        publishing: PublishPipeline,
+        tree: SubscriptionTree[Any],
+        sinks: SinkRegistry,
+        wall: Callable[[], float],
+    ) -> None:
+        self._publishing = publishing
+        self._tree = tree
+        self._sinks = sinks
+        self._wall = wall
+
+    @property
+    def are_wanted(self) -> bool:
+        return self._tree.system_count > 0 or self._sinks.watch_system_topics
+
+    def publish(self, state: str, client_id: str, visit: Visit, **details: object) -> None:
+        level = client_id[:MAX_TEXT_CHARACTERS].translate(LEVEL_ESCAPES)
+        topic_name = f"{EVENT_PREFIX}{level}/{state}"
+        if not (self._tree.match_uncached(topic_name).size or self._sinks.find(topic_name)):
+            return
+        event = {
+            "client_id": client_id,
+            "online": state == "online",
+            "user_name": visit.user_name,
+            "address": visit.address,
+            "time": round(self._wall(), 3),
+            **details,
+        }
+        self._publishing.commit(SYS, Message(topic_name, json.dumps(event).encode(), 1))

@@ -1,0 +1,99 @@
+"""Remembers each client's last connection, also after it has left."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, Protocol
+
+MAX_REGULAR: Final = 20_000
+MAX_VISITORS: Final = 5_000
+REGULAR_SECONDS: Final = 60  # a first connection of this length makes a client a regular
+MAX_TEXT_CHARACTERS: Final = 300
+
+
+class Visit(NamedTuple):
+    """One connection. Its times are on the broker's clock."""
+
+    user_name: str | None
+    address: str
+    connected_at: float
+    active_at: float  # when its last packet arrived
+    received: int  # messages from the client
+    sent: int  # messages to the client
+
+
+class Departure(NamedTuple):
+    """The last connection of a ClientID that has ended."""
+
+    visit: Visit
+    left_at: float
+    ended_by: str  # "client", "server" or "network"
+    reason: str
+    connections: int  # that have ended, including this one
+
+
+class DeviceHistory:
+    """The latest departures. Tools that connect once with a random ClientID cannot displace the devices."""
+
+    def __init__(self) -> None:
+        # The values are the fields of a Departure and its Visit in one plain tuple, which takes less memory
+        # and no time of the garbage collector. The least recent comes first.
+        self._regulars: OrderedDict[str, tuple[Any, ...]] = OrderedDict()
+        self._visitors: OrderedDict[str, tuple[Any, ...]] = OrderedDict()
+
+    def record(self, client_id: str, visit: Visit, now: float, ended_by: str, reason: str) -> None:
+        client_id = client_id[:MAX_TEXT_CHARACTERS]
+        previous = self._regulars.pop(client_id, None) or self._visitors.pop(client_id, None)
+        is_regular = previous is not None or now - visit.connected_at >= REGULAR_SECONDS
+        table = self._regulars if is_regular else self._visitors
+        connections = previous[3] + 1 if previous else 1
+        user_name = visit.user_name and visit.user_name[:MAX_TEXT_CHARACTERS]
+        table[client_id] = (now, ended_by, reason[:MAX_TEXT_CHARACTERS], connections, user_name, *visit[1:])
+        if len(table) > (MAX_REGULAR if is_regular else MAX_VISITORS):
+            table.popitem(last=False)
+
+    def last_departure(self, client_id: str) -> Departure | None:
+        client_id = client_id[:MAX_TEXT_CHARACTERS]
+        row = self._regulars.get(client_id) or self._visitors.get(client_id)
+        return None if row is None else Departure(Visit(*row[4:]), *row[:4])
+
+    def client_ids(self) -> Iterator[str]:
+        """Yield the regulars and then the others, each with the most recent first."""
+        yield from reversed(self._regulars)
+        yield from reversed(self._visitors)
+
+
+class EventPublisher(Protocol):
+    @property
+    def are_wanted(self) -> bool: ...
+
+    def publish(self, state: str, client_id: str, visit: Visit, **details: object) -> None: ...
+
+
+class Devices:
+    """Front ends report here each client that is admitted, and each one that leaves."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self.history = DeviceHistory()
+        self.events: EventPublisher | None = None  # set once the pipeline exists
+
+    def arrive(self, client_id: str, describe: Callable[[], Visit]) -> None:
+        if self.events is not None and self.events.are_wanted:
+            self.events.publish("online", client_id, describe())
+
+    def leave(self, client_id: str, visit: Visit, ended_by: str, reason: str) -> None:
+        now = self._clock()
+        self.history.record(client_id, visit, now, ended_by, reason)
+        if self.events is not None and self.events.are_wanted:
+            self.events.publish(
+                "offline",
+                client_id,
+                visit,
+                ended_by=ended_by,
+                reason=reason,
+                seconds=round(max(0.0, now - visit.connected_at)),
+                messages_received=visit.received,
+                messages_sent=visit.sent,
+            )

@@ -1,0 +1,1 @@
+from tests.auth.conftest import folder  # noqa: F401

@@ -1,0 +1,184 @@
+"""Users, rules and bans, changed while the broker runs."""
+
+import asyncio
+import logging
+import os
+from pathlib import Path
+
+import pytest
+
+from broker import AlreadyExists, BackgroundBroker, BrokerError, ConfigError, NotFound, User
+from broker.auth.password_file import read_passwords
+from broker.packet.packets import Disconnect, Publish
+from tests.auth.support import PASSWORDS, REFUSED, connected, entry, login, make_broker
+from tests.support.peer import Clock, run_async
+
+BOTH = PASSWORDS + 'acl.file = "rules"\n'
+RULES = "# guests\ntopic read public/#\n\n# the hub\nuser ann\ntopic #\n# why not\ntopic deny locks/#\n"
+BANNED = 0x8A
+
+
+@pytest.fixture(autouse=True)
+def rules():
+    Path("rules").write_text(RULES)
+
+
+@run_async
+async def test_life_of_a_user(caplog):
+    caplog.set_level(logging.DEBUG)
+    before = Path("passwords").read_bytes()
+    async with make_broker(BOTH) as broker:
+        await broker.add_user("zoë", "hunter2", ["write a/#", "read  b/#"])
+        with pytest.raises(AlreadyExists):
+            await broker.add_user("zoë", "other", ["#"])
+        async with connected(broker, "zoë", "hunter2") as client:
+            assert (await broker.list_users())[-1] == User(
+                user_name="zoë", has_password=True, rules=["write a/#", "read b/#"], connections=1
+            )
+            assert [await client.publish(topic, qos=1) for topic in ("a/1", "b/1")] == [0x10, REFUSED]
+            await broker.set_rules("zoë", ["b/#"])
+            assert [await client.publish(topic, qos=1) for topic in ("a/1", "b/1")] == [REFUSED, 0x10]
+            await broker.set_password("zoë", "hunter3")
+            assert (await client.expect(Disconnect)).reason_code == REFUSED
+    async with make_broker(BOTH) as broker, connected(broker, "zoë", "hunter3") as client:
+        assert await client.publish("b/1", qos=1) == 0x10
+        await broker.delete_user("zoë")
+        assert (await client.expect(Disconnect)).reason_code == REFUSED
+        with pytest.raises(NotFound):
+            await broker.delete_user("zoë")
+    assert (Path("passwords").read_bytes(), Path("rules").read_text()) == (before, RULES)
+    assert "added the user 'zoë' with the rules 'write a/#'" in caplog.text
+    assert "hunter" not in caplog.text and "$7$" not in caplog.text
+    assert "has no rule such as 'topic write b/1' for user 'zoë'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (("ann", ["deny locks/#", "read a"]), RULES.replace("topic #\n", "") + "topic read a\n"),
+        (("ann", []), "# guests\ntopic read public/#\n\n# the hub\n# why not\n"),
+        (("a:b c", ["read x y"]), RULES + "\nuser a:b c\ntopic read x y\n"),
+        (("anonymous", ["write a"]), RULES.replace("read public/#", "write a")),
+        (("everyone", ["write d/%u/#"]), RULES + "\npattern write d/%u/#\n"),
+    ],
+)
+@pytest.mark.parametrize(
+    ("encoding", "line_end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("latin-1", "\n")]
+)
+@run_async
+async def test_an_edit_keeps_the_rest_of_the_file(change, expected, encoding, line_end):
+    def encode(text):
+        return f"# Küche\n{text}".replace("\n", line_end).encode(encoding)
+
+    Path("rules").write_bytes(encode(RULES))
+    os.chmod("rules", 0o644)
+    os.link("rules", "mounted")
+    async with make_broker(BOTH) as broker:
+        await (broker.set_common_rules if change[0] in ("anonymous", "everyone") else broker.set_rules)(
+            *change
+        )
+    assert Path("mounted").read_bytes() == encode(expected)
+    assert os.stat("rules").st_mode & 0o777 == 0o644
+
+
+@run_async
+async def test_first_anonymous_rule_goes_before_the_users():
+    Path("rules").write_text("# the hub\nuser ann\ntopic #")
+    async with make_broker(BOTH) as broker:
+        await broker.set_common_rules("anonymous", ["read a"])
+    assert Path("rules").read_text() == "topic read a\n# the hub\nuser ann\ntopic #\n"
+
+
+@pytest.mark.parametrize(
+    ("user_name", "rule"),
+    [
+        *((name, "read a") for name in ("a\nuser ann", "a\rb", "a\u2028b", "a:b", "#a", " a", "", "a\ud800")),
+        *(("eve", rule) for rule in ("a\ntopic #", "read a\r", "a\x85b", "read", "", "red a", "read a/#/b")),
+    ],
+)
+@run_async
+async def test_text_cannot_add_a_line(user_name, rule):
+    before = Path("passwords").read_bytes()
+    async with make_broker(BOTH) as broker:
+        with pytest.raises(ConfigError, match="invalid"):
+            await broker.add_user(user_name, "x", [rule])
+    assert (Path("passwords").read_bytes(), Path("rules").read_text()) == (before, RULES)
+
+
+@run_async
+async def test_changes_by_hand_and_at_once_all_count():
+    async with make_broker(BOTH) as broker:
+        with open("passwords", "ab") as file:
+            file.write("# Küche\n".encode("latin-1") + entry("eve").encode())
+        await asyncio.gather(
+            broker.delete_user("ann"), broker.delete_user("bob"), broker.set_rules("eve", ["a"])
+        )
+        assert await login(broker, "eve", "eve-secret") == "eve"
+    assert list(read_passwords("passwords")) == ["eve"]
+
+
+@run_async
+async def test_listener_with_its_own_files():
+    Path("other").write_text(entry("eve"))
+    async with make_broker(PASSWORDS + '[[listeners]]\naddress = 0\nauth.password_file = "other"') as broker:
+        await broker.delete_user("eve", listener=broker.addresses[1])
+        assert [user.user_name for user in await broker.list_users()] == ["ann", "bob"]
+        with pytest.raises(BrokerError, match=r"set acl\.file"):
+            await broker.set_rules("ann", ["a"])
+    assert Path("other").read_text() == ""
+
+
+@pytest.mark.parametrize(
+    ("subject", "applies"),
+    [
+        ({"user_name": "ann"}, True),
+        ({"client_id": "c"}, True),
+        ({"address": "127.0.0.1"}, True),
+        ({"address": "127.9.9.9/8"}, True),
+        ({"address": "::ffff:127.0.0.0/120"}, True),
+        ({"address": "127.0.1.0/24"}, False),
+        ({"address": "::/0"}, False),
+        ({"user_name": "c"}, False),
+    ],
+)
+@run_async
+async def test_ban(subject, applies):
+    clock = Clock()
+    options = {"store": "broker.db", "clock": clock, "wall": lambda: clock.now + 2e9}
+    credentials = ("ann", "ann-secret")
+    async with make_broker(**options) as broker, connected(broker, *credentials, client_id="c") as client:
+        await broker.ban(**subject, seconds=60, reason="floods")
+        assert await client.ping() == (0x98 if applies else "alive")
+    async with make_broker(**options) as broker:
+        clock.now += 20
+        assert [(ban.reason, ban.expires_in) for ban in await broker.list_bans()] == [("floods", 40)]
+        assert await login(broker, *credentials, client_id="c") == (BANNED if applies else "ann")
+        clock.now += 41
+        assert await login(broker, *credentials, client_id="c") == "ann"
+        await broker.sweep()
+        await broker.ban(**subject)
+        await broker.unban(**subject)
+        with pytest.raises(NotFound):
+            await broker.unban(**subject)
+    async with make_broker(**options) as broker:
+        assert await broker.list_bans() == []
+
+
+@run_async
+async def test_revoked_reader_gets_nothing_more():
+    async with make_broker(BOTH) as broker, connected(broker, "ann", "ann-secret") as client:
+        await client.subscribe("a")
+        await broker.publish("a", b"1")
+        await client.expect(Publish)
+        await broker.set_rules("ann", ["write a"])
+        await broker.publish("a", b"2")
+        await client.expect_nothing()
+
+
+def test_blocking_calls():
+    Path("broker.toml").write_text(BOTH)
+    with BackgroundBroker("broker.toml", listen="127.0.0.1:0") as broker:
+        broker.delete_user("bob")
+        broker.ban(client_id="c")
+        assert [user.user_name for user in broker.list_users()] == ["ann"]
+        assert [ban.value for ban in broker.list_bans()] == ["c"]
