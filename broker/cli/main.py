@@ -18,9 +18,12 @@ from broker.errors import BrokerError, ConfigError
 
 COMMANDS = (
     "serve",
+    "init",
     "check",
     "passwd",
     "ctl",
+    "backup",
+    "restore",
     "settings",
     "store",
     "cluster",
@@ -32,11 +35,12 @@ EPILOG = """\
 examples:
   pybroker                         serve local clients on port 1883
   pybroker -p 2883 -v              use another port, with a debug log
+  pybroker init                    set up TLS, users and rules for a network
   pybroker -c broker.toml          read settings from a file
   pybroker --hook auth:Login       load the class Login from auth.py
   pybroker --http 9883             also serve the dashboard and metrics
   pybroker check broker.toml       validate a file without starting
-  pybroker passwd passwords ann    add a user to a password file
+  pybroker ctl user add ann        add a user to the running broker
   pybroker settings tls            list the TLS settings
   pybroker store --help            show the help of one command
 
