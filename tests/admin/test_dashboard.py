@@ -61,7 +61,6 @@ def test_capacity_page(start, browser, tmp_path, width, scheme):
     expect(page.locator("#capacity-backlogs tbody tr")).to_have_count(3)
     expect(page.locator("#capacity-slowed")).to_contain_text(f"camera{MARKUP}")
     expect(page.locator("#capacity-refused")).to_contain_text("sessions1")
-    expect(page.locator("#capacity-recently_refused")).to_contain_text(f"late {MARKUP}")
     expect(page.locator("#error:visible, #warnings:visible")).to_contain_text("capacity.maximum_sessions")
     page.screenshot(path=tmp_path / "capacity.png", full_page=True)
     assert page.evaluate("document.documentElement.scrollWidth") <= width
@@ -106,7 +105,7 @@ def test_click_through(site, browser, tmp_path, width, scheme):
     background = "rgb(14, 19, 27)" if scheme == "dark" else "rgb(244, 246, 249)"
     expect(page.locator("body")).to_have_css("background-color", background)
     check_layout("overview")
-    click("Reload access rules and certificates")
+    click("Reload settings and files")
     shows("#reload", "Reloaded.")
     assert not any("/api/v1/topics" in url for url in urls)
 
@@ -120,7 +119,7 @@ def test_click_through(site, browser, tmp_path, width, scheme):
     page.locator("#tree").get_by_text("temperature").click()
     shows("#selected", "21.5 °C")
     check_layout("topics")
-    page.get_by_label("Topic filter").fill("plant/#")
+    page.get_by_label("Topic filter", exact=True).fill("plant/#")
     click("Watch")
     expect(page.locator("#tree")).not_to_contain_text("home")
 
@@ -130,6 +129,7 @@ def test_click_through(site, browser, tmp_path, width, scheme):
     check_layout("queues")
 
     click("Clients", "link")
+    page.select_option("#client-kind", "connected")
     rows = page.locator("#client-list tbody tr")
     click("Next")
     expect(rows).to_have_count(6)

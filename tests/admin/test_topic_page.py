@@ -38,7 +38,7 @@ def test_large_tree(site, browser, tmp_path, width, scheme):
     page.goto(f"{site.broker.http_address}/#topics")
     expect(node("fleet")).to_contain_text("60,000")
     node("zigbee/bridge/devices").click()
-    expect(page.locator("#selected pre")).to_have_text(LONG)
+    expect(page.locator("#selected pre")).to_have_text(json.dumps(json.loads(LONG), indent=2))
     screenshot("payload")
 
     node("fleet").click()
@@ -48,7 +48,7 @@ def test_large_tree(site, browser, tmp_path, width, scheme):
 
     site.publish_all(["zigbee/live"], LONG)
     node("zigbee/live").click()
-    expect(page.locator("#selected pre")).to_have_text(LONG)
+    expect(page.locator("#selected pre")).to_have_text(json.dumps(json.loads(LONG), indent=2))
 
     for step in range(30):
         site.publish_all(
@@ -100,5 +100,5 @@ def test_overview_lists_problems(start, browser, tmp_path):
     expect(page.locator("#problems")).to_contain_text("limits.maximum_queued_messages = 1")
     page.screenshot(path=tmp_path / "overview.png")
     page.get_by_role("link", name="Details").click()
-    expect(page.locator("#capacity-recently_refused")).to_be_visible()
+    expect(page.locator("#refusal-list")).to_be_visible()
     page.close()

@@ -37,12 +37,6 @@ const LISTS = {
     ["Times", item => count(item.count), "number"],
     ["Last", ago, "number"],
   ]],
-  recently_refused: ["No client has been refused.", [
-    ["Client ID", item => name(item.client_id)],
-    ["Address", item => item.address, "optional"],
-    ["Reason", item => html("span", { title: item.text }, item.text), "reason"],
-    ["When", ago, "number optional"],
-  ]],
 };
 
 function usage({ used_bytes: used, limit_bytes: limit, maximum_bytes: maximum }) {

@@ -1,26 +1,27 @@
-// Problems, totals, rate charts and drops. The page computes rates from counters, so the broker keeps no history.
+// Problems, totals, rate charts and drops. The page computes rates from the broker's samples of its counters.
 
-import { call } from "./api.js";
+import { call, get } from "./api.js";
 import { byId, empty, facts, html, onSubmit, render, svg } from "./dom.js";
 import { bytes, compact, count, duration } from "./format.js";
 
-const WINDOWS_SECONDS = [30, 60, 120, 240, 600]; // the charts widen as samples accumulate
+const WINDOWS_SECONDS = [30, 60, 120, 240, 600, 1200, 3600, 7200, 21600, 43200, 86400]; // the charts widen after a start
+const HISTORY_SECONDS = 2; // how often the broker takes a sample
 const CHART = { height: 190, left: 54, top: 8, bottom: 168 };
 
-let samples = [];
+let history = { uptime: -Infinity };
 
-export function record({ uptime, values }) {
-  const elapsed = uptime - samples.at(-1)?.uptime;
-  if (elapsed < 0) samples = []; // the broker has restarted
-  else if (elapsed < 0.5) return;
-  samples = [...samples.filter(each => uptime - each.uptime <= WINDOWS_SECONDS.at(-1)), { uptime, values }];
+// Use the detailed samples if they cover the period.
+function samplesOf({ recent, day, uptime }) {
+  const seconds = Math.min(uptime, Number(byId("chart-range").value));
+  return (seconds <= 600 ? recent : day).filter(each => uptime - each.uptime <= seconds);
 }
 
 function rates(counter) {
-  return samples.slice(1).map(({ uptime, values }, index) => {
+  const samples = samplesOf(history);
+  return samples.slice(1).map((sample, index) => {
     const previous = samples[index];
-    const rate = (values[counter] - previous.values[counter]) / (uptime - previous.uptime);
-    return { age: samples.at(-1).uptime - uptime, rate: Math.max(0, rate) };
+    const rate = (sample[counter] - previous[counter]) / (sample.uptime - previous.uptime);
+    return { age: samples.at(-1).uptime - sample.uptime, rate: Math.max(0, rate) };
   });
 }
 
@@ -31,7 +32,7 @@ function gridStep(peak) {
 }
 
 function drawChart(card, title, counter, format) {
-  const series = [["In", rates(`${counter}/received`)], ["Out", rates(`${counter}/sent`)]];
+  const series = [["In", rates(`${counter}_received`)], ["Out", rates(`${counter}_sent`)]];
   const all = series.flatMap(([, points]) => points);
   const span = WINDOWS_SECONDS.find(seconds => seconds >= (all[0]?.age ?? 0));
   const step = gridStep(Math.max(0, ...all.map(point => point.rate)));
@@ -83,7 +84,8 @@ function problemRow({ text, page }) {
   return html("p", {}, `${text[0].toUpperCase()}${text.slice(1)}. `, link);
 }
 
-export function refresh(status) {
+export async function refresh(status) {
+  if (Math.abs(status.uptime - history.uptime) >= HISTORY_SECONDS) history = { ...await get("history"), uptime: status.uptime };
   byId("problems").hidden = !status.problems.length;
   render(byId("problems"), [html("h2", { class: "warning" }, countProblems(status)), ...status.problems.map(problemRow)]);
   const { values, drops } = status;
@@ -94,7 +96,7 @@ export function refresh(status) {
     tile("Messages received", compact(values["publish/messages/received"]), `${total("publish/messages/dropped")} dropped`),
     tile("Memory budget", bytes(values["store/messages/bytes"]), `used of ${bytes(status.memory_limit)}`),
   ]);
-  drawChart(byId("message-chart"), "Messages per second", "publish/messages", compact);
+  drawChart(byId("message-chart"), "Messages per second", "messages", compact);
   drawChart(byId("byte-chart"), "Bytes per second", "bytes", bytes);
   const rows = drops.map(drop => dropRow(drop, drops[0].count));
   render(byId("drops"), rows.length ? rows : [empty("No message has been dropped.")]);
@@ -108,6 +110,11 @@ export function refresh(status) {
 }
 
 onSubmit(byId("reload"), async () => {
-  const { nodes } = await call("POST", "reload");
-  return nodes ? `Reloaded ${nodes.join(", ")}.` : "Reloaded.";
+  const { nodes, applied, needs_restart: waiting, warnings } = await call("POST", "reload");
+  return [
+    nodes ? `Reloaded ${nodes.join(", ")}.` : "Reloaded.",
+    applied.length && `Applied: ${applied.join(", ")}.`,
+    waiting.length && `Waiting for a restart: ${waiting.join(", ")}.`,
+    ...warnings.map(text => `Warning: ${text}.`),
+  ].filter(Boolean).join(" ");
 });

@@ -2,7 +2,7 @@
 
 import { call, get } from "./api.js";
 import { badge, byId, empty, html, onSubmit, render } from "./dom.js";
-import { bytes, count, time } from "./format.js";
+import { bytes, count, indentJson, time } from "./format.js";
 import { numbersIn, plot } from "./plot.js";
 import { Tree } from "./tree.js";
 
@@ -132,7 +132,7 @@ function drawSelected() {
   const message = (latest?.truncated && selected.whole?.message) || latest;
   const origin = message?.time ? `${time(message.time)} from ${message.client_id || "the broker"}` : "Retained";
   render(byId("selected-message"), message
-    ? [html("pre", {}, preview(message)), html("p", { class: "note" }, `${origin} · QoS ${message.qos} · ${bytes(message.size)}`)]
+    ? [html("pre", {}, indentJson(preview(message))), html("p", { class: "note" }, `${origin} · QoS ${message.qos} · ${bytes(message.size)}`)]
     : [html("p", { class: "muted" }, "The tail shows the topics in this branch.")]);
   drawPlot();
   const level = tree.level(selected.path);

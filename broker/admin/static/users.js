@@ -1,0 +1,129 @@
+// Users with their access rules, the rules that all clients share, and bans.
+
+import { call, get } from "./api.js";
+import { byId, html, onSubmit } from "./dom.js";
+import { count, duration } from "./format.js";
+import { PagedTable, onSearch } from "./table.js";
+
+const BAN_KINDS = { address: "Address", user_name: "User", client_id: "Client ID" };
+const dialog = byId("user-dialog");
+const addForm = byId("user-add");
+const rulesForm = byId("user-rules");
+const commonForm = byId("common-rules");
+const banForm = byId("ban-add");
+let files = {};
+let selected;
+
+const toRules = (text = "") => text.split("\n").map(line => line.trim()).filter(Boolean);
+
+function describeRules({ rules }) {
+  if (!files.acl_file) return "every topic";
+  return rules.length ? rules.map(rule => html("span", { class: "mono lines rule" }, rule)) : "none of its own";
+}
+
+const users = new PagedTable(byId("user-list"), () => ({
+  path: "users",
+  query: { search: byId("user-search").value.trim() },
+  emptyText: "There are no users.",
+  columns: [
+    ["User", user => html("button", { class: "link mono", onclick: () => openDialog(user) }, user.user_name), "wrap"],
+    ["Rules", describeRules, "wrap"],
+    ["Password", user => (user.has_password ? "set" : "none"), "optional"],
+    ["Connections", user => count(user.connections), "number optional"],
+  ],
+}));
+
+const bans = new PagedTable(byId("ban-list"), () => ({
+  path: "bans",
+  emptyText: "Nobody is banned.",
+  columns: [
+    ["Kind", ban => BAN_KINDS[ban.kind], "optional"],
+    ["Banned", ban => html("span", { class: "mono" }, ban.value), "wrap"],
+    ["Reason", ban => ban.reason || null, "wrap optional"],
+    ["Ends in", ban => (ban.expires_in === null ? "never" : duration(ban.expires_in))],
+    ["", ban => html("button", { onclick: () => lift(ban) }, "Lift"), "number"],
+  ],
+}));
+
+function openDialog(user) {
+  selected = user;
+  byId("user-name").textContent = user.user_name;
+  dialog.querySelectorAll("form").forEach(form => form.reset());
+  dialog.querySelectorAll("output").forEach(output => { output.value = ""; });
+  rulesForm.elements.rules.value = user.rules.join("\n");
+  byId("user-password").elements.user_name.value = user.user_name;
+  rulesForm.hidden = !files.acl_file;
+  byId("user-password").hidden = !user.has_password;
+  dialog.showModal();
+}
+
+async function lift({ kind, value }) {
+  const output = banForm.querySelector("output");
+  try {
+    await call("DELETE", `bans?${new URLSearchParams({ kind, value })}`);
+    Object.assign(output, { value: "The ban is lifted.", className: "ok" });
+  } catch (error) {
+    Object.assign(output, { value: error.message, className: "problem" });
+  }
+  await bans.refresh();
+}
+
+export function offerBan(clientId) {
+  banForm.elements.kind.value = "client_id";
+  banForm.elements.value.value = clientId;
+  location.hash = "users";
+  setTimeout(() => banForm.elements.reason.focus(), 50);
+}
+
+export async function refresh() {
+  const previous = files;
+  files = await get("common-rules");
+  byId("no-password-file").hidden = Boolean(files.password_file);
+  byId("no-acl-file").hidden = Boolean(files.acl_file);
+  addForm.hidden = !files.password_file;
+  commonForm.hidden = addForm.elements.rules.parentElement.hidden = !files.acl_file;
+  for (const audience of ["everyone", "anonymous"]) {
+    const field = commonForm.elements[audience];
+    const isUntouched = field.value === (previous[audience] ?? []).join("\n");
+    if (isUntouched) field.value = files[audience].join("\n");
+  }
+  await Promise.all([users.refresh(), bans.refresh()]);
+}
+
+onSearch(byId("user-search"), () => users.restart());
+byId("user-close").onclick = () => dialog.close();
+onSubmit(addForm, async ({ user_name, password, rules }) => {
+  await call("POST", "users", { user_name: user_name.trim(), password, rules: toRules(rules) });
+  addForm.reset();
+  await users.restart();
+  return `Added ${user_name}.`;
+});
+onSubmit(rulesForm, async ({ rules }) => {
+  await call("POST", "rules", { user_name: selected.user_name, rules: toRules(rules) });
+  await users.refresh();
+  return "The rules are in force.";
+});
+onSubmit(byId("user-password"), async ({ password }) => {
+  await call("POST", "passwords", { user_name: selected.user_name, password });
+  byId("user-password").reset();
+  return "Changed. The user's clients were disconnected.";
+});
+onSubmit(byId("user-remove"), async () => {
+  if (!confirm("Remove this user with its rules, and disconnect its clients?")) return;
+  await call("DELETE", `users/${encodeURIComponent(selected.user_name)}`);
+  dialog.close();
+  await users.refresh();
+});
+onSubmit(commonForm, async values => {
+  for (const audience of ["everyone", "anonymous"]) {
+    const rules = toRules(values[audience]);
+    if (rules.join("\n") !== files[audience].join("\n")) await call("POST", "common-rules", { audience, rules });
+  }
+  return "The rules are in force.";
+});
+onSubmit(banForm, async ({ kind, value, seconds, reason }) => {
+  const ban = await call("POST", "bans", { kind, value: value.trim(), seconds: Number(seconds), reason });
+  banForm.reset();
+  await bans.restart();
+  return `Banned ${ban.value}.`;
+});
