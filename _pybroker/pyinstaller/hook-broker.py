@@ -1,7 +1,10 @@
-"""Makes PyInstaller bundle the files of the dashboard."""
+"""Makes PyInstaller bundle the files of the dashboard, and the Diffie-Hellman group."""
 
 from pathlib import Path
 
-_STATIC = "broker/admin/static"
+_ROOT = Path(__file__).parents[2]
 
-datas = [(str(Path(__file__).parents[2] / _STATIC), _STATIC)]
+datas = [
+    (str(_ROOT / "broker/admin/static"), "broker/admin/static"),
+    (str(_ROOT / "broker/transport/ffdhe2048.pem"), "broker/transport"),
+]

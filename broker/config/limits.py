@@ -118,7 +118,7 @@ class Limits(Section):
     queue_qos_0: bool = False
     """Queue QoS 0 messages for offline sessions instead of dropping them."""
 
-    connect_timeout: Timeout = 10.0
+    connect_timeout: Timeout = 30.0
     """Time that a new connection has to send CONNECT."""
     authentication_timeout: Timeout = 30.0
     """Time that a new connection has to finish enhanced authentication, or may wait for its login."""

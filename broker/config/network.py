@@ -65,6 +65,9 @@ class Tls(Section):
     """PEM file with the server certificate, followed by any intermediate certificates."""
     key: FilePath = ""
     """PEM file with the private key. If empty, the key is read from the certificate file."""
+    chain: FilePath = ""
+    """PEM file, or a folder made by `openssl rehash`, with the intermediate certificates, if
+    `tls.certificate` has none. With client certificates, `tls.client_ca` serves this purpose instead."""
     client_ca: FilePath = ""
     """PEM file with the authorities that sign client certificates, or a folder made by `openssl rehash`.
     It requires `tls.client_certificates`."""
@@ -75,12 +78,39 @@ class Tls(Section):
     user_name: Literal["connect", "common_name", "san"] = "connect"
     """Source of the user name of a client with a certificate: its CONNECT packet, the Common Name, or the
     first Subject Alternative Name."""
-    minimum_version: Literal["1.2", "1.3"] = "1.2"
-    """Oldest TLS version to accept."""
+    psk_file: FilePath = ""
+    """File of pre-shared keys, with one `identity:hexadecimal key` on each line. It needs Python 3.13, and
+    limits the listener to TLS 1.2."""
+    psk_hint: str = ""
+    """Text that helps clients choose their pre-shared key."""
+    psk_user_name: Literal["identity", "connect"] = "identity"
+    """With `identity`, a pre-shared key logs its client in under that name. With `connect`, the client must
+    also log in as any other does."""
+    minimum_version: Literal["1.1", "1.2", "1.3"] = "1.2"
+    """Oldest TLS version to accept. `1.1` also accepts weak keys and signatures, so give such devices a
+    listener of their own."""
     ciphers: str = ""
-    """OpenSSL cipher list for TLS 1.2. Empty uses Python's default."""
-    handshake_timeout: Timeout = 10.0
+    """OpenSSL cipher list for TLS 1.2. Empty uses Python's default. `DEFAULT` adds the suites of older
+    devices, and still prefers the strong ones."""
+    handshake_timeout: Timeout = 30.0
     """Time allowed for the TLS handshake, and again for a WebSocket's HTTP request."""
+
+    @property
+    def enabled(self) -> bool:
+        return bool(self.certificate or self.psk_file)
+
+    @property
+    def has_psk_logins(self) -> bool:
+        return bool(self.psk_file) and self.psk_user_name == "identity"
+
+    @property
+    def verifies_names(self) -> bool:
+        """True if a handshake can establish the user name."""
+        return self.user_name != "connect" or self.has_psk_logins
+
+    def validate(self) -> None:
+        if self.psk_file and self.minimum_version == "1.3":
+            raise BadSetting("tls.minimum_version", "1.3", '"1.2" on a listener with tls.psk_file')
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)

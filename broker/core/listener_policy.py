@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from broker.config import Auth, Config, Tls
+from broker.errors import NotAuthorized
 from broker.hook.base import ClientInfo
 from broker.packet.packets import Connect
 from broker.transport.base import Peer
@@ -24,7 +25,7 @@ class ListenerPolicy:
 
     __slots__ = (
         "accepts_tokens", "anonymous", "anonymous_setting", "asks_for_certificates", "authenticator",
-        "name_source", "revoked",
+        "has_psk_logins", "name_source", "revoked",
     )  # fmt: skip
 
     def __init__(self, config: Config, tls: Tls, auth: Auth, authenticator: Verifier | None = None) -> None:
@@ -32,6 +33,7 @@ class ListenerPolicy:
         self.accepts_tokens = auth.jwt.enabled
         self.asks_for_certificates = tls.client_certificates != "none"
         self.name_source = tls.user_name
+        self.has_psk_logins = tls.has_psk_logins
         self.revoked = RevocationList()  # replaced when the TLS files are loaded
         self.anonymous_setting = "auth.anonymous"
         self.anonymous: str = "never" if auth.anonymous == "auto" else auth.anonymous
@@ -50,7 +52,19 @@ class ListenerPolicy:
             anonymous == "everywhere"
             or (anonymous == "loopback" and peer.local)
             or peer.certificate is not None
+            or self.psk_user(peer) is not None
         )
+
+    def psk_user(self, peer: Peer) -> str | None:
+        """Return the user that the peer's pre-shared key logs in, if any."""
+        return peer.psk.identity if peer.psk is not None and self.has_psk_logins else None
+
+    def check_not_revoked(self, peer: Peer) -> None:
+        """Raise NotAuthorized if a reload has withdrawn the peer's certificate or pre-shared key."""
+        if peer.certificate is not None and peer.certificate in self.revoked:
+            raise NotAuthorized("the certificate was revoked (tls.crl)")
+        if peer.psk is not None and self.revoked.current_keys.get(peer.psk.identity) != peer.psk.key:
+            raise NotAuthorized("the pre-shared key was removed or changed (tls.psk_file)")
 
     def may_admit(self, user_name: str | None) -> bool:
         """Return False if no client can get this name here. Hooks are not taken into account."""
@@ -58,4 +72,6 @@ class ListenerPolicy:
         if user_name is None:
             is_nameless = self.asks_for_certificates and not (has_certificate_names or self.authenticator)
             return self.anonymous != "never" or is_nameless
+        if self.has_psk_logins and user_name in self.revoked.current_keys:
+            return True
         return has_certificate_names or bool(self.authenticator and self.authenticator.may_admit(user_name))

@@ -51,6 +51,14 @@ class FramingError(ConnectionError):
     """The peer sent invalid TLS records or WebSocket frames."""
 
 
+@dataclass(frozen=True, slots=True)
+class PreSharedKey:
+    """The key that a peer has proved to know in its TLS handshake."""
+
+    identity: str
+    key: bytes = field(repr=False)
+
+
 class Peer(NamedTuple):
     """The other end of a connection.
 
@@ -67,6 +75,7 @@ class Peer(NamedTuple):
     certificate: dict[str, Any] | None = None
     remote_reason: str = ""
     asgi_scope: MutableMapping[str, Any] | None = None
+    psk: PreSharedKey | None = None
 
 
 class PeerCache:
@@ -258,7 +267,7 @@ class TransportOptions:
     ssl_context: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None
     backlog: int = 1024
     paced_accept: bool = False  # see Acceptor
-    handshake_timeout: float = 10.0  # seconds for TLS, and again for the HTTP upgrade
+    handshake_timeout: float = 30.0  # seconds for TLS, and again for the HTTP upgrade
     maximum_handshakes: int = 10_000  # TLS and HTTP upgrades in progress, per listener
     linger: float = 1.0  # seconds from close() to the end, whatever the peer does
     websocket_origins: tuple[str, ...] = ()  # allowed Origin values; empty or "*": all

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import re
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from broker.errors import ConfigError
@@ -19,10 +19,11 @@ STRING_ENCODINGS = {0x14: "latin-1", 0x1C: "utf-32-be", 0x1E: "utf-16-be"}  # by
 
 
 class RevocationList:
-    """The revoked serial numbers of each issuer."""
+    """The revoked serial numbers of each issuer, and the pre-shared keys that are still valid."""
 
     def __init__(self) -> None:
         self._serials: dict[tuple[str, ...], set[int]] = {}
+        self.current_keys: Mapping[str, bytes] = {}  # by identity
 
     def __contains__(self, certificate: dict[str, Any]) -> bool:
         """*certificate* has the form of `SSLSocket.getpeercert()`."""

@@ -6,7 +6,10 @@ import ssl
 
 # What to check after each OpenSSL error. The first key that occurs in the error's name applies.
 _TLS_ADVICE = {
-    "NO_SHARED_CIPHER": "check tls.ciphers, and whether the client needs an RSA key in tls.certificate",
+    "NO_SHARED_CIPHER": (
+        'older devices need tls.ciphers = "DEFAULT"; also check whether the client needs an RSA key in '
+        "tls.certificate, and whether both sides use pre-shared keys"
+    ),
     "SIGNATURE_ALGORITHM": "the client does not support the key type of tls.certificate",
     "UNSUPPORTED_PROTOCOL": "the client's TLS version is below tls.minimum_version",
     "VERSION_TOO_LOW": "the client's TLS version is below tls.minimum_version",

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
 import ssl
-from collections.abc import Callable, Sequence
+import warnings
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
 from broker.errors import ConfigError
 from broker.transport.base import READ_BYTES, FramingError, LayeredConnection, Octets, RawConnection
-from broker.transport.failures import PREFIX_BYTES, interrupted, tls_failure, wrong_protocol
+from broker.transport.failures import PREFIX_BYTES, HandshakeError, interrupted, tls_failure, wrong_protocol
+from broker.transport.psk import PSK_CIPHERS, PskContext
 
 MAX_RECORD_BYTES = 16 * 1024  # of plaintext
 
-_TLS_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+DH_GROUP_FILE = Path(__file__).with_name("ffdhe2048.pem")
+
+_TLS_VERSIONS = {"1.1": ssl.TLSVersion.TLSv1_1, "1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _CLIENT_CERTIFICATES = {
     "none": ssl.CERT_NONE,
     "optional": ssl.CERT_OPTIONAL,
@@ -28,29 +33,50 @@ def server_context(
     keyfile: str | Path,
     *,
     password: str | None = None,
+    chain: str | Path = "",
     client_ca: str | Path | None = None,
     client_certificates: Literal["none", "optional", "required"] = "none",
-    minimum: Literal["1.2", "1.3"] = "1.2",
+    minimum: Literal["1.1", "1.2", "1.3"] = "1.2",
     ciphers: str | None = None,
     alpn: Sequence[str] = ("mqtt",),
+    pre_shared_keys: Mapping[str, bytes] | None = None,
+    psk_hint: str = "",
 ) -> ssl.SSLContext:
     """Build a server's context from PEM files. Raise ConfigError, naming the file and the problem.
 
     *ciphers* is an OpenSSL list and does not affect TLS 1.3. A client that offers none of the *alpn*
-    protocols is still accepted.
+    protocols is still accepted. With *pre_shared_keys*, *certfile* may be empty.
     """
     if minimum not in _TLS_VERSIONS:
-        raise ConfigError(f"TLS: minimum {minimum!r} is unknown; choose 1.2 or 1.3")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = _TLS_VERSIONS[minimum]
+        raise ConfigError(f"TLS: minimum {minimum!r} is unknown; choose 1.1, 1.2 or 1.3")
+    has_psk = pre_shared_keys is not None
+    context = (PskContext if has_psk else ssl.SSLContext)(ssl.PROTOCOL_TLS_SERVER)
+    _set_minimum_version(context, minimum)
     context.options |= ssl.OP_NO_RENEGOTIATION
     if alpn:
         context.set_alpn_protocols(list(alpn))
+    if minimum == "1.1":  # OpenSSL allows the signatures of that version only at this level
+        ciphers = f"{ciphers or 'DEFAULT'}:@SECLEVEL=0"
+    elif has_psk and ciphers is None:
+        ciphers = ":".join([PSK_CIPHERS, *(each["name"] for each in context.get_ciphers())])
     if ciphers is not None:
         _set_ciphers(context, ciphers)
-    load_chain(context, Path(certfile), Path(keyfile), password)
+    if isinstance(context, PskContext):
+        context.use_keys(pre_shared_keys or {}, psk_hint)
+    if certfile or not has_psk:
+        load_chain(context, Path(certfile), Path(keyfile), password)
     _request_client_certificates(context, client_ca, client_certificates)
+    if chain and chain != client_ca:
+        _complete_chain(context, Path(chain))
     return context
+
+
+def _set_minimum_version(context: ssl.SSLContext, minimum: str) -> None:
+    if minimum == "1.1":
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            context.minimum_version = _TLS_VERSIONS[minimum]
+    else:
+        context.minimum_version = _TLS_VERSIONS[minimum]
 
 
 def _set_ciphers(context: ssl.SSLContext, ciphers: str) -> None:
@@ -58,13 +84,15 @@ def _set_ciphers(context: ssl.SSLContext, ciphers: str) -> None:
         context.set_ciphers(ciphers)
     except ssl.SSLError:
         raise ConfigError(f"TLS: no known cipher in {ciphers!r}; see `openssl ciphers`") from None
+    context.load_dh_params(str(DH_GROUP_FILE))  # without a group, OpenSSL skips the DHE suites
 
 
 def load_chain(context: ssl.SSLContext, certfile: Path, keyfile: Path, password: str | None) -> None:
     _check_pem(certfile, "certificate", b"CERTIFICATE-----")
     key = _check_pem(keyfile, "key", b"PRIVATE KEY-----")
     if password is None and b"ENCRYPTED" in key:
-        raise ConfigError(f"TLS: key {keyfile} is encrypted; set its password")
+        command = f"openssl pkey -in {shlex.quote(str(keyfile))} -out plain.key"
+        raise ConfigError(f"TLS: key {keyfile} is encrypted; decrypt it with `{command}`, and use that file")
     try:
         context.load_cert_chain(certfile, keyfile, lambda: password or "")
     except ssl.SSLError as error:
@@ -75,6 +103,8 @@ def _chain_problem(error: ssl.SSLError, certfile: Path, keyfile: Path, password:
     if error.reason == "KEY_VALUES_MISMATCH":
         return f"TLS: key {keyfile} does not belong to certificate {certfile}"
     hint = "; is the password right?" if password is not None else ""
+    if error.reason in ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK"):
+        hint = '; replace it, or let a listener use it with tls.ciphers = "DEFAULT:@SECLEVEL=0"'
     return f"TLS: certificate {certfile} with key {keyfile} cannot be loaded: {error.reason or error}{hint}"
 
 
@@ -99,40 +129,68 @@ def _request_client_certificates(context: ssl.SSLContext, client_ca: str | Path 
     context.verify_mode = _CLIENT_CERTIFICATES[mode]
     if client_ca is None:
         return
-    for path in _authority_files(Path(client_ca)):
-        _check_pem(path, "client_ca", b"CERTIFICATE-----")
+    files = _authority_files(Path(client_ca), "client_ca")
+    if not files:
+        advice = f"run `openssl rehash {client_ca}`"
+        raise ConfigError(f"TLS: client_ca {client_ca} has no hashed certificates; {advice}")
+    _load_authorities(context, files, "client_ca")
+
+
+def _complete_chain(context: ssl.SSLContext, path: Path) -> None:
+    """If the certificate's file has no issuers, OpenSSL sends those that it finds among the trusted ones."""
+    if context.verify_mode != ssl.CERT_NONE:
+        raise ConfigError(
+            f"TLS: the authorities in chain {path} would be trusted for client certificates too; "
+            "append them to the file in tls.certificate, and leave tls.chain empty"
+        )
+    _load_authorities(context, _authority_files(path, "chain"), "chain")
+
+
+def _load_authorities(context: ssl.SSLContext, files: Sequence[Path], what: str) -> None:
+    for path in files:
+        _check_pem(path, what, b"CERTIFICATE-----")
         try:
             context.load_verify_locations(path)
         except ssl.SSLError as error:
-            raise ConfigError(f"TLS: client_ca {path} cannot be loaded: {error.reason or error}") from error
+            raise ConfigError(f"TLS: {what} {path} cannot be loaded: {error.reason or error}") from error
 
 
-def _authority_files(path: Path) -> list[Path]:
+def _authority_files(path: Path, what: str) -> list[Path]:
     """Return the file itself, or those of a folder that OpenSSL would trust: the ones named by a hash."""
     try:
         if not path.is_dir():
             return [path]
         named = [each for each in path.iterdir() if re.fullmatch(r"[0-9a-f]{8}\.[0-9]+", each.name)]
-        files = [each for each in named if each.exists()]  # a link can outlast its certificate
+        return [each for each in named if each.exists()]  # a link can outlast its certificate
     except OSError as error:
-        raise ConfigError(f"TLS: client_ca {path} cannot be read: {error.strerror}") from error
-    if not files:
-        raise ConfigError(f"TLS: client_ca {path} has no hashed certificates; run `openssl rehash {path}`")
-    return files
+        raise ConfigError(f"TLS: {what} {path} cannot be read: {error.strerror}") from error
 
 
 async def handshake(raw: RawConnection, context: ssl.SSLContext, seconds: float) -> TlsConnection:
     """Run the server's side of the handshake on *raw*. Raise HandshakeError or SilentPeerError."""
     connection = TlsConnection(raw, context)
+    psk_context = context if isinstance(context, PskContext) else None
+    identity = None
     prefix = b""
     try:
         async with asyncio.timeout(seconds):
             while data := await raw.read():
                 prefix += data[: PREFIX_BYTES - len(prefix)]
-                if connection.continue_handshake(data):
+                try:
+                    is_complete = connection.continue_handshake(data)
+                finally:
+                    if psk_context and (requested := psk_context.take_requested_identity()) is not None:
+                        identity = requested
+                if is_complete:
+                    if psk_context:
+                        connection.record_psk(psk_context, identity)
                     return connection
         raise ConnectionError("end of stream")
+    except HandshakeError:
+        raise
     except ssl.SSLError as error:
+        if psk_context and identity is not None:
+            raise psk_context.explain_failure(identity) from None
         raise wrong_protocol(prefix, raw.peer.transport, expects_tls=True) or tls_failure(error) from None
     except OSError as error:
         raise interrupted("TLS handshake", prefix, error, seconds) from None
@@ -169,6 +227,10 @@ class TlsConnection(LayeredConnection):
             self._flush()
         self.peer = self._raw.peer._replace(certificate=self._tls.getpeercert() or None)
         return True
+
+    def record_psk(self, context: PskContext, identity: str | None) -> None:
+        """Add the key of the complete handshake to `peer`. Raise HandshakeError."""
+        self.peer = self.peer._replace(psk=context.finish(self._tls, identity))
 
     async def read(self) -> bytes:
         while not self._closing:

@@ -95,7 +95,7 @@ def client_context(files: Files, certificate: trustme.LeafCert | None = None) ->
         ({"key": "cert.pem"}, r"key .*cert\.pem is not a PEM file with a PRIVATE KEY"),
         ({"cert": "broken.pem"}, r"certificate .*broken\.pem with key .*key\.pem cannot be loaded"),
         ({"key": "other.pem"}, r"key .*other\.pem does not belong to certificate .*cert\.pem"),
-        ({"key": "secret.pem"}, r"key .*secret\.pem is encrypted; set its password"),
+        ({"key": "secret.pem"}, r"key .*secret\.pem is encrypted; decrypt it with"),
         (
             {"key": "secret.pem", "password": "wrong"},
             r"secret\.pem cannot be loaded: .*is the password right",
@@ -109,7 +109,7 @@ def client_context(files: Files, certificate: trustme.LeafCert | None = None) ->
         ),
         ({"client_ca": "key.pem", "client_certificates": "optional"}, r"client_ca .*key\.pem is not a PEM"),
         ({"client_ca": "broken.pem", "client_certificates": "optional"}, r"broken\.pem cannot be loaded"),
-        ({"minimum": "1.1"}, "choose 1.2 or 1.3"),
+        ({"minimum": "1.0"}, "choose 1.1, 1.2 or 1.3"),
         ({"ciphers": "NONSENSE"}, "no known cipher in 'NONSENSE'"),
     ],
 )
