@@ -3,25 +3,32 @@
 After a header, the file is a series of chunks: a type, a length, a C structure and the strings whose lengths
 that structure gives. Numbers are big-endian, except for message IDs and times, which are in the byte order of
 the machine. There is no checksum, so every length, value and reference is validated instead.
+
+A fault in the layout makes the whole file unusable. A well-formed record with invalid contents is only left
+out: mosquitto saves some things that MQTT forbids, and starts with records that refer to missing ones.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from struct import Struct
 from struct import error as StructError
 
-from broker.errors import MqttError
+from broker.diagnostics import quote
+from broker.errors import MqttError, ProtocolError
 from broker.packet.packets import NO_PROPERTIES, Properties
-from broker.packet.properties import Place, read_properties
-from broker.packet.wire import decode_text
+from broker.packet.properties import PROPERTIES, Place, read_block
+from broker.packet.wire import decode_text, read_varint
 from broker.topic.name import check_topic_filter, check_topic_name
 
 MAGIC = b"\x00\xb5\x00mosquitto db"
 FORMATS = (5, 6)
 MAX_SUBSCRIPTION_IDENTIFIER = 268_435_455
+MAX_NAMED_OMISSIONS = 20  # of each kind
+PROPERTIES_BY_IDENTIFIER = {each.identifier: each for each in PROPERTIES}
 
 FILE_HEADER = Struct(">15s4xI")  # magic, format
 CHUNK_HEADER = Struct(">II")  # type, length
@@ -99,6 +106,13 @@ class Database:
     saved_at_shutdown: bool = False  # otherwise mosquitto went on running after it wrote the file
     retained: dict[str, SavedMessage] = field(default_factory=dict)
     sessions: dict[str, SavedSession] = field(default_factory=dict)
+    omitted: Counter[str] = field(default_factory=Counter)  # by kind
+    omissions: list[str] = field(default_factory=list)  # describes the first ones of each kind
+
+    def omit(self, kind: str, description: str) -> None:
+        self.omitted[kind] += 1
+        if self.omitted[kind] <= MAX_NAMED_OMISSIONS:
+            self.omissions.append(description)
 
 
 def parse_database(data: bytes) -> Database:
@@ -116,7 +130,7 @@ def parse_database(data: bytes) -> Database:
             offset = parser.read_chunk(data, offset)
         except StructError:
             raise ValueError(f"damaged at byte {offset}: the record is cut short") from None
-        except (ValueError, MqttError) as error:
+        except ValueError as error:
             raise ValueError(f"damaged at byte {offset}: {error}") from None
     return parser.database
 
@@ -128,6 +142,7 @@ class _Parser:
         self.database = Database()
         self._version = version
         self._messages: dict[bytes, SavedMessage] = {}
+        self._record: tuple[str, bytes | None] = ("a record", None)  # the current one's kind and name
         self._readers: dict[int, Callable[[bytes], None]] = {
             1: self._read_settings,
             2: self._read_message,
@@ -145,8 +160,19 @@ class _Parser:
         start = offset + CHUNK_HEADER.size
         if start + length > len(data):
             raise ValueError("the file ends inside the record")
-        self._readers[kind](data[start : start + length])
+        try:
+            self._readers[kind](data[start : start + length])
+        except MqttError as error:
+            self.database.omit("invalid records", f"{self._subject} at byte {offset}: {error}")
         return start + int(length)
+
+    def _describe(self, kind: str, name: bytes | None = None) -> None:
+        self._record = (kind, name)
+
+    @property
+    def _subject(self) -> str:
+        kind, name = self._record
+        return kind if name is None else f"{kind} {quote(name.decode(errors='replace'))}"
 
     def _read_settings(self, chunk: bytes) -> None:
         at_shutdown, id_size = SETTINGS.unpack_from(chunk)
@@ -157,18 +183,27 @@ class _Parser:
     def _read_message(self, chunk: bytes) -> None:
         message_id, expiry, payload_size, *text_sizes, qos, retain = MESSAGE.unpack_from(chunk)
         client_id, _, topic, payload, rest = _split(chunk, MESSAGE.size, *text_sizes, payload_size)
+        self._describe("the message on", topic)
         topic_name = _text(topic)
         check_topic_name(topic_name)
         if message_id in self._messages:
             raise ValueError("two messages have the same ID")
         self._messages[message_id] = SavedMessage(
-            topic_name, payload, _qos(qos), _flag(retain), _properties(rest), _text(client_id), _time(expiry)
+            topic_name,
+            payload,
+            _qos(qos),
+            _flag(retain),
+            self._properties(rest),
+            _text(client_id),
+            _time(expiry),
         )
 
     def _read_retained(self, chunk: bytes) -> None:
+        if len(chunk) != 8:
+            raise ValueError("a retained message has a wrong length")
+        self._describe("a retained message")
         message = self._message(chunk)
-        if self.database.retained.setdefault(message.topic_name, message) is not message:
-            raise ValueError("a topic has two retained messages")
+        self.database.retained[message.topic_name] = message
 
     def _read_client(self, chunk: bytes) -> None:
         expiry, interval, id_size = CLIENT.unpack_from(chunk)
@@ -180,9 +215,12 @@ class _Parser:
             padding = len(chunk) - start - id_size - name_size
             start += padding if padding in CLIENT_PADDING_BYTES else 0
         raw_id, raw_name, rest = _split(chunk, start, id_size, name_size)
+        if rest:
+            raise ValueError("a session has a wrong length")
+        self._describe("the session", raw_id)
         client_id = _text(raw_id)
-        if rest or not client_id or client_id in self.database.sessions:
-            raise ValueError("a session has a wrong length, or an empty or repeated ClientID")
+        if not client_id or client_id in self.database.sessions:
+            raise ProtocolError("its ClientID is empty or repeated")
         # For a client without a name, early releases of 2.0 write the memory that holds the previous one.
         user_name = None if not raw_name or b"\0" in raw_name else _text(raw_name)
         self.database.sessions[client_id] = SavedSession(client_id, user_name, port, interval, _time(expiry))
@@ -190,9 +228,10 @@ class _Parser:
     def _read_delivery(self, chunk: bytes) -> None:
         message_id, packet_id, id_size, qos, state, flags, is_outgoing = DELIVERY.unpack_from(chunk)
         client_id, rest = _split(chunk, DELIVERY.size, id_size)
+        self._describe("a queued message of", client_id)
         session = self.database.sessions.get(_text(client_id))
         if session is None:
-            raise ValueError("a queued message belongs to no session")
+            raise ProtocolError("it belongs to no session")
         delivery = SavedDelivery(
             self._message(message_id),
             _flag(is_outgoing),
@@ -201,29 +240,55 @@ class _Parser:
             _qos(qos),
             _flag(flags >> 4),
             _flag(flags & 0x0F),
-            tuple(_properties(rest).get("subscription_identifier", ())),
+            tuple(self._properties(rest).get("subscription_identifier", ())),
         )
         session.deliveries.append(delivery)
 
     def _read_subscription(self, chunk: bytes) -> None:
         identifier, id_size, filter_size, qos, options = SUBSCRIPTION.unpack_from(chunk)
         client_id, raw_filter, rest = _split(chunk, SUBSCRIPTION.size, id_size, filter_size)
-        topic_filter = _text(raw_filter)
-        check_topic_filter(topic_filter)
         if rest or identifier > MAX_SUBSCRIPTION_IDENTIFIER:
             raise ValueError("a subscription has a wrong length or identifier")
+        self._describe("the subscription to", raw_filter)
+        topic_filter = _text(raw_filter)
+        check_topic_filter(topic_filter)
         subscription = SavedSubscription(_qos(qos), bool(options & 0x04), bool(options & 0x08), identifier)
         session = self.database.sessions.get(_text(client_id))
         if session is not None:
             session.subscriptions[topic_filter] = subscription
         elif not subscription.no_local:  # a bridge's subscriptions can be saved without its session
-            raise ValueError("a subscription belongs to no session")
+            raise ProtocolError("it belongs to no session")
 
     def _message(self, message_id: bytes) -> SavedMessage:
         message = self._messages.get(message_id)
         if message is None:
-            raise ValueError("the record refers to a missing message")
+            raise ProtocolError("it refers to a missing message")
         return message
+
+    def _properties(self, data: bytes) -> Properties:
+        """Return the valid properties, and report the others."""
+        if not data:
+            return NO_PROPERTIES
+        try:
+            length, start = read_varint(data, 0)
+        except MqttError as error:
+            raise ValueError(str(error)) from None
+        if start + length != len(data):
+            raise ValueError("the properties do not fill their record")
+        valid = b""
+        while start < len(data):
+            end = _end_of_property(data, start)
+            try:
+                read_block(data[start:end], Place.PUBLISH, False)
+                valid += data[start:end]
+            except MqttError as error:
+                self.database.omit("invalid properties", f"a property of {self._subject}: {error}")
+            start = end
+        try:
+            return read_block(valid, Place.PUBLISH, False) or NO_PROPERTIES
+        except MqttError as error:  # one is repeated, or there are too many
+            self.database.omit("invalid properties", f"the properties of {self._subject}: {error}")
+            return NO_PROPERTIES
 
 
 def _split(chunk: bytes, start: int, *sizes: int) -> list[bytes]:
@@ -260,10 +325,10 @@ def _time(raw: bytes) -> int:
     return seconds
 
 
-def _properties(data: bytes) -> Properties:
-    if not data:
-        return NO_PROPERTIES
-    properties, end = read_properties(data, 0, len(data), Place.PUBLISH, strict=False)
-    if end != len(data):
-        raise ValueError("the record continues after its properties")
-    return properties
+def _end_of_property(data: bytes, start: int) -> int:
+    """Return the end of the property at *start*, or that of all of them if it cannot be told."""
+    definition = PROPERTIES_BY_IDENTIFIER.get(data[start])
+    try:
+        return definition.type.read(data, start + 1, False)[1] if definition else len(data)
+    except MqttError:
+        return len(data)

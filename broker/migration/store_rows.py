@@ -30,6 +30,7 @@ class StoreRows:
     def __init__(self, database: Database, config: Config, now: float) -> None:
         self.tables: dict[Table, list[tuple[int, Row]]] = defaultdict(list)
         self.counts: Counter[str] = Counter()
+        self.counts.update({f"{kind} left out": number for kind, number in database.omitted.items()})
         self._config = config
         self._now = now
         self._ids = count(1)

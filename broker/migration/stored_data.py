@@ -51,6 +51,8 @@ def read_source(config: Config) -> tuple[StoreRows, int] | None:
         raise StoreError(f"{source} cannot be read: {error.strerror}; {ADVICE}") from None
     except ValueError as error:
         raise StoreError(f"{source} is {error}; {ADVICE}") from None
+    for description in database.omissions:
+        log.warning("%s: leaving out %s", source, description)
     if not database.saved_at_shutdown:
         log.warning("mosquitto was still running after it saved %s, so its later changes are missing", source)
     return rows, modified_ns

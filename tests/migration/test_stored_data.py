@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+import re
 import socket
 import struct
 import subprocess
@@ -256,8 +257,6 @@ def test_layouts_of_mosquitto_1_6_and_of_32_bit_x86(saved, version, client_size)
         (lambda data: data[:23], "is damaged at byte 23"),
         (lambda data: data[:-3], "the file ends inside the record"),
         (lambda data: data + bytes(4096), "unexpected record type 0"),
-        (lambda data: data[:-8] + b"\xff" * 8, "refers to a missing message"),
-        (lambda data: data.replace(b"jobs/1", b"jobs/#"), "wildcard"),
     ],
 )
 def test_unusable_file_imports_nothing(saved, tmp_path, change, error):
@@ -265,6 +264,32 @@ def test_unusable_file_imports_nothing(saved, tmp_path, change, error):
     with pytest.raises(StoreError, match=f"mosquitto.db .*{error}.*nothing was imported"):
         start_once(tmp_path)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["mosquitto.db", "pybroker.db-lock"]
+
+
+@pytest.mark.parametrize(
+    ("change", "warning", "retained"),
+    [
+        (lambda data: data[:-8] + b"\xff" * 8, "a retained message at .* missing message", 2),
+        (lambda data: data.replace(b"jobs/1", b"jobs/#"), "the message on .jobs/#. .*wildcard", 2),
+        (lambda data: data.replace(b"jobs/+", b"jobs+/"), "the subscription to .jobs", 3),
+        (lambda data: data.replace(b"plain", b"pl\xffin"), "the session .pl", 3),
+    ],
+)
+def test_odd_record_is_named_and_left_out(saved, tmp_path, caplog, change, warning, retained):
+    caplog.set_level("INFO")
+    (tmp_path / "mosquitto.db").write_bytes(change(saved))
+    start_once(tmp_path)
+    assert re.search(f"leaving out {warning}", caplog.text)
+    assert re.search(f"retained messages: {retained}, .*invalid records left out", caplog.text)
+    assert verify(str(tmp_path / "pybroker.db")).problems == []
+
+
+@pytest.mark.parametrize("odd", [b"\x08\0\5repl#", b"\x08\0\0\x18\0\0\0\1", b"\1\2" * 4])
+def test_message_loses_only_its_odd_properties(saved, odd):
+    database = parse_database(saved.replace(b"\x08\0\5reply", odd))
+    others = {name: value for name, value in PROPERTIES.items() if name != "response_topic"}
+    assert database.retained["jobs/1"].properties == others
+    assert "a property of the message on" in database.omissions[0] and "jobs/1" in database.omissions[0]
 
 
 def test_failed_write_leaves_no_store(saved, tmp_path, monkeypatch):
