@@ -67,6 +67,7 @@ class MosquittoValues:
         values |= {
             "clients/expired": core.stats.sessions_expired,
             "clients/maximum": self._most_sessions,
+            "connections/socket/count": core.stats.connections,
             "heap/current": core.budget.used,
             "heap/maximum": self._most_bytes,
             "messages/inflight": backlogs.in_flight_messages,
@@ -77,6 +78,8 @@ class MosquittoValues:
         for (name, minutes), load in self._loads.items():
             values[f"load/{name}/{minutes}min"] = f"{max(0.0, load):.2f}"
         if core.config.protocol.sys_format == "mosquitto":
+            values["publish/bytes/received"] = core.stats.payload_received
+            values["publish/bytes/sent"] = core.stats.payload_sent
             values["uptime"] = f"{own[f'{SYS_PREFIX}uptime']} seconds"
             values["version"] = f"pybroker version {VERSION}"
         return {**own, **{SYS_PREFIX + name: str(value) for name, value in values.items()}}

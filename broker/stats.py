@@ -35,11 +35,14 @@ class Stats:
         "bytes_sent",
         "connections",
         "connections_refused",
+        "counts_payloads",
         "dropped",
         "drops",
         "feeding",
         "messages_received",
         "messages_sent",
+        "payload_received",
+        "payload_sent",
         "probes",
         "publish_received",
         "publish_sent",
@@ -48,7 +51,7 @@ class Stats:
         "started_at",
     )
 
-    def __init__(self, started_at: float) -> None:
+    def __init__(self, started_at: float, counts_payloads: bool = False) -> None:
         self.started_at = started_at
         self.connections = 0
         self.connections_refused = 0
@@ -61,10 +64,18 @@ class Stats:
         self.messages_sent = 0
         self.publish_received = 0
         self.publish_sent = 0
+        self.counts_payloads = counts_payloads  # which takes time for each message
+        self.payload_received = 0  # bytes
+        self.payload_sent = 0
         self.dropped: Counter[str] = Counter()
         self.drops = 0
         self.busy = 0  # clients whose packets wait for the next iteration of the event loop
         self.feeding = 0  # clients that are currently receiving a retained feed
+
+    def count_payloads(self, size: int, copies: int) -> None:
+        """Count *size* bytes of payload that were received, and sent to *copies* subscribers."""
+        self.payload_received += size
+        self.payload_sent += size * copies
 
     def drop(self, reason: str) -> None:
         """Count one dropped message."""

@@ -42,8 +42,8 @@ class Protocol(Section):
     """Prefixes of the `$` topics that clients may publish to. Bridges may always publish to
     `$SYS/broker/connection/+/state`."""
     sys_format: Literal["plain", "mosquitto"] = "plain"
-    """With `mosquitto`, `$SYS/broker/uptime` reads `5 seconds` instead of `5`, and the version has the word
-    `version` in it."""
+    """With `mosquitto`, `$SYS/broker/uptime` reads `5 seconds` instead of `5`, the version has the word
+    `version` in it, and `publish/bytes/received` and `sent` are counted, at some cost in speed."""
     authorize_will: Literal["publish", "connect"] = "publish"
     """When `may_publish` and `on_publish` check a will: only when it is published, or also at CONNECT."""
     refused_filter_3_1: Literal["grant", "close"] = "grant"
