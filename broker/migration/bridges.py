@@ -6,6 +6,7 @@ import re
 
 from broker.config import Bridge, BridgeTopic, Section, from_table
 from broker.errors import ConfigError
+from broker.migration.directives import CIPHERS
 from broker.migration.scope import Directive, Report, Scope, Table, without_empty
 
 VERSIONS = {"mqttv31": "3.1.1", "mqttv311": "3.1.1", "mqttv50": "5"}
@@ -43,6 +44,7 @@ def translate_bridge(scope: Scope, general: Scope) -> Table:
             "certificate": scope.path("bridge_certfile"),
             "key": scope.path("bridge_keyfile"),
             "check_hostname": False if scope.flag("bridge_insecure") else None,
+            "ciphers": (scope.text("bridge_ciphers") or CIPHERS) if uses_tls else None,
             "alpn": scope.text("bridge_alpn"),
             "clean_start": clean_start,
             "queue_offline": False if local_clean_start else None,
@@ -110,8 +112,7 @@ def _topic(directive: Directive, report: Report) -> Table:
     if is_shared and (local_prefix or remote_prefix):
         report.add("warning", directive, "the prefixes apply to the filter that follows $share/NAME/")
     local_filter = local_prefix + (table["filter"].split("/", 2)[-1] if is_shared else table["filter"])
-    if local_filter.startswith("$") and not local_filter.startswith("$SYS/"):
-        report.add("warning", directive, "add this prefix to protocol.dollar_topics")
+    report.use_topic(directive, local_filter)
     _validate(BridgeTopic, table, directive, report)
     return table
 

@@ -8,13 +8,15 @@ from typing import Any
 
 from broker.config import DAY, every_setting
 from broker.errors import ConfigError
+from broker.migration.directives import LOGIN_SECONDS
 from broker.migration.parser import MosquittoConfig
 from broker.migration.scope import Scope, Table
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.session.session import NEVER_EXPIRES_INTERVAL
 
 HEADER_ALLOWANCE_BYTES = 1 << 17  # for the topic and the properties
-SECONDS_PER_UNIT = {"h": 3600, "d": DAY, "w": 7 * DAY, "m": 30 * DAY, "y": 365 * DAY}
+VERSION_SETTINGS = {"3": "mqtt_3_1", "4": "mqtt_3_1_1", "5": "mqtt_5"}
+SECONDS_PER_UNIT = {"s": 1, "h": 3600, "d": DAY, "w": 7 * DAY, "m": 30 * DAY, "y": 365 * DAY}
 
 # The setting for each numeric directive, and the value that 0 stands for. With None, the default stays.
 NUMBERS = {
@@ -60,7 +62,9 @@ def translate_general(config: MosquittoConfig) -> Table:
         if needed > every_setting()["limits.maximum_packet_size"].default:
             limits.setdefault("maximum_packet_size", min(needed, MAXIMUM_PACKET_SIZE))
     limits["session_expiry_interval"] = limits["session_expiry_interval_3x"] = _session_expiry(general)
+    limits["connect_timeout"] = LOGIN_SECONDS
     _add_listener_limits(table, config)
+    table["protocol"] |= _protocol_versions(config.listeners)
     table["protocol"]["sys_format"] = "mosquitto"
     # mosquitto lets any user take a ClientID over, and its saved sessions do not reliably name their users.
     table["protocol"]["takeover"] = "any"
@@ -101,10 +105,27 @@ def _add_listener_limits(table: Table, config: MosquittoConfig) -> None:
             listener.say("warning", "max_connections", f"{outcome} (capacity.maximum_connections)")
 
 
+def _protocol_versions(listeners: list[Scope]) -> Table:
+    """Turn off the versions that no listener accepts."""
+    accepted = {}
+    for listener in listeners:
+        directive = listener.last("accept_protocol_versions")
+        levels = set(directive.word.replace(",", " ").split() if directive else VERSION_SETTINGS)
+        if not levels or not levels <= VERSION_SETTINGS.keys():
+            listener.say("error", "accept_protocol_versions", "expected a list of 3, 4 and 5")
+        accepted[listener] = levels
+    anywhere = set().union(*accepted.values())
+    for listener, levels in accepted.items():
+        if levels != anywhere:
+            text = "this listener also accepts the versions of the others"
+            listener.say("warning", "accept_protocol_versions", text)
+    return {setting: False for level, setting in VERSION_SETTINGS.items() if level not in anywhere}
+
+
 def _session_expiry(general: Scope) -> int:
     directive = general.last("persistent_client_expiration")
     if directive is not None:
-        if found := re.fullmatch(r"([1-9][0-9]{0,9})([hdwmy])", directive.word):
+        if found := re.fullmatch(r"([1-9][0-9]{0,9})([shdwmy])", directive.word):
             return min(int(found[1]) * SECONDS_PER_UNIT[found[2]], NEVER_EXPIRES_INTERVAL)
-        general.report.add("error", directive, "expected a number followed by h, d, w, m or y")
+        general.report.add("error", directive, "expected a number followed by s, h, d, w, m or y")
     return NEVER_EXPIRES_INTERVAL

@@ -10,48 +10,102 @@ import struct
 from collections.abc import Callable
 
 from broker.acl.file import read_rules
+from broker.acl.rules import Rule
 from broker.auth.password_file import read_passwords
+from broker.config.psk_file import read_keys
 from broker.errors import ConfigError
-from broker.migration.directives import explain
+from broker.migration.directives import CIPHERS, LOGIN_SECONDS, explain
 from broker.migration.parser import MosquittoConfig
 from broker.migration.scope import Scope, Table, without_empty
+from broker.transport.psk import supports_psk
 
-TLS_VERSIONS = {"tlsv1": "1.2", "tlsv1.1": "1.2", "tlsv1.2": "1.2", "tlsv1.3": "1.3"}
+TLS_VERSIONS = {"tlsv1": "1.1", "tlsv1.1": "1.1", "tlsv1.2": "1.2", "tlsv1.3": "1.3"}
 SIOCGIFADDR = 0x8915  # asks Linux for the IPv4 address of an interface
 
 
 def translate_listeners(config: MosquittoConfig) -> Table:
     """Return the top-level settings for all listeners, in the short form if they share their settings."""
-    scopes = dict.fromkeys(map(config.security_of, config.listeners))
-    passwords = {scope: _checked_file(scope, "password_file", read_passwords) for scope in scopes}
-    acls = {scope: _checked_file(scope, "acl_file", read_rules) for scope in scopes}
+    passwords = {
+        each: _access_file(config, each, "password_file", read_passwords) for each in config.listeners
+    }
+    acls = {each: _acl_file(config, each) for each in config.listeners}
     shares_acl = len(set(acls.values())) == 1
-    shared = {"acl": {"file": next(iter(acls.values())) if shares_acl else None}, "http": _http(config)}
-    if "check_retain_source" not in config.general.directives:  # mosquitto's default is true
-        level, text = explain("check_retain_source")
-        for scope in scopes:
-            if scope.text("acl_file"):
-                scope.say(level, "acl_file", f"{text}, as with check_retain_source false")
     tables = []
     for listener in config.listeners:
-        security = config.security_of(listener)
-        tables.append(_listener(listener, security, passwords[security]))
-        if acls[security] and not shares_acl:
-            tables[-1]["acl"] = {"file": acls[security]}
-    _report_unverified_names(config, tables)
+        tables.append(_listener(listener, config.security_of(listener), passwords[listener]))
+        if acls[listener] and not shares_acl:
+            tables[-1]["acl"] = {"file": acls[listener]}
+    _report_unverified_names(acls, tables)
+    shared = {
+        "acl": {"file": next(iter(acls.values())) if shares_acl else None},
+        "websocket": {"origins": _origins(config.listeners, tables)},
+        "http": _http(config),
+    }
+    has_handshakes = any(each["address"].startswith(("tls", "ws")) for each in tables)
+    timeout = {"handshake_timeout": LOGIN_SECONDS if has_handshakes else None}
     auth = tables[0]["auth"]
     tls: Table = next((each["tls"] for each in tables if "tls" in each), {})
-    plain = {} if "client_certificates" in tls else tls  # server certificates do not affect plain listeners
+    # Server certificates do not affect plain listeners.
+    plain = {} if "client_certificates" in tls or "psk_file" in tls else tls
     if shares_acl and all(each["auth"] == auth and each.get("tls", plain) == tls for each in tables):
-        return {"listen": [each["address"] for each in tables], "auth": auth, "tls": tls, **shared}
-    return {"listeners": tables, "auth": {"anonymous": "never"}, **shared}
+        return {"listen": [each["address"] for each in tables], "auth": auth, "tls": tls | timeout, **shared}
+    return {"listeners": tables, "auth": {"anonymous": "never"}, "tls": timeout, **shared}
 
 
-def _report_unverified_names(config: MosquittoConfig, tables: list[Table]) -> None:
+def _sources(config: MosquittoConfig, listener: Scope, name: str) -> list[tuple[Scope, str]]:
+    """Return the scopes and directives that give the listener a `password_file` or an `acl_file`."""
+    security = config.security_of(listener)
+    sources = [(security, name)] if name in security.directives else []
+    return sources + config.plugins.sources(listener, name)
+
+
+def _access_file(
+    config: MosquittoConfig, listener: Scope, name: str, read: Callable[[str], object]
+) -> str | None:
+    sources = _sources(config, listener, name)
+    paths = {_checked_file(scope, directive, read) for scope, directive in sources}
+    if len(paths) > 1:
+        scope, directive = sources[-1]
+        scope.say("error", directive, f"a listener can have only one {name}; join the files")
+    return next(iter(paths), None)
+
+
+def _acl_file(config: MosquittoConfig, listener: Scope) -> str | None:
+    rules: list[Rule] = []
+    path = _access_file(config, listener, "acl_file", lambda path: rules.extend(read_rules(path)))
+    for scope, name in _sources(config, listener, "acl_file"):
+        if "check_retain_source" not in config.general.directives:  # mosquitto's default is true
+            level, text = explain("check_retain_source")
+            scope.say(level, name, f"{text}, as with check_retain_source false")
+        for rule in rules:
+            if rule.access in ("write", "readwrite"):
+                scope.report.use_topic(scope.directives[name][-1], rule.topic_filter)
+    return path
+
+
+def _origins(listeners: list[Scope], tables: list[Table]) -> list[str]:
+    """pybroker has one list for all WebSocket listeners."""
+    origins = {
+        listener: sorted({each.word for each in listener.all("websockets_origin")})
+        for listener, table in zip(listeners, tables, strict=True)
+        if table["address"].startswith("ws")
+    }
+    first = next(iter(origins.values()), [])
+    if any(each != first for each in origins.values()):
+        restricted = next(listener for listener in origins if origins[listener])
+        restricted.say("error", "websockets_origin", "all WebSocket listeners must have the same origins")
+    return first
+
+
+def _names_users(tls: Table) -> bool:
+    return "user_name" in tls or tls.get("psk_user_name") == "identity"
+
+
+def _report_unverified_names(acls: dict[Scope, str | None], tables: list[Table]) -> None:
     """mosquitto believes any user name on a listener without passwords, even that of another's user."""
-    verifies = ["password_file" in each["auth"] or "user_name" in each.get("tls", ()) for each in tables]
-    for listener, is_verified in zip(config.listeners, verifies, strict=True):
-        if any(verifies) and not is_verified and config.security_of(listener).text("acl_file"):
+    verifies = ["password_file" in each["auth"] or _names_users(each.get("tls", {})) for each in tables]
+    for listener, is_verified in zip(acls, verifies, strict=True):
+        if any(verifies) and not is_verified and acls[listener]:
             text = "nothing verifies user names here, so the ACL treats these clients as anonymous"
             listener.say("warning", "listener", text)
 
@@ -85,7 +139,7 @@ def _checked_file(scope: Scope, name: str, read: Callable[[str], object]) -> str
 
 
 def _listener(listener: Scope, security: Scope, password_file: str | None) -> Table:
-    tls = _tls(listener)
+    tls = _tls(listener, security)
     is_implicit = listener.heading.name == "default listener"
     allows_anonymous = security.flag("allow_anonymous")
     if (own_choice := listener.flag("listener_allow_anonymous")) is not None:
@@ -93,7 +147,10 @@ def _listener(listener: Scope, security: Scope, password_file: str | None) -> Ta
     anonymous = "everywhere" if allows_anonymous else "never"
     if is_implicit and allows_anonymous is None and not (password_file or listener.directives):
         anonymous = "loopback"
-    if anonymous == "never" and not password_file and "user_name" not in tls:
+    if tls.get("psk_user_name") == "identity":  # then mosquitto admits nobody without a key
+        anonymous = "never"
+        password_file = None
+    if anonymous == "never" and not password_file and not _names_users(tls):
         if "client_certificates" in tls:  # pybroker would admit every holder of a certificate
             listener.say("error", "require_certificate", "needs use_identity_as_username or a password_file")
         else:
@@ -154,27 +211,54 @@ def _url(scheme: str, listener: Scope, host: str, port: str) -> str:
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
-def _tls(listener: Scope) -> Table:
+def _tls(listener: Scope, security: Scope) -> Table:
     tls: Table = {"certificate": listener.path("certfile"), "key": listener.path("keyfile")}
+    has_certificate = any(tls.values())
     requires_certificate = listener.flag("require_certificate")
     uses_identity = listener.flag("use_identity_as_username")
-    if not (any(tls.values()) or requires_certificate or uses_identity):
+    psk = _psk(listener, security, bool(uses_identity))
+    if not (has_certificate or psk or requires_certificate or uses_identity):
         return {}
-    if not all(tls.values()):
+    if not all(tls.values()) and (has_certificate or requires_certificate or not psk):
         listener.say("error", "listener", "TLS needs both certfile and keyfile")
-    tls["ciphers"] = listener.text("ciphers")
+    tls["ciphers"] = listener.text("ciphers") or CIPHERS
     tls["minimum_version"] = listener.choice("tls_version", TLS_VERSIONS)
-    if listener.text("tls_version") in ("tlsv1", "tlsv1.1"):
-        listener.say("warning", "tls_version", "pybroker needs TLS 1.2 or later")
+    if tls["minimum_version"] == "1.1":
+        text = "this listener accepts TLS 1.1 and weak signatures, but not TLS 1.0"
+        listener.say("warning", "tls_version", text)
     if requires_certificate:
         tls["client_certificates"] = "required"
-        tls["client_ca"] = listener.path("cafile") or listener.path("capath")
+        tls["client_ca"] = _authorities(listener)
         tls["crl"] = listener.path("crlfile")
-        tls["user_name"] = "common_name" if uses_identity else None
+        tls["user_name"] = "common_name" if uses_identity and not psk else None
         if not tls["client_ca"]:
             listener.say("error", "require_certificate", "needs cafile or capath")
-        elif listener.text("cafile") and listener.text("capath"):
-            listener.say("warning", "capath", "only cafile is used; add these authorities to it")
-    elif uses_identity:
-        listener.say("error", "use_identity_as_username", "needs require_certificate true")
-    return without_empty(tls)
+        if psk and uses_identity:  # mosquitto refuses the holders of certificates
+            listener.say(
+                "error", "require_certificate", "cannot be combined with psk_hint and its identities"
+            )
+    elif uses_identity and not psk:
+        listener.say("error", "use_identity_as_username", "needs require_certificate true or psk_hint")
+    elif has_certificate:  # mosquitto completes the certificate's chain from these
+        tls["chain"] = _authorities(listener)
+    return without_empty(tls | psk)
+
+
+def _authorities(listener: Scope) -> str | None:
+    if listener.text("cafile") and listener.text("capath"):
+        listener.say("warning", "capath", "only cafile is used; add these authorities to it")
+    return listener.path("cafile") or listener.path("capath")
+
+
+def _psk(listener: Scope, security: Scope, uses_identity: bool) -> Table:
+    hint = listener.text("psk_hint")
+    if hint is None:
+        return {}
+    path = _checked_file(security, "psk_file", read_keys)
+    if path is None:
+        listener.say("error", "psk_hint", "needs psk_file")
+    if not supports_psk():
+        listener.say(
+            "warning", "psk_hint", "pre-shared keys need Python 3.13 or later; this one is not enough"
+        )
+    return {"psk_file": path, "psk_hint": hint, "psk_user_name": "identity" if uses_identity else "connect"}

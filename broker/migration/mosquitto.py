@@ -28,6 +28,7 @@ def translate_file(path: str, folder: str) -> tuple[str, Report]:
     report = config.report
     bridges = [translate_bridge(scope, config.general) for scope in config.bridges]
     parts = translate_listeners(config) | translate_general(config) | translate_daemon(config)
+    parts["protocol"]["dollar_topics"] = sorted(report.dollar_prefixes)
     table = without_empty({**parts, "bridges": bridges})
     for scope in (config.general, *config.listeners, *config.http_listeners, *config.bridges):
         scope.report_untranslated()

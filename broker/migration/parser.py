@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from broker.config.file import read_text
 from broker.errors import ConfigError
 from broker.migration.directives import ALIASES, BRIDGE, LISTENER, PROTECTING, SECURITY
+from broker.migration.plugins import Plugins, concerns_plugin
 from broker.migration.scope import Directive, Report, Scope
 
 MAX_FILE_BYTES = 1 << 20
@@ -24,10 +25,12 @@ class MosquittoConfig:
         self.listeners: list[Scope] = []
         self.bridges: list[Scope] = []
         self._default_listener = self._new_scope(Directive(path, 1, "default listener", ""))
+        self.plugins = Plugins(self.general)
         self._per_listener = False
         self._has_security = False
         self._read(path, is_main=True)
         self._finish_default_listener()
+        self.plugins.finish()
         self.http_listeners = [each for each in self.listeners if _serves_http_api(each)]
         self.listeners = [each for each in self.listeners if not _serves_http_api(each)]
         if not self.listeners:
@@ -46,7 +49,7 @@ class MosquittoConfig:
         bridge = None
         for directive in _read_directives(path, self.report):
             name = directive.name
-            self._has_security |= name in SECURITY
+            self._has_security |= name in SECURITY or name in ("plugin", "auth_plugin")
             if name == "include_dir":
                 self._include(directive, is_main)
             elif name == "per_listener_settings":
@@ -60,6 +63,8 @@ class MosquittoConfig:
             elif name in ("port", "bind_address"):
                 self._default_listener.heading = directive
                 self._default_listener.add(directive)
+            elif concerns_plugin(name):
+                self.plugins.add(directive, listener, self.security_of(listener))
             elif name in LISTENER:
                 listener.add(directive)
             elif name in SECURITY:
@@ -96,6 +101,8 @@ class MosquittoConfig:
         if not self.listeners or default.heading.name in ("port", "bind_address"):
             self.listeners.insert(0, default)
             return
+        for directive in self.plugins.uses_by(default):
+            self.report.add("error", directive, "belongs to no listener; move it below a listener line")
         for name, directives in default.directives.items():
             for directive in directives:
                 level = "error" if name in PROTECTING else "warning"

@@ -30,15 +30,30 @@ class Directive(NamedTuple):
 
 
 class Report:
-    """Notes, warnings and errors about directives."""
+    """Notes, warnings and errors about directives, and the `$` topics that they mention."""
 
     def __init__(self) -> None:
         self._findings: set[tuple[Directive, str, str]] = set()
         self.has_errors = False
+        self.dollar_prefixes: set[str] = set()
 
     def add(self, level: str, directive: Directive, text: str) -> None:
         self._findings.add((directive, level, text))
         self.has_errors |= level == "error"
+
+    def use_topic(self, directive: Directive, topic_filter: str) -> None:
+        """Let clients publish to a filter's topics. Unlike mosquitto, pybroker reserves those with a `$`."""
+        first_level, slash, _ = topic_filter.partition("/")
+        if not first_level.startswith("$") or first_level in ("$SYS", "$share"):
+            return
+        if not slash:
+            self.add(
+                "warning", directive, f"clients cannot publish to {first_level}, a `$` topic of one level"
+            )
+            return
+        self.dollar_prefixes.add(f"{first_level}/")
+        if first_level in ("$queue", "$stream", "$reply"):
+            self.add("note", directive, f"{first_level}/ stays an ordinary topic (protocol.dollar_topics)")
 
     def lines(self) -> list[str]:
         lines = (

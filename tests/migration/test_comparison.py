@@ -3,12 +3,13 @@
 import re
 import subprocess
 
+from broker.packet.enums import Version
+from broker.packet.packets import Publish
 from tests.migration.support import Wire, mosquitto, write_config
 from tests.support.ports import free_port
 
 TOPICS = ("dev/ann/t", "dev/bob/t", "public/t")
-# mosquitto(8) lists neither. Counting payload bytes would cost every message time.
-MISSING_SYS_TOPICS = {"$SYS/broker/publish/bytes/received", "$SYS/broker/publish/bytes/sent"}
+MISSING_SYS_TOPICS = {"$SYS/broker/packet/out/count", "$SYS/broker/packet/out/bytes"}  # of mosquitto 2.1
 
 
 def test_each_listener_has_its_own_acl(convert, site, tmp_path):
@@ -72,4 +73,37 @@ def test_sys_topics_have_the_names_and_forms_of_mosquitto(convert, site, tmp_pat
         expected = observe()
     site.serve(convert("m.conf")[0])
     assert len(expected) >= 45
-    assert dict(expected.items() - observe().items()).keys() == MISSING_SYS_TOPICS
+    assert dict(expected.items() - observe().items()).keys() <= MISSING_SYS_TOPICS
+
+
+def test_dollar_topics_of_bridges_and_rules_stay_usable(convert, site, tmp_path):
+    remote_port, port = site.mosquitto(), free_port()
+    (tmp_path / "rules").write_text("topic $app/#\ntopic read $other/#\ntopic write #\ntopic write $aws/#\n")
+    bridge = f"connection aws\naddress 127.0.0.1:{remote_port}\ntopic $aws/things/+/shadow/update out 1"
+    write_config(tmp_path, f"listener {port} 127.0.0.1", "allow_anonymous true", "acl_file rules", bridge)
+    config, _ = convert("m.conf")
+    assert config.protocol.dollar_topics == ("$app/", "$aws/")
+    remote = site.client(remote_port, "$aws/#")
+    site.serve(config)
+    with Wire(port, version=Version.MQTT_3_1_1) as device:
+        device.publish("$aws/things/a/shadow/update", b"on")
+    assert remote.payloads(1) == [b"on"]
+
+
+def test_payload_bytes_are_counted_as_by_mosquitto(convert, site, tmp_path):
+    port = free_port()
+    write_config(tmp_path, "sys_interval 1", f"listener {port} 127.0.0.1", "allow_anonymous true")
+
+    def received():
+        with Wire(port) as client:
+            client.publish("a", bytes(1000), content_type="text/plain")
+            client.send(*[Publish("a", bytes(200))] * 5, Publish("b", bytes(30), retain=True))
+            client.subscribe("$SYS/broker/publish/bytes/received", 0)
+            while (count := int(client.read().payload)) < 2030:
+                pass
+            return count
+
+    with mosquitto(tmp_path):
+        assert received() == 2030
+    site.serve(convert("m.conf")[0])
+    assert received() == 2030

@@ -80,6 +80,14 @@ def test_bridge(convert, site, tmp_path):
         ("listener 1\nbind_interface lo", "addresses", ("tcp://127.0.0.1:1",)),
         ("allow_anonymous true\nlistener 1\nlistener_allow_anonymous false", "auth.anonymous", "never"),
         ("persistence true\npersistence_location /a\npersistence_file b", "store.import_from", "/a/b"),
+        ("persistent_client_expiration 90s\nenable_control_api false", "limits.session_expiry_interval", 90),
+        ("listener 1\naccept_protocol_versions 4, 5", "protocol.mqtt_3_1", False),
+        ("listener 1\naccept_protocol_versions 5\nlistener 2", "protocol.mqtt_3_1", True),
+        ("listener 1\nprotocol websockets\nwebsockets_origin http://a", "websocket.origins", ("http://a",)),
+        ("listener 1\nprotocol websockets", "tls.handshake_timeout", 90),
+        ("", "limits.connect_timeout", 90),
+        ("connection c\naddress a\ntopic # in 0 $x/y/ z/", "protocol.dollar_topics", ("$x/",)),
+        ("connection c\naddress a\ntopic $SYS/# out", "protocol.dollar_topics", ()),
     ],
 )
 def test_values(convert, text, key, value):
@@ -93,12 +101,49 @@ def test_untidy_file(convert, encoding):
 
 
 OPEN = "listener 1883\nallow_anonymous true\n"
+USERS = "/usr/lib/mosquitto_password_file.so\nplugin_opt_password_file /users\n"
+RULES = "C:\\Program Files\\mosquitto_acl_file.dll\nauth_opt_acl_file /rules\n"
+BOTH = ("/users", "/rules")
+
+
+@pytest.mark.parametrize(
+    ("text", "files"),
+    [
+        (f"listener 1\nglobal_plugin {USERS}global_plugin {RULES}listener 2", [BOTH, BOTH]),
+        (f"listener 1\nplugin {USERS}listener 2\nauth_plugin {RULES}", [BOTH, BOTH]),
+        (
+            f"per_listener_settings true\nlistener 1\nplugin {USERS}global_plugin {RULES}listener 2",
+            [BOTH, ("", "/rules")],
+        ),
+        (
+            f"plugin_load u {USERS}plugin_load r {RULES}listener 1\nplugin_use u\nlistener 2\nplugin_use r",
+            [("/users", ""), ("", "/rules")],
+        ),
+    ],
+)
+def test_plugins_that_read_files(convert, text, files):
+    config, _ = convert(text)
+    pairs = zip(config.listener_settings, config.listener_acls, strict=True)
+    assert [(each.auth.password_file, acl.file) for each, acl in pairs] == files
 
 
 @pytest.mark.parametrize(
     ("source", "error"),
     [
         ("plugin.conf", "plugin.conf:3: error: plugin"),
+        (OPEN + f"plugin {USERS}password_file /others", "only one password_file"),
+        (OPEN + "plugin mosquitto_acl_file.so", "needs plugin_opt_acl_file"),
+        (OPEN + f"plugin {RULES}plugin_opt_password_file a", ":5: error"),
+        (OPEN + "plugin_use missing", ":3: error"),
+        (OPEN + "plugin_opt_acl_file a", ":3: error"),
+        (f"plugin_load u {USERS}plugin_use u\n" + OPEN, "belongs to no listener"),
+        (f"plugin {USERS}per_listener_settings true\n" + OPEN, ":3: error"),
+        (OPEN + "psk_hint a", "needs psk_file"),
+        (OPEN + "psk_hint a\npsk_file bad.acl", "line 1"),
+        (
+            OPEN + "protocol websockets\nwebsockets_origin http://a\nlistener 2\nprotocol websockets",
+            ":4: error",
+        ),
         (OPEN + "mount_point a/", ":3: error: mount_point"),
         (OPEN + "bind_interface missing0", ":3: error"),
         ("listener 1 missing0\nprotocol websockets", "the interface missing0"),
@@ -125,6 +170,18 @@ def test_an_error_admits_nobody(convert, tmp_path, source, error):
     config, report = convert(source, status=1)
     assert error in report and "secret" not in report
     assert config == load(environ={}, sets=["auth.anonymous=never"])
+
+
+@pytest.mark.parametrize(
+    ("lines", "ciphers"),
+    [
+        ("", ""),
+        ("bridge_cafile ca", "DEFAULT"),
+        ("bridge_cafile ca\nbridge_ciphers AES128-SHA", "AES128-SHA"),
+    ],
+)
+def test_bridge_keeps_its_ciphers(convert, lines, ciphers):
+    assert convert(f"connection c\naddress a\ntopic #\n{lines}")[0].bridges[0].ciphers == ciphers
 
 
 def test_http_api_becomes_the_dashboard_with_a_token(convert):
