@@ -1,23 +1,35 @@
-# Not tested: this image has never been built. See docs/deployment.md.
-FROM python:3.13-slim AS build
+# See docs/deployment.md. BASE is an image like Debian's, with Python 3.11 or later and its venv module.
+ARG BASE=python:3.13-slim
+
+FROM ${BASE} AS build
 ARG EXTRAS=auth
 ARG PYBROKER_COMPILE=1
-RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev
+# Only Debian's own Python lacks its headers.
+RUN if [ "$PYBROKER_COMPILE" = 1 ]; then \
+        apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
+            $([ "$(command -v python3)" != /usr/bin/python3 ] || echo python3-dev); \
+    fi
 WORKDIR /source
 COPY pyproject.toml hatch_build.py README.md constraints.txt ./
 COPY broker broker
 COPY _pybroker _pybroker
 COPY pytest_pybroker pytest_pybroker
 COPY spark spark
-RUN python -m venv /opt/pybroker && /opt/pybroker/bin/pip install --no-cache-dir -c constraints.txt ".[${EXTRAS}]"
+RUN python3 -m venv /opt/pybroker && /opt/pybroker/bin/pip install --no-cache-dir -c constraints.txt ".[${EXTRAS}]"
 
-FROM python:3.13-slim
+FROM ${BASE}
 COPY --from=build /opt/pybroker /opt/pybroker
-RUN useradd --uid 1883 --user-group pybroker && install -d -o pybroker -g pybroker -m 700 /data
-ENV PATH=/opt/pybroker/bin:$PATH STATE_DIRECTORY=/data
+RUN groupadd --gid 1883 pybroker && useradd --uid 1883 --gid 1883 --home-dir /data pybroker \
+    && install -d -o pybroker -g pybroker -m 700 /data
+# Nothing here overrides a setting: the address applies only if the configuration has none.
+ENV PATH=/opt/pybroker/bin:$PATH \
+    STATE_DIRECTORY=/data \
+    PYBROKER_DEFAULT_LISTEN=tcp://0.0.0.0:1883 \
+    PYBROKER_ADDRESS_FILE=/dev/shm/pybroker-addresses
 USER 1883:1883
 WORKDIR /data
 VOLUME /data
 EXPOSE 1883
+HEALTHCHECK --interval=10s --timeout=10s --start-period=10m CMD ["python3", "-I", "-m", "broker.cli.health"]
 ENTRYPOINT ["pybroker"]
-CMD ["--listen", "tcp://0.0.0.0:1883"]
+CMD []

@@ -32,6 +32,8 @@ missing_packages() {
     has java || [ -x "${JAVA_HOME:-}/bin/java" ] || echo default-jre-headless
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || echo libfaketime
     [ "$full" != --full ] || has mvn || echo maven
+    [ "$full" != --full ] || has buildah || echo buildah
+    [ "$full" != --full ] || PATH=$PATH:/usr/sbin has debootstrap || echo debootstrap
     if needs_wine; then
         has wine || printf '%s\n' wine wine64
     fi

@@ -10,9 +10,11 @@ from dataclasses import replace
 from typing import get_args
 
 from broker import system
-from broker.cli import log_format
-from broker.config import CONFIG_VARIABLE, BadSetting, Config, Format, Level, load
+from broker.cli import first_login, log_format
+from broker.config import CONFIG_VARIABLE, BadSetting, Config, Format, Level, from_table, load
 from broker.errors import ConfigError
+
+DEFAULT_LISTEN = "PYBROKER_DEFAULT_LISTEN"  # set by an image, which must not override its user's addresses
 
 # Each flag --NAME is short for --set NAME.enabled=true.
 FRONT_ENDS = {
@@ -137,6 +139,10 @@ def _read_settings(args: argparse.Namespace) -> Config:
     flags = {"log.format": args.log_format, "log.level": args.log_level}
     sets = [*args.sets, *(f"{key}={value}" for key, value in flags.items() if value)]
     config = load(args.config, environ, sets, args.listen)
+    # An address that was given is another object, even if it equals the default.
+    if config.listen is Config().listen and (address := os.environ.get(DEFAULT_LISTEN)):
+        config = replace(config, listen=from_table(Config, {"listen": address}, DEFAULT_LISTEN).listen)
+    config = first_login.with_password_file(config, os.environ)
     if not config.addresses:
         raise ConfigError("listen is empty: the daemon needs an address, such as --listen 127.0.0.1:1883")
     if not config.store.path and not config.cluster.enabled:

@@ -1,0 +1,81 @@
+"""What the image asks of the daemon: a default address, a first login and a health check."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from broker.cli.main import main
+from tests.end_to_end.process import FREE, ROOT, daemon
+from tests.migration.support import Wire
+
+
+@pytest.mark.parametrize(
+    ("variable", "file", "address"),
+    [
+        ("", "", "tcp://127.0.0.2:0"),
+        ("ws://127.0.0.1:0", "", "ws://127.0.0.1:0"),
+        ("", 'listen = ["tcp://127.0.0.1:1883"]', "tcp://127.0.0.1:1883"),
+        ("", '[[listeners]]\naddress = "ws://127.0.0.1:0"', "ws://127.0.0.1:0"),
+    ],
+)
+def test_default_address_applies_only_without_another(tmp_path, monkeypatch, capsys, variable, file, address):
+    (tmp_path / "broker.toml").write_text(file)
+    monkeypatch.setenv("PYBROKER_DEFAULT_LISTEN", "tcp://127.0.0.2:0")
+    monkeypatch.setenv("PYBROKER_LISTEN", variable)
+    assert main(["check", str(tmp_path / "broker.toml"), "--set", "store.path=:memory:"]) == 0
+    out, err = capsys.readouterr()
+    assert [line.split()[3] for line in out.splitlines() if line.startswith("would listen")] == [address]
+    assert "unknown variable" not in err
+
+
+def test_first_login_is_created_once(tmp_path):
+    def admits(port, password):
+        with Wire(port, user_name="ann", password=password) as client:
+            return client.connack.reason_code == 0
+
+    (tmp_path / "secret").write_text("first wörd\r\n")
+    common = {"STATE_DIRECTORY": str(tmp_path / "data"), "PYBROKER_LOGIN_USER": "ann"}
+    with daemon(*FREE, **common, PYBROKER_LOGIN_PASSWORD_FILE=str(tmp_path / "secret")) as run:
+        assert admits(run.port(), "first wörd".encode())
+    with daemon(*FREE, **common, PYBROKER_LOGIN_PASSWORD="second") as run:
+        run.until(run.err, "its password are ignored")
+        port = run.port()
+        assert admits(port, "first wörd".encode()) and not admits(port, b"second")
+    assert "first" not in (tmp_path / "data" / "passwords").read_text()
+
+
+@pytest.mark.parametrize(
+    ("variables", "error"),
+    [
+        ({"PASSWORD": "x"}, "PYBROKER_LOGIN_USER is not"),
+        ({"USER": "ann", "PASSWORD": ""}, "needs a password"),
+        ({"USER": "a:b", "PASSWORD": "x"}, "invalid user name"),
+        ({"USER": "ann", "PASSWORD_FILE": "missing"}, "PYBROKER_LOGIN_PASSWORD_FILE: missing"),
+    ],
+)
+def test_incomplete_first_login_stops_the_start(tmp_path, variables, error):
+    environ = {f"PYBROKER_LOGIN_{name}": value for name, value in variables.items()}
+    with daemon(*FREE, STATE_DIRECTORY=str(tmp_path), **environ) as run:
+        status, _, errors = run.end()
+    assert status == 2 and error in errors and not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "ws", "unix"])
+def test_health_check(tmp_path, scheme):
+    environ = {"PYBROKER_ADDRESS_FILE": str(tmp_path / "addresses")}
+
+    def check():
+        command = [sys.executable, "-m", "broker.cli.health"]
+        return subprocess.run(command, cwd=ROOT, env=os.environ | environ, capture_output=True, text=True)
+
+    assert "not ready" in check().stderr
+    address = f"unix:{tmp_path}/s" if scheme == "unix" else f"{scheme}://127.0.0.1:0"
+    with daemon("--listen", address, **environ) as run:
+        run.until(run.out, "^try:")
+        assert check().returncode == 0
+        run.process.send_signal(signal.SIGTERM)
+        assert "refused" not in run.end()[2]
+    assert check().returncode == 1

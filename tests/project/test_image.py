@@ -1,0 +1,170 @@
+"""Builds deploy/Dockerfile with buildah on a base from debootstrap, and runs it in a network of its own.
+
+$IMAGE names an image to test instead. buildah's chroot isolation has no engine behind it, so the tests
+read the entry point and the health check from the image and start those themselves.
+"""
+
+import json
+import os
+import shutil
+import signal
+import ssl
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.process import ROOT
+from tests.migration.support import WAIT, wait_until
+from tests.support.tools import require, require_tool
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800), pytest.mark.xdist_group("image")]
+
+ISOLATION = ("--isolation", "chroot")
+LIMITS = ("--ulimit", "nofile=4096:4096", "--ulimit", "nproc=4096:4096")  # the defaults can exceed the host's
+HOST = "192.0.2.1"  # exists only in the test's network, and makes its clients remote
+LOGIN = ("-e", "PYBROKER_LOGIN_USER=ann", "-e", "PYBROKER_LOGIN_PASSWORD=right")
+ANN = ("-u", "ann", "-P", "right")
+
+
+def output(*command):
+    return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+
+
+@pytest.fixture(scope="module")
+def image(tmp_path_factory):
+    require(os.geteuid() == 0, "buildah and debootstrap, and run this test as root")
+    require_tool("buildah")
+    if name := os.environ.get("IMAGE"):
+        yield name
+        return
+    root = tmp_path_factory.mktemp("base")
+    packages = "--include=python3,python3-venv,ca-certificates"
+    output(require_tool("debootstrap"), "--variant=minbase", packages, "trixie", root)
+    if authorities := ssl.get_default_verify_paths().cafile:  # pip may have to trust a proxy
+        shutil.copy(authorities, root / "etc/ssl/certs/ca-certificates.crt")
+    scratch = output("buildah", "from", "scratch")
+    output("buildah", "add", scratch, root, "/")
+    base = output("buildah", "commit", "-q", "--rm", scratch)
+    shutil.rmtree(root)
+    name = f"localhost/pybroker-test-{os.getpid()}"
+    arguments = (
+        "--build-arg",
+        f"BASE={base}",
+        "--build-arg",
+        "PYBROKER_COMPILE=0",
+        "-f",
+        "deploy/Dockerfile",
+    )
+    output("buildah", "build", *ISOLATION, *LIMITS, "--format", "docker", *arguments, "-t", name, ".")
+    yield name
+    output("buildah", "rmi", name, base)
+
+
+class Container:
+    def __init__(self, name, network, folder):
+        self.name = name
+        self.folder = folder
+        self.inside = ("ip", "netns", "exec", network)
+        self.settings = json.loads(output("buildah", "inspect", name))["Docker"]["config"]
+        for volume in ("data", "shm"):
+            (folder / volume).mkdir()
+            os.chown(folder / volume, 1883, 1883)
+
+    def command(self, flags, *arguments):
+        volumes = ("-v", f"{self.folder}/shm:/dev/shm")  # an engine shares it with the health check
+        network = f"--net=/run/netns/{self.inside[-1]}"
+        return [
+            "nsenter",
+            network,
+            "buildah",
+            "run",
+            *ISOLATION,
+            *volumes,
+            *flags,
+            self.name,
+            "--",
+            *arguments,
+        ]
+
+    def is_healthy(self):
+        check = self.settings["Healthcheck"]["Test"][1:]
+        return subprocess.run(self.command((), *check), capture_output=True, timeout=WAIT).returncode == 0
+
+    @contextmanager
+    def run(self, *flags):
+        """Yield the daemon's process ID once it is healthy. It must then end cleanly at SIGTERM."""
+        entry = (*self.settings["Entrypoint"], *(self.settings["Cmd"] or ()))
+        command = self.command(flags, "sh", "-c", 'echo $$; exec "$@"', "sh", *entry)
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
+            pid = int(process.stdout.readline())
+            try:
+                wait_until(lambda: process.poll() is not None or self.is_healthy())
+                yield pid
+            finally:
+                os.kill(pid, signal.SIGTERM)
+            assert process.wait(WAIT) == 0
+
+    def client(self, program, *flags):
+        command = [*self.inside, program, "-h", HOST, "-t", "t", "-q", "1", *flags]
+        return subprocess.run(command, capture_output=True, text=True, timeout=WAIT)
+
+    def admits(self, *flags):
+        return self.client("mosquitto_pub", "-m", "kept", "-r", *flags).returncode == 0
+
+
+@pytest.fixture
+def container(image, tmp_path):
+    network = f"pybroker-image-{os.getpid()}"
+    name = output("buildah", "from", *LIMITS, "--pull-never", image)
+    output("ip", "netns", "add", network)
+    try:
+        output("ip", "-n", network, "link", "set", "lo", "up")
+        output("ip", "-n", network, "address", "add", HOST, "dev", "lo")
+        yield Container(name, network, tmp_path)
+    finally:
+        output("ip", "netns", "delete", network)
+        output("buildah", "rm", name)
+
+
+def test_first_login_volume_user_and_health(container):
+    assert not container.is_healthy()
+    with container.run(*LOGIN) as pid:
+        assert "Uid:\t1883\t1883" in Path(f"/proc/{pid}/status").read_text()
+        assert container.admits(*ANN) and not container.admits()
+        os.kill(pid, signal.SIGSTOP)
+        is_healthy_while_frozen = container.is_healthy()
+        os.kill(pid, signal.SIGCONT)
+        assert not is_healthy_while_frozen
+    assert not container.is_healthy()
+    with container.run(*LOGIN[:2]):
+        assert container.client("mosquitto_sub", "-C", "1", *ANN).stdout == "kept\n"
+
+
+def test_data_in_a_folder_of_the_host(container, tmp_path):
+    # On /data itself, buildah would ignore the mount in favour of the image's volume.
+    flags = ("-v", f"{tmp_path}/data:/state", "-e", "STATE_DIRECTORY=/state", *LOGIN)
+    with container.run(*flags):
+        assert container.admits(*ANN)
+    assert [(tmp_path / "data" / name).stat().st_uid for name in ("broker.db", "passwords")] == [1883, 1883]
+    with container.run(*flags):
+        assert container.client("mosquitto_sub", "-C", "1", *ANN).stdout == "kept\n"
+
+
+def test_strangers_are_refused_by_default(container):
+    with container.run():
+        assert "not authorised" in container.client("mosquitto_pub", "-n").stderr
+
+
+def test_mounted_files_replace_the_defaults(container, tmp_path):
+    users = tmp_path / "users"
+    output("mosquitto_passwd", "-b", "-c", users, "ann", "right")
+    os.chown(users, 1883, 1883)
+    (tmp_path / "broker.toml").write_text('listen = ["0.0.0.0:2883"]\nauth.password_file = "users"\n')
+    mounts = ("-v", f"{users}:/config/users:ro", "-v", f"{tmp_path}/broker.toml:/config/broker.toml:ro")
+    with container.run(*mounts, "-e", "PYBROKER_CONFIG=/config/broker.toml") as pid:
+        assert container.admits("-p", "2883", *ANN) and not container.admits(*ANN)
+        output("mosquitto_passwd", "-b", users, "bob", "word")
+        os.kill(pid, signal.SIGHUP)
+        wait_until(lambda: container.admits("-p", "2883", "-u", "bob", "-P", "word"))
