@@ -148,7 +148,7 @@ def build_core(
     capacity = config.capacity
     limits = config.limits
     budget = ByteBudget(capacity.maximum_bytes)
-    stats = Stats(clock())
+    stats = Stats(clock(), counts_payloads=config.protocol.sys_format == "mosquitto")
     user_hooks = check_hooks(user_hooks)
     all_hooks = (*user_hooks, *configured_hooks(config))
     hooks = Hooks(all_hooks, capacity.hook_timeout, clock, limits.message_expiry_interval)

@@ -26,6 +26,7 @@ def read_certificates(config: Config) -> list[Validity]:
     authorities: dict[str, str] = {}
     for tls in (each.tls for each in config.listener_settings if each.encrypted):
         own[tls.certificate] = "tls.certificate"
+        authorities[tls.chain] = "tls.chain"
         if tls.client_certificates != "none":
             authorities[tls.client_ca] = "tls.client_ca"
     if config.http.encrypted:

@@ -273,6 +273,7 @@ def load_certificate(config: Config) -> ssl.SSLContext | None:
     return tls.server_context(
         settings.certificate,
         settings.key or settings.certificate,
+        chain=settings.chain,
         minimum=settings.minimum_version,
         ciphers=settings.ciphers or None,
     )

@@ -77,7 +77,7 @@ def log_warnings(broker: Broker, config_file: str | None) -> None:
 def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[str]:
     url, auth, tls, proxy = settings
     address = parse_address(url)
-    needs_certificate = address.encrypted and tls.client_certificates == "required"
+    needs_certificate = address.encrypted and (tls.client_certificates == "required" or not tls.certificate)
     hooks_decide = broker._core.hooks.authenticates and not auth.enabled
     is_open = ListenerPolicy(broker.config, tls, auth).anonymous == "everywhere"
     if is_open and (proxy.enabled or not is_local(address)) and not (needs_certificate or hooks_decide):
@@ -94,8 +94,9 @@ def _listener_warnings(broker: Broker, settings: ListenerSettings) -> Iterator[s
         yield "auth.http.url sends passwords to another machine without encryption; use https://"
     if proxy.enabled and any(network.endswith("/0") for network in proxy.networks):
         yield "proxy.networks includes every address, so any client can forge its own"
-    yield from _readable_secrets(auth.password_file, tls.key or tls.certificate)
-    for path in (auth.password_file, auth.jwt.key_file, tls.client_ca, tls.crl, *_acl_files(broker.config)):
+    yield from _readable_secrets(auth.password_file, tls.key or tls.certificate, tls.psk_file)
+    tls_files = (tls.client_ca, tls.crl, tls.psk_file)
+    for path in (auth.password_file, auth.jwt.key_file, *tls_files, *_acl_files(broker.config)):
         if _others_may(path, stat.S_IWOTH):
             yield f"every user of this machine can change {path}; run chmod o-w on it"
 
@@ -136,7 +137,7 @@ def _user_warnings(broker: Broker) -> Iterator[str]:
         if auth.password_file and not authenticator.user_names:
             yield f"{auth.password_file} has no users; add one with `pybroker passwd`"
     has_other_users = core.hooks.verifies_users or any(
-        each.auth.jwt.enabled or each.auth.http.url or each.tls.user_name != "connect"
+        each.auth.jwt.enabled or each.auth.http.url or each.tls.verifies_names
         for each in broker.config.listener_settings
     )
     knows_all_users = users and not (has_other_users or cable_logins(broker.config))

@@ -41,6 +41,11 @@ def describe_listener(url: str, broker: Broker, settings: ListenerSettings | Non
         clients += " with a client certificate" if certificate_is_enough else ", with a client certificate"
     elif certificates == "optional" and certificate_is_enough:
         clients = f"clients with a client certificate, and otherwise for {clients}"
+    if address.encrypted and tls.has_psk_logins:
+        holders = f"clients with a key in {tls.psk_file}"
+        clients = f"{holders}, and otherwise for {clients}" if tls.certificate else holders
+    elif address.encrypted and not tls.certificate:
+        clients += f"; only with a key in {tls.psk_file}"
     if auth.enabled and has_hooks:
         clients += ", if the on_connect hooks accept them"
     if proxy.protocol:
@@ -129,7 +134,9 @@ def describe_store(config: Config) -> str:
     return f"sessions and messages are kept in {os.path.abspath(store.path)} and survive {survives}"
 
 
-def example_command(urls: Sequence[str], with_password: Container[str] = ()) -> str:
+def example_command(
+    urls: Sequence[str], with_password: Container[str] = (), with_psk: Container[str] = ()
+) -> str:
     """Return a command that publishes to the first listener that mosquitto_pub can use."""
     for address in map(parse_address, urls):
         if address.websocket:
@@ -138,7 +145,9 @@ def example_command(urls: Sequence[str], with_password: Container[str] = ()) -> 
             target = f"--unix {shlex.quote(address.path)}"
         else:
             host = "localhost" if address.host in WILDCARD_HOSTS else address.host
-            target = f"-h {host} -p {address.port}" + (" --cafile ca.pem" if address.encrypted else "")
+            target = f"-h {host} -p {address.port}"
+        if address.encrypted:
+            target += " --psk-identity NAME --psk KEY" if str(address) in with_psk else " --cafile ca.pem"
         if str(address) in with_password:
             target += " -u USER -P PASSWORD"
         return f"try: mosquitto_pub {target} -t hello -m world"

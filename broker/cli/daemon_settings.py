@@ -8,7 +8,7 @@ import os
 from dataclasses import replace
 
 from broker import Broker, Config
-from broker.cli import options
+from broker.cli import health, options
 from broker.cli.audit import log_warnings
 from broker.cli.ctl_target import socket_path
 from broker.config import CONFIG_VARIABLE
@@ -39,7 +39,7 @@ class DaemonSettings(Service):
             broker._recipe = replace(broker._recipe, read_settings=self._read)
 
     def _read(self) -> Config:
-        config = options._read_settings(self._args)
+        config = options.read_settings(self._args)
         if config.store.path == options.default_store_path():
             config = replace(config, store=replace(config.store, path=self._default_store))
         return replace(config, http=replace(config.http, socket=config.http.socket or self._socket))
@@ -47,8 +47,9 @@ class DaemonSettings(Service):
     def prepare_settings(self, config: Config) -> SettingsChange:
         has_changed = config != self._broker._core.config
 
-        async def warn() -> None:
+        async def finish() -> None:
             if has_changed:
+                health.record_addresses(self._broker.addresses)
                 log_warnings(self._broker, self.path)
 
-        return SettingsChange(lambda: logging.getLogger().setLevel(config.log.level.upper()), warn)
+        return SettingsChange(lambda: logging.getLogger().setLevel(config.log.level.upper()), finish)

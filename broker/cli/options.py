@@ -121,7 +121,7 @@ def load_config(args: argparse.Namespace) -> Config:
 
     logger.addFilter(hold)
     try:
-        config = _read_settings(args)
+        config = read_settings(args)
     finally:
         logger.removeFilter(hold)
     log_format.configure(config.log.level, config.log.format)
@@ -132,7 +132,8 @@ def load_config(args: argparse.Namespace) -> Config:
     return config
 
 
-def _read_settings(args: argparse.Namespace) -> Config:
+def read_settings(args: argparse.Namespace) -> Config:
+    """Return the settings from the file, the variables and the flags. Raise ConfigError."""
     environ = dict(os.environ)
     if not environ.get("PYBROKER_LISTEN", "").strip():  # only an embedded broker can do without listeners
         environ.pop("PYBROKER_LISTEN", None)

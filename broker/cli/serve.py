@@ -23,7 +23,7 @@ from collections.abc import Callable
 from functools import partial
 
 from broker import Broker, Config, system
-from broker.cli import log_format, privileges, systemd
+from broker.cli import first_login, health, log_format, privileges, systemd
 from broker.cli.audit import log_warnings
 from broker.cli.banner import (
     describe_front_ends,
@@ -61,6 +61,7 @@ def run(args: argparse.Namespace) -> int:
         log_format.add_file(config.log.file, config.log.format)
     if config.store.import_from or config.bridges:
         _check_addresses_are_free(config)
+    first_login.create_first_login(config, os.environ)
     gc.freeze()  # modules stay for good, and scanning them would lengthen every full collection
     gc.set_threshold(GC_THRESHOLD_OBJECTS)
     system.grow_descriptor_table()
@@ -121,6 +122,7 @@ async def _serve(config: Config, daemon_settings: DaemonSettings) -> None:
         raise BrokerError(f"{error.strerror or error}{advice}") from error
     _stop_on_signal(broker)
     log_warnings(broker, daemon_settings.path)
+    health.record_addresses(broker.addresses)
     privileges.warn_if_root(config)
     listeners = dict(zip(broker.addresses, config.listener_settings, strict=True))
     for url, settings in listeners.items():
@@ -131,7 +133,8 @@ async def _serve(config: Config, daemon_settings: DaemonSettings) -> None:
         print(describe_http(broker.http_address, config))
     print(describe_store(config))
     with_password = [url for url, settings in listeners.items() if settings.auth.enabled]
-    print(example_command(broker.addresses, with_password), flush=True)
+    with_psk = [url for url, settings in listeners.items() if settings.tls.psk_file]
+    print(example_command(broker.addresses, with_password, with_psk), flush=True)
     reloading = asyncio.create_task(_reload_on_request(broker, reload_requested))
     systemd.notify("READY=1")
     try:

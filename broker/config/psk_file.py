@@ -5,9 +5,9 @@ from __future__ import annotations
 import codecs
 import re
 
-from broker.config.file import MAX_FILE_BYTES
 from broker.diagnostics import quote
 from broker.errors import ConfigError
+from broker.text_files import MAX_FILE_BYTES
 
 MAX_IDENTITY_BYTES = 256  # both limits are OpenSSL's
 MAX_KEY_BYTES = 512

@@ -147,11 +147,11 @@ class Config(Section):
             allowed = "empty on a cluster node; run bridges in a separate broker that also bridges to a node"
             raise BadSetting("bridges", [bridge.name for bridge in self.bridges], allowed)
         for each in self.listener_settings:
-            if each.encrypted and not each.tls.certificate:
+            if each.encrypted and not each.tls.enabled:
                 key, value = (
                     ("listen", self.listen) if each.address in self.listen else ("listeners", each.address)
                 )
-                raise BadSetting(key, value, "unencrypted, or tls.certificate must be set")
+                raise BadSetting(key, value, "unencrypted, or tls.certificate must be set (or tls.psk_file)")
         for tls in (self.tls, *(each.tls for each in self.listener_settings)):
             if tls.client_certificates != "none" and not tls.client_ca:
                 raise BadSetting(

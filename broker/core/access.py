@@ -150,10 +150,14 @@ class Access:
     def configure(self, config: Config) -> None:
         """Draw the conclusions from the login settings, at the start and after a reload has changed them."""
         listeners = config.listener_settings or (config,)
-        self.verifies_names = any(each.auth.enabled or each.tls.user_name != "connect" for each in listeners)
+        self.verifies_names = any(each.auth.enabled or each.tls.verifies_names for each in listeners)
         # If true, having been admitted once, or on one listener, does not mean that a client would be again.
         self.has_login_rules = bool(
-            self.verifies_names or config.listeners or config.tls.crl or config.auth.anonymous != "auto"
+            self.verifies_names
+            or config.listeners
+            or config.tls.crl
+            or config.tls.psk_file
+            or config.auth.anonymous != "auto"
         )
         # Whether a ClientID belongs to its user. Unverified names protect nothing.
         verifies_users = self._hooks.verifies_users or self.verifies_names
@@ -291,14 +295,16 @@ class Access:
         return self.policies.get(peer.listener, self.default_policy)
 
     def apply_certificate_name(self, peer: Peer, connect: Connect) -> None:
-        """Replace the User Name with the one in the client's certificate, if `tls.user_name` says so.
+        """Replace the User Name with that of the client's certificate or pre-shared key, if `[tls]` says so.
 
         Remove a name that nothing will verify, so that it cannot borrow the rights of a verified user.
         """
         if not self.verifies_names:
             return
         policy = self._policy(peer)
-        if policy.name_source != "connect" and (peer.certificate or not policy.authenticator):
+        if (identity := policy.psk_user(peer)) is not None:
+            connect.user_name = identity
+        elif policy.name_source != "connect" and (peer.certificate or not policy.authenticator):
             connect.user_name = user_name_from_certificate(peer.certificate or {}, policy.name_source)
         elif not (
             policy.authenticator or self._hooks.authenticates or "authentication_method" in connect.properties
@@ -320,6 +326,10 @@ class Access:
                         f'the certificate has no name (tls.user_name = "{policy.name_source}")'
                     )
                 client.info.login = CertificateLogin(name)
+        elif peer.psk is not None:
+            self.check_login(client)
+            if (identity := policy.psk_user(peer)) is not None:
+                client.info.login = CertificateLogin(identity)
         if policy.authenticator or self._hooks.authenticates:
             return self._authenticate_later(client, connect, policy)
         self._check_identity(client, connect, policy)
@@ -379,6 +389,7 @@ class Access:
             and client.peer.transport in ("ws", "wss")
             and client.peer.local
             and client.peer.certificate is None
+            and policy.psk_user(client.peer) is None
             and policy.trusts_loopback_by_default
             and not (self._hooks.authenticates or "authentication_method" in connect.properties)
             and not isinstance(client, GatewayClient)
@@ -394,8 +405,8 @@ class Access:
         if not (self.has_login_rules or self._hooks.authenticates):
             return
         peer = client.peer
-        if peer.certificate is not None and peer.certificate in self._policy(peer).revoked:
-            raise NotAuthorized("the certificate was revoked (tls.crl)")
+        if peer.certificate is not None or peer.psk is not None:
+            self._policy(peer).check_not_revoked(peer)
         login = client.info.login
         if login is not None:
             login.check()

@@ -60,6 +60,6 @@ class Login:
 
 
 class CertificateLogin(Login):
-    """An identity taken from a client certificate, which needs no password."""
+    """An identity taken from a client certificate or a pre-shared key, which needs no password."""
 
     __slots__ = ()

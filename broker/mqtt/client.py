@@ -49,6 +49,7 @@ from broker.packet.codec import fit
 from broker.packet.enums import Version
 from broker.packet.message import Message, encode_publish
 from broker.packet.packets import NO_PROPERTIES, Connack, Packet, Properties
+from broker.packet.payloads import payload_bytes
 from broker.packet.reader import PacketReader, Readers
 from broker.session.alias import OutboundAliases, encode_aliased
 from broker.session.backlog import Backlog
@@ -407,6 +408,8 @@ class Client:
             data = message.frame(self.version, 0, retain)[0]  # all such subscribers share the packet
         context.stats.publish_sent += 1
         output.publish_sent += 1
+        if context.stats.counts_payloads:
+            context.stats.payload_sent += len(message.payload)
         if self.cached_info is not None:
             self.cached_info.publish_sent += 1
         if self.phase is CLOSED:
@@ -457,6 +460,7 @@ class Client:
             self.output.put(run.packets, run.count)
         context.stats.publish_sent += run.count
         self.output.publish_sent += run.count
+        self.count_payloads_sent(run.packets)
         return True
 
     @property
@@ -469,7 +473,14 @@ class Client:
     def publish_encoded(self, packets: bytes, count: int) -> None:
         self.context.stats.publish_sent += count
         self.count_publish_sent(count)
+        self.count_payloads_sent(packets)
         self.output.put(packets, count)
+
+    def count_payloads_sent(self, packets: bytes) -> None:
+        """Count the payloads of PUBLISH packets that are encoded for this client."""
+        stats = self.context.stats
+        if stats.counts_payloads:
+            stats.payload_sent += payload_bytes(packets, self.version is Version.MQTT_5)
 
     def _encode_publish(
         self,

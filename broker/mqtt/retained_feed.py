@@ -94,7 +94,9 @@ class RetainedFeed:
             return singles, 0
         self._core.stats.publish_sent += len(batch)
         client.count_publish_sent(len(batch))
-        client.output.put(retained_packets(batch, client.version), len(batch))
+        packets = retained_packets(batch, client.version)
+        client.count_payloads_sent(packets)
+        client.output.put(packets, len(batch))
         if are_encoded and client.version is not Version.MQTT_5:
             return singles, 1 + len(batch) // ENCODED_MESSAGES_PER_COST
         return singles, 1 + len(batch) // BATCHED_MESSAGES_PER_COST

@@ -74,7 +74,7 @@ def run(capsys, monkeypatch, tmp_path):
         ("--version", f"pybroker {__version__}\n"),
         ("check --version", f"pybroker {__version__}\n"),
         ("--help", "tcp://127.0.0.1:1883"),
-        ("settings TLS", '# handshake_timeout = "10s"'),
+        ("settings TLS", '# handshake_timeout = "30s"'),
     ],
 )
 def test_output(run, line, expected):

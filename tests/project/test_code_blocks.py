@@ -70,9 +70,7 @@ def test_channels_client(capsys):
 def test_getting_started(tmp_path):
     require_tool("mosquitto_pub", install="mosquitto-clients")
     page = DOCS / "getting-started.md"
-    _install, start, greet, leave, come_back, add_user, start_secured, log_in = blocks(page, "sh")
-    [settings] = blocks(page, "toml")
-    (tmp_path / "broker.toml").write_text(settings)
+    _install, start, greet, leave, come_back, _extra, set_up, add_user, back_up = blocks(page, "sh")
 
     def serve(command):
         command = command.replace("9883", "0").replace("broker.toml", str(tmp_path / "broker.toml"))
@@ -91,12 +89,18 @@ def test_getting_started(tmp_path):
         server.process.kill()
     with serve(start) as server:
         assert run(come_back, server.port()) == "resize\n"
-    run(add_user)
-    with serve(start_secured) as server:
-        port = server.port()
-        assert run(log_in, port) == "greetings/first hello\n"
-        with pytest.raises(subprocess.CalledProcessError):
-            run(greet, port)
+    init, start_secured = set_up.splitlines()
+    printed = re.search(r"mosquitto_pub -h \S+ -p 8883 (.*)", run(init))[1]
+    for folder, steps in ((tmp_path, add_user + back_up), (tmp_path / "restored", add_user.splitlines()[1])):
+        settings = folder / "broker.toml"
+        settings.write_text(re.sub(r"//\*:\d+", "//127.0.0.1:0", settings.read_text()))
+        flags = shlex.split(start_secured.replace("broker.toml", str(settings)))[1:]
+        with daemon(*flags, PYBROKER_STORE_PATH=str(folder / "broker.db")) as server:
+            port = server.port()
+            output = run(f"mosquitto_pub {printed}\n" + steps.replace("-h localhost -p 8883", ""), port)
+            assert folder != tmp_path or re.search(r"kitchen-1 +kitchen +offline .* 1 +0 +DISCONNECT", output)
+            with pytest.raises(subprocess.CalledProcessError):
+                run("mosquitto_pub --cafile ca.pem -t a -m b", port)
 
 
 def test_remote_handler():

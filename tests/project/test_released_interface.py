@@ -12,12 +12,14 @@ from tests.project import interface
 
 # Defaults that were changed on purpose. docs/upgrading.md explains each.
 CHANGED_DEFAULTS = {
+    "limits.connect_timeout",
     "limits.maximum_packet_size",
     "limits.maximum_outbound_packets",
     "limits.maximum_queued_messages",
     "limits.queue_full",
     "queues.maximum_deliveries",
     "queues.overflow",
+    "tls.handshake_timeout",
 }
 
 

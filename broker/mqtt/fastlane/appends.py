@@ -75,6 +75,8 @@ class AppendPath:
             acks = [b"%c\2%b" % (PUBACK, packet_id) for packet_id in packet_ids]
         self._stats.messages_received += len(acks)
         self._stats.publish_received += len(acks)
+        if self._stats.counts_payloads:
+            self._stats.payload_received += sum(map(len, payloads))
         client.output.put_after_commit(batch, b"".join(acks), messages, len(acks))
         return end
 
@@ -115,6 +117,8 @@ class AppendPath:
             return offset
         self._stats.messages_received += len(messages)
         self._stats.publish_received += len(messages)
+        if self._stats.counts_payloads:
+            self._stats.payload_received += sum([len(each.payload) for each in messages])
         pubacks = PUBACK_HEADER + PUBACK_HEADER.join(packet_ids)
         client.output.put_after_commit(written[0], pubacks, messages, len(messages))
         return position

@@ -45,6 +45,7 @@ class Qos0Path:
         previous_topic = b""
         slice_start = offset
         received = counted = 0
+        counts_payloads = self._stats.counts_payloads
         while offset + 4 < size and data[offset] == PUBLISH_0:
             length = data[offset + 1]
             topic_start = offset + 2
@@ -106,6 +107,9 @@ class Qos0Path:
                 packets = data[slice_start:offset] + rewritten_packet
                 collect_slice(recipients, packets, 0, len(packets), is_v5)
                 slice_start = end
+            if counts_payloads and recipients is not None:
+                payload_size = end - topic_end - (1 + data[topic_end] if is_v5 else 0)
+                self._stats.count_payloads(payload_size, recipients.size)
             received += 1
             offset = end
         if recipients is not None:

@@ -244,5 +244,8 @@ class Qos1Path:
         stats = self._stats
         stats.publish_received += count
         stats.messages_received += count
-        stats.publish_sent += count * (len(recipients.members) - recipients.queuing_count)
+        copies = len(recipients.members) - recipients.queuing_count
+        stats.publish_sent += count * copies
+        if stats.counts_payloads:
+            stats.count_payloads(run.payload_bytes(), copies)
         return stored_run

@@ -70,6 +70,8 @@ class RetainedPath:
                 collect_slice(recipients, without_retain, 0, end - offset, is_v5)
                 recipients.collected += 1
             packet = encode_retained_packet(topic, data[payload_start:end]) if is_v5 else data[offset:end]
+            if self._core.stats.counts_payloads:
+                self._core.stats.count_payloads(end - payload_start, recipients.size)
             to_store.append((packet, topic_name, client_id))
             read.work_left -= WORK_PER_RETAINED_MESSAGE + recipients.size
             offset = end

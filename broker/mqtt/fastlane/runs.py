@@ -102,6 +102,10 @@ class MixedRun:
         self.is_v5 = is_v5
         self.client_id = client_id
 
+    def payload_bytes(self) -> int:
+        properties_bytes = self.count + sum([tail[0] for tail in self._tails]) if self.is_v5 else 0
+        return sum(map(len, self._tails)) - properties_bytes
+
     def with_packet_ids(self, is_v5: bool, first_id: int, qos: int = 1) -> bytes:
         """Return the packets in the given format and QoS, numbered from *first_id*."""
         if self.count == 1:
@@ -141,6 +145,9 @@ class UniformRun:
         self.count = len(packets) // packet_size
         self.is_v5 = is_v5
         self.client_id = client_id
+
+    def payload_bytes(self) -> int:
+        return self.count * (self._packet_size - self._id_offset - 2 - self.is_v5)
 
     def with_packet_ids(self, is_v5: bool, first_id: int) -> bytes:
         """Return the packets in the given format, numbered from *first_id*."""

@@ -105,6 +105,8 @@ class UniformPath:
         stats.publish_received += count
         stats.messages_received += count
         stats.publish_sent += count * recipients.size
+        if stats.counts_payloads:
+            stats.count_payloads(count * (packet_size - topic_end - is_v5), recipients.size)
         return count * packet_size
 
     def _forward_qos1(

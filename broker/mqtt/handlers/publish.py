@@ -53,6 +53,8 @@ def handle_publish(core: MqttState, client: Client, packet: Publish) -> Awaitabl
     assert session is not None
     core.stats.publish_received += 1
     client.publish_received += 1
+    if core.stats.counts_payloads:
+        core.stats.payload_received += len(packet.payload)
     client_id = session.client_id
     if core.hooks.has_hooks:
         info = client.info

@@ -223,6 +223,7 @@ class Side:
         hooks: list[HookBase] = [] if refused is None else [self.rules]
         hooks += [] if judge is None else [judge]
         self.broker = memory_broker(config, clock=self.clock, hooks=hooks)
+        self.broker.stats.counts_payloads = True
         assert (self.broker._mqtt_server._context.fast_lane is not no_fast_lane) is fast_lane
         self.clients: dict[int, One] = {}
         self.cut_off = False  # somebody was
@@ -249,7 +250,18 @@ class Side:
         return {
             "received": {number: one.take() for number, one in self.clients.items()},
             "stats": {
-                name: getattr(stats, name) for name in ("messages_sent", "publish_received", "publish_sent")
+                name: getattr(stats, name)
+                for name in (
+                    "messages_sent",
+                    "publish_received",
+                    "publish_sent",
+                    "payload_received",
+                    "payload_sent",
+                )
+            },
+            "by_client": {
+                client_id: (client.publish_received, client.output.publish_sent)
+                for client_id, client in self.broker.clients.items()
             },
             "sent": stats.bytes_sent,
             "read": None if self.cut_off else (stats.bytes_received, stats.messages_received),
