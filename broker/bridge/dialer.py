@@ -29,6 +29,7 @@ def load_tls_files(settings: Bridge) -> ssl.SSLContext:
             settings.key,
             check_hostname=settings.check_hostname,
             alpn=settings.alpn,
+            ciphers=settings.ciphers,
         )
     except ConfigError as error:
         raise ConfigError(f"bridge {settings.name}: {error}") from None

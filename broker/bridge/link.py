@@ -37,7 +37,7 @@ QUICK_RETRY_SECONDS: Final = 1.0  # the longest delay after a connection that a 
 
 class Link:
     def __init__(self, core: Core, logs: Logs, settings: Bridge) -> None:
-        if settings.ca or settings.certificate:
+        if settings.ca or settings.certificate or settings.ciphers:
             load_tls_files(settings)  # report unreadable files before the broker starts
         self._core = core
         self._settings = settings

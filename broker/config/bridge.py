@@ -119,6 +119,8 @@ class Bridge(Section):
     """PEM file with its unencrypted private key. If empty, the key is read from the certificate file."""
     check_hostname: bool = True
     """Require the remote certificate to name the host. Its signature is always verified."""
+    ciphers: str = ""
+    """OpenSSL cipher list for TLS 1.2. Empty uses Python's, and `DEFAULT` adds older suites."""
     alpn: Annotated[str, Like("[!-~]{0,255}", "a protocol name")] = ""
     """Protocol to offer in the TLS handshake, which some services need on port 443."""
     clean_start: bool = False

@@ -20,7 +20,13 @@ CONNECT_TIMEOUT_SECONDS: Final = 30.0
 
 
 def tls_context(
-    ca: str = "", certificate: str = "", key: str = "", *, check_hostname: bool = True, alpn: str = ""
+    ca: str = "",
+    certificate: str = "",
+    key: str = "",
+    *,
+    check_hostname: bool = True,
+    alpn: str = "",
+    ciphers: str = "",
 ) -> ssl.SSLContext:
     """Load a client's TLS files, which blocks. *ca* is a file or a folder. Raise ConfigError."""
     files = f"ca {ca}"
@@ -37,6 +43,11 @@ def tls_context(
     # Python 3.13 sets this flag, which rejects an authority that was made as mosquitto-tls(7) describes.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.check_hostname = check_hostname
+    if ciphers:
+        try:
+            context.set_ciphers(ciphers)
+        except (ssl.SSLError, ValueError):
+            raise ConfigError(f"ciphers {ciphers!r} selects no cipher suite; see `openssl ciphers`") from None
     if alpn:
         context.set_alpn_protocols([alpn])
     return context

@@ -65,9 +65,9 @@ class Site:
         self.wait_for_log("running")
         return port
 
-    def scripted(self, *arguments):
+    def scripted(self, *arguments, tls=None):
         remote = Remote(*arguments)
-        self.thread.run(remote.start(), 30)
+        self.thread.run(remote.start(tls), 30)
         self.stack.callback(lambda: self.thread.run(remote.close(), 30))
         return remote
 

@@ -3,14 +3,16 @@
 import asyncio
 import os
 import random
+import ssl
 import subprocess
 import sys
 import time
 import tracemalloc
 
 import pytest
+import trustme
 
-from broker import Config, HookBase, Limits, QuotaExceeded, system
+from broker import Config, ConfigError, HookBase, Limits, QuotaExceeded, system
 from broker.cli.main import main
 from broker.config import Bridge, Capacity, MessageLog, Streams
 from broker.mqtt_client import connect
@@ -212,6 +214,27 @@ def test_tls_and_credentials(site, certificates, tmp_path, caplog, change, warni
     edge.publish("up", payload, qos=1)
     remote.publish("down", remote.payloads(1)[0], 1, True)
     assert site.client(edge.port(), "down").payloads(1) == [payload]
+
+
+def test_ciphers_reach_a_remote_broker_with_only_an_older_suite(site, tmp_path, caplog):
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    pem = tmp_path / "server.pem"
+    leaf = authority.issue_cert("127.0.0.1", key_type=trustme.KeyType.RSA)
+    leaf.private_key_and_cert_chain_pem.write_to_path(pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pem)
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ciphers("AES128-GCM-SHA256")
+    remote = site.scripted(tls=context)
+    settings = {"address": f"tls://127.0.0.1:{remote.port}", "ca": tmp_path / "ca.pem"}
+    edge = site.bridged(0, topic("t"), **settings)
+    wait_until(lambda: "cannot connect" in caplog.text)
+    edge.close()
+    site.bridged(0, topic("t"), ciphers="DEFAULT", **settings).publish("t", "x", qos=1)
+    wait_until(lambda: remote.accepted == [b"x"])
+    with pytest.raises(ConfigError, match="bridge up: ciphers 'NONSENSE' selects no cipher suite"):
+        site.bridged(0, topic("t"), ciphers="NONSENSE", **settings)
 
 
 def test_fallback_from_a_silent_address_with_many_open_files(site):
