@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import Callable
 from functools import partial
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from http.client import HTTPException
 from urllib.parse import urlsplit
 
 from broker.auth.workers import Workers
 from broker.errors import BrokerError, ConfigError
+from broker.outgoing.http import HttpConnection
+from broker.outgoing.tls import tls_context
 from broker.timing import monotonic
 
 MAX_ANSWER_BYTES = 1 << 20
@@ -27,13 +28,11 @@ class WebService:
     def __init__(self, url: str, setting: str, timeout: float, maximum_requests: int) -> None:
         try:
             parts = urlsplit(url)
-            port = parts.port or (443 if parts.scheme == "https" else 80)
+            port = parts.port
         except ValueError:
             raise ConfigError(f"{setting} has an invalid host or port") from None
-        connect: Callable[..., HTTPConnection] = HTTPConnection
-        if parts.scheme == "https":
-            connect = partial(HTTPSConnection, context=ssl.create_default_context())
-        self._connect = partial(connect, parts.hostname or "", port, timeout=timeout)
+        tls = tls_context() if parts.scheme == "https" else None
+        self._connect = partial(HttpConnection, parts.hostname or "", port, timeout, tls)
         self._target = (parts.path or "/") + (parts.query and f"?{parts.query}")
         self._timeout = timeout
         self._workers = Workers("auth-http", maximum_requests)
@@ -48,6 +47,9 @@ class WebService:
                 return await self._workers.run(partial(self._request, method, headers, body))
         except TimeoutError:
             raise NoAnswer(f"no answer within {self._timeout:g} s") from None
+        except ssl.SSLCertVerificationError as error:
+            advice = "name a private authority in SSL_CERT_FILE"
+            raise NoAnswer(f"cannot verify the certificate: {error.verify_message} ({advice})") from None
         except (OSError, HTTPException, UnicodeError) as error:
             raise NoAnswer(getattr(error, "strerror", None) or type(error).__name__) from None
 

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from broker.backoff import Backoff
 from broker.broadcast.backend import QueueUnavailable
-from broker.timing import sleep
+from broker.outgoing.health import Health
 
 T = TypeVar("T")
 log = logging.getLogger("broker.broadcast")
@@ -22,13 +22,14 @@ def make_backoff() -> Backoff:
 
 
 async def retry(operation: Callable[[], Awaitable[T]]) -> T:
-    """Repeat *operation* for as long as it raises QueueUnavailable. Log the first failure."""
-    backoff = make_backoff()
-    level = logging.WARNING
+    """Repeat *operation* for as long as it raises QueueUnavailable. Log that once a minute."""
+    health = Health("the broadcast queue", log, backoff=make_backoff())
     while True:
         try:
-            return await operation()
+            result = await operation()
         except QueueUnavailable as error:
-            log.log(level, "%s; retrying", error)
-            level = logging.DEBUG
-        await sleep(backoff.next_delay())
+            health.record_failure(f"{error}; retrying")
+            await health.wait()
+        else:
+            health.record_success()
+            return result

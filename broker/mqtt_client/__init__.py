@@ -16,8 +16,9 @@ The rules of the protocol are in `protocol.ClientProtocol`, which does no I/O an
 from broker.mqtt_client.connection import OutgoingConnection
 from broker.mqtt_client.decoder import InvalidPublish
 from broker.mqtt_client.errors import ConnectionEnded, ConnectRefused, describe_reason
-from broker.mqtt_client.opening import connect, tls_context
+from broker.mqtt_client.opening import connect
 from broker.mqtt_client.protocol import ServerLimits
+from broker.outgoing.tls import tls_context
 
 __all__ = [
     "ConnectRefused",

@@ -8,8 +8,9 @@ import ssl
 from typing import Final
 
 from broker.config.bridge import ADDRESS_FORMS, RemoteAddress, parse_remote_address
-from broker.errors import ConfigError
 from broker.mqtt_client.connection import OutgoingConnection
+from broker.outgoing.sockets import open_socket
+from broker.outgoing.tls import tls_context
 from broker.packet.packets import Connect
 from broker.packet.reader import MAXIMUM_PACKET_SIZE
 from broker.transport.frames import Text
@@ -17,40 +18,6 @@ from broker.transport.websocket_protocol import WebSocketProtocol
 from broker.web.client import MAX_MESSAGE_BYTES, ClientSocket
 
 CONNECT_TIMEOUT_SECONDS: Final = 30.0
-
-
-def tls_context(
-    ca: str = "",
-    certificate: str = "",
-    key: str = "",
-    *,
-    check_hostname: bool = True,
-    alpn: str = "",
-    ciphers: str = "",
-) -> ssl.SSLContext:
-    """Load a client's TLS files, which blocks. *ca* is a file or a folder. Raise ConfigError."""
-    files = f"ca {ca}"
-    try:
-        if os.path.isdir(ca):
-            context = ssl.create_default_context(capath=ca)
-        else:
-            context = ssl.create_default_context(cafile=ca or None)
-        if certificate:
-            files = f"certificate {certificate} or key {key or certificate}"
-            context.load_cert_chain(certificate, key or None, password="")  # never prompt
-    except OSError as error:
-        raise ConfigError(f"cannot load {files}: {error.strerror}") from None
-    # Python 3.13 sets this flag, which rejects an authority that was made as mosquitto-tls(7) describes.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.check_hostname = check_hostname
-    if ciphers:
-        try:
-            context.set_ciphers(ciphers)
-        except (ssl.SSLError, ValueError):
-            raise ConfigError(f"ciphers {ciphers!r} selects no cipher suite; see `openssl ciphers`") from None
-    if alpn:
-        context.set_alpn_protocols([alpn])
-    return context
 
 
 async def connect(
@@ -100,7 +67,9 @@ async def connect(
 async def _open(connection: OutgoingConnection, address: RemoteAddress, tls: ssl.SSLContext | None) -> None:
     if not address.websocket_path:
         loop = asyncio.get_running_loop()
-        await loop.create_connection(lambda: connection, address.host, address.port, ssl=tls)
+        sock = await open_socket(address.host, address.port)
+        name = address.host if tls else None
+        await loop.create_connection(lambda: connection, sock=sock, ssl=tls, server_hostname=name)
         return
     scheme, default_port = ("wss", 443) if address.uses_tls else ("ws", 80)
     host = str(address).removesuffix(f":{default_port}")  # a signed URL covers the Host header

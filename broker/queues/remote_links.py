@@ -20,6 +20,7 @@ from broker.errors import BrokerError, LeaseLost, MqttError, ReasonCode
 from broker.futures import cancel_and_wait
 from broker.mqtt_client import ConnectionEnded, ConnectRefused, OutgoingConnection, connect, describe_reason
 from broker.mqtt_client.protocol import Acknowledgement
+from broker.outgoing.health import Health
 from broker.packet.packets import Connect, Properties, Publish, SubscribeRequest
 from broker.queues.names import GROUP
 from broker.timing import monotonic, sleep
@@ -89,20 +90,23 @@ class Server:
             client_id, keep_alive=self._keep_alive, user_name=self._user_name, password=self._password
         )
         backoff = Backoff(FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS, factor=1.5)
+        health = Health("the connection to the broker", log, backoff=backoff)
         while True:
             address = self._addresses[0]
             try:
-                return await connect(address, packet, tls=self._tls, timeout=CONNECT_TIMEOUT_SECONDS)
+                connection = await connect(address, packet, tls=self._tls, timeout=CONNECT_TIMEOUT_SECONDS)
             except ssl.SSLCertVerificationError as error:
                 raise BrokerError(f"cannot verify {address}: {error.verify_message}") from None
             except OSError as error:
                 if isinstance(error, ConnectRefused) and error.reason_code in LASTING_REFUSALS:
                     raise error_for(error.reason_code, error.properties, "the connection") from None
-                if not backoff.failures:
-                    log.warning("cannot connect to %s, trying again: %s", address, error)
+                health.record_failure(f"cannot connect to {address}, trying again: {error}")
+            else:
+                health.record_success()
+                return connection
             if self._addresses[0] is address:
                 self._addresses.rotate(-1)
-            await sleep(backoff.next_delay())
+            await health.wait()
 
 
 class JobPublisher:

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from ssl import SSLContext
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
+from broker.outgoing.sockets import open_socket
+from broker.outgoing.tls import tls_context
 from broker.transport.base import READ_BYTES
 from broker.transport.frames import Close, Event, Invalid, Opcode
 from broker.transport.websocket import accept_key
@@ -59,8 +61,11 @@ class ClientSocket:
             raise ValueError("an SSL context needs a wss:// URL")
         key = base64.b64encode(os.urandom(16)).decode()
         request = _upgrade_request(parts, key, headers or {})
-        port = parts.port or (443 if secure else 80)
-        socket = cls(*await asyncio.open_connection(parts.hostname, port, ssl=ssl or secure or None))
+        if secure and ssl is None:
+            ssl = await asyncio.to_thread(tls_context)
+        sock = await open_socket(parts.hostname, parts.port or (443 if secure else 80))
+        name = parts.hostname if secure else None
+        socket = cls(*await asyncio.open_connection(sock=sock, ssl=ssl, server_hostname=name))
         try:
             socket.writer.write(request)
             await socket._read_response(key)

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from broker.diagnostics import quote
 from broker.errors import ConfigError
+from broker.outgoing.tls import tls_context
 
 DEFAULT_PORT = 8500
 TOKEN_HEADER = "X-Consul-Token"
@@ -93,7 +94,7 @@ class Tls:
         self.server_name = (name.partition(":")[0] if name.count(":") == 1 else name) or None
 
     def make_context(self) -> ssl.SSLContext:
-        context = ssl.create_default_context()
+        context = tls_context()
         if not self._verifies:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
