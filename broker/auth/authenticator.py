@@ -62,7 +62,8 @@ class Authenticator(HookBase):
 
     def problems(self) -> Iterable[Problem]:
         """Return what keeps clients from logging in."""
-        return ()
+        methods = (self._tokens, self._callback)
+        return [Problem(text) for method in methods if method is not None for text in method.problems()]
 
     def prepare_reload(self) -> Callable[[], None]:
         return prepare_all((self.passwords, self._tokens, self._callback))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 from collections import OrderedDict
 from collections.abc import Callable
@@ -12,16 +13,20 @@ from typing import Any
 from urllib.parse import urlencode
 
 from broker.auth.http import NoAnswer, WebService
+from broker.auth.throttle import UnclearAnswer
 from broker.config import HttpAuth
 from broker.errors import MqttError, NotAuthorized, ReasonCode
 from broker.hook.base import ClientInfo
 from broker.hook.login import Login
 from broker.hook.restrictions import read_expiry, read_rules
+from broker.outgoing.health import Health
 from broker.transport.base import host_of
 
 MAX_REQUESTS = 16  # in progress at once
 MAX_CACHED_LOGINS = 100_000
 SOURCE = "the callback's answer"
+OUTAGE_STATUSES = (408, 429, 502, 503, 504)  # these say nothing about the credentials
+WRONG_URL_STATUSES = (404, 405)
 CONTENT_TYPES = {"json": "application/json", "form": "application/x-www-form-urlencoded"}
 
 
@@ -36,8 +41,13 @@ class HttpCallback:
         self._headers = {"Content-Type": CONTENT_TYPES[settings.encoding]}
         if settings.authorization:
             self._headers["Authorization"] = settings.authorization
+        self._health = Health("the HTTP callback (auth.http.url)", logging.getLogger("broker.auth"), clock)
+        self._has_worked = False
         self._key = os.urandom(32)
         self._accepted: OrderedDict[bytes, tuple[float, Login]] = OrderedDict()  # by digest, oldest first
+
+    def problems(self) -> list[str]:
+        return self._health.problems()
 
     def prepare_reload(self) -> Callable[[], None]:
         return self._clear_cache
@@ -80,32 +90,55 @@ class HttpCallback:
         try:
             status, body = await self.service.request("POST", self._headers, request)
         except NoAnswer as error:
-            raise _unavailable(f"{error} (auth.http.url, auth.http.timeout)") from None
+            self._health.record_failure(str(error))
+            cause = f"the HTTP callback failed: {error} (auth.http.url, auth.http.timeout)"
+            raise MqttError(cause, ReasonCode.SERVER_UNAVAILABLE) from None
+        try:
+            login = self._read_answer(status, body, user_name)
+        except NotAuthorized:
+            self._record_verdict(status)
+            raise
+        except ValueError as error:
+            self._health.record_failure(str(error))
+            kind = MqttError if status in OUTAGE_STATUSES else UnclearAnswer
+            raise kind(f"the HTTP callback failed: {error}", ReasonCode.SERVER_UNAVAILABLE) from None
+        self._record_verdict(status)
+        return login
+
+    def _record_verdict(self, status: int) -> None:
+        if status in WRONG_URL_STATUSES and not self._has_worked:
+            self._health.record_failure(f"it has answered every login with status {status}; check the URL")
+        else:
+            self._has_worked = True
+            self._health.record_success()
+
+    def _read_answer(self, status: int, body: bytes, user_name: str) -> Login:
+        """Raise NotAuthorized, or ValueError if the answer is no verdict."""
+        if 400 <= status < 500 and status not in OUTAGE_STATUSES:
+            raise _refused(status)
         if self._settings.format != "emqx":
             _check_go_auth_answer(self._settings.format, status, body)
             return Login(user_name)
         answer = _parse_object(body) if status == 200 else {}
-        if status in (401, 403) or answer.get("result") in ("deny", "ignore"):
-            raise _refused()
+        if answer.get("result") in ("deny", "ignore"):
+            raise _refused(status)
         # A bare 200 is not enough: a wrong URL often leads to a page that answers every request with it.
         if status != 204 and answer.get("result") != "allow":
-            raise _unavailable(f'got status {status}; expected 204, 401, 403, or 200 with a "result"')
+            raise ValueError(f'got status {status}; expected 204, 4xx, or 200 with a "result"')
         return Login(user_name, read_expiry(answer, SOURCE), read_rules(answer.get("acl"), SOURCE))
 
 
 def _check_go_auth_answer(answer_format: str, status: int, body: bytes) -> None:
-    if 400 <= status < 500:
-        raise _refused()
     if not 200 <= status < 300:
-        raise _unavailable(f"got status {status}")
+        raise ValueError(f"got status {status}")
     if answer_format == "go-auth-text" and body != b"ok":
-        raise _refused()
+        raise _refused(status)
     if answer_format == "go-auth-json":
         verdicts = [value for name, value in _parse_object(body).items() if name.lower() == "ok"]
         if not verdicts:
-            raise _unavailable('expected a JSON object with "ok"')
+            raise ValueError('expected a JSON object with "ok"')
         if any(verdict is not True for verdict in verdicts):
-            raise _refused()
+            raise _refused(status)
 
 
 def _parse_object(body: bytes) -> dict[str, Any]:
@@ -116,9 +149,5 @@ def _parse_object(body: bytes) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _refused() -> NotAuthorized:
-    return NotAuthorized("the HTTP callback refused the credentials (auth.http.url)")
-
-
-def _unavailable(cause: str) -> MqttError:
-    return MqttError(f"the HTTP callback failed: {cause}", ReasonCode.SERVER_UNAVAILABLE)
+def _refused(status: int) -> NotAuthorized:
+    return NotAuthorized(f"the HTTP callback refused the credentials with status {status} (auth.http.url)")

@@ -14,6 +14,7 @@ from typing import Any
 from broker.auth.http import NoAnswer, WebService
 from broker.config.file import read_text
 from broker.errors import ConfigError, MqttError, ReasonCode
+from broker.outgoing.health import Health
 from broker.timing import sleep
 
 try:
@@ -97,7 +98,7 @@ class RemoteKeys:
         self._fetched_at = -inf
         self._is_outdated = False  # since a reload
         self._next_request_at = -inf  # in the event loop's time
-        self._failure = ""  # why the latest request failed
+        self.health = Health("the key set (auth.jwt.jwks_url)", log, clock)
         self._task: asyncio.Task[None] | None = None
 
     def stop(self) -> None:
@@ -115,15 +116,15 @@ class RemoteKeys:
         """Return the keys, after renewing old ones. During an outage, do not wait for that."""
         if self._is_outdated or self._clock() - self._fetched_at > FRESH_SECONDS:
             task = self._start_request()
-            if not self._failure:
+            if not self.health.cause:
                 await asyncio.shield(task)
         return self.keys if self._clock() - self._fetched_at <= MAX_AGE_SECONDS else []
 
     async def renew(self) -> list[Key]:
         """Fetch the keys for a token that none has signed. Raise MqttError 0x88 if that fails."""
         await asyncio.shield(self._start_request())
-        if self._failure:
-            cause = f"cannot fetch the keys: {self._failure} (auth.jwt.jwks_url)"
+        if self.health.cause:
+            cause = f"cannot fetch the keys: {self.health.cause} (auth.jwt.jwks_url)"
             raise MqttError(cause, ReasonCode.SERVER_UNAVAILABLE)
         return self.keys
 
@@ -139,13 +140,9 @@ class RemoteKeys:
         try:
             self.keys = await self._download()
         except NoAnswer as error:
-            if not self._failure:
-                log.warning("cannot fetch the keys at auth.jwt.jwks_url: %s", error)
-            self._failure = str(error)
+            self.health.record_failure(str(error))
             return
-        if self._failure:
-            log.info("the keys at auth.jwt.jwks_url can be fetched again")
-        self._failure = ""
+        self.health.record_success()
         self._fetched_at = self._clock()
         self._is_outdated = False
 

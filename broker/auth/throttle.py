@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from broker.diagnostics import LogLimiter
-from broker.errors import MqttError, NotAuthorized, ReasonCode
+from broker.errors import MqttError, ReasonCode
 from broker.hook.login import LoginExpired
 from broker.slots import Slots
 from broker.timing import sleep
@@ -36,7 +36,13 @@ MAX_WAITING_PER_ADDRESS = 2_000
 MAX_WAITING = 10_000
 LONG_WAIT_SECONDS = 5.0
 
+OUTAGE_REASONS = (ReasonCode.SERVER_UNAVAILABLE, ReasonCode.SERVER_BUSY)
+
 T = TypeVar("T")
+
+
+class UnclearAnswer(MqttError):
+    """A service has answered without a verdict. It may do so only for wrong credentials, so this counts."""
 
 
 @dataclass(slots=True)
@@ -119,12 +125,17 @@ class LoginThrottle:
         hold_seconds = 0.0
         line.size += 1  # the slot can outlast this call
         try:
-            return await verify()
-        except NotAuthorized as error:
+            result = await verify()
+        except Exception as error:  # whatever tells a wrong password from the right one allows guessing
+            if _is_outage(error):
+                raise
             refusal = error
             is_guess = not (self._remember(credentials) or isinstance(error, LoginExpired))
             delay = self._count_failure(line.source, user, is_guess)
             hold_seconds = delay if is_guess else 0.0
+        else:
+            self._refused.pop(credentials, None)
+            return result
         finally:
             if hold_seconds:  # a timer releases the slot, so that cancelling the login gains nothing
                 asyncio.get_running_loop().call_later(hold_seconds, self._release, line, slots)
@@ -170,6 +181,11 @@ class LoginThrottle:
 
     def _digest(self, data: bytes) -> bytes:
         return hashlib.blake2s(data, digest_size=16, key=self._key).digest()
+
+
+def _is_outage(error: Exception) -> bool:
+    is_unavailable = isinstance(error, MqttError) and error.reason in OUTAGE_REASONS
+    return is_unavailable and not isinstance(error, UnclearAnswer)
 
 
 def _source(address: str) -> str:

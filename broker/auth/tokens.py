@@ -23,12 +23,11 @@ if TYPE_CHECKING:
     from broker.auth.keys import Key
 
 HMAC_ALGORITHMS = ["HS256", "HS384", "HS512"]
-# The broker checks `exp` itself. It has no use for the others, and RFC 7519 sets no condition for `iat`.
-UNCHECKED_CLAIMS = {f"verify_{claim}": False for claim in ("exp", "iat", "sub", "jti")}
+# The broker checks `exp` and `aud` itself, and has no use for the others. RFC 7519 sets no rule for `iat`.
+UNCHECKED_CLAIMS = {f"verify_{claim}": False for claim in ("exp", "aud", "iat", "sub", "jti")}
 # PyJWT's own messages can quote parts of the token.
 CAUSES: dict[type, str] = {
     jwt.ImmatureSignatureError: "is not valid yet (nbf, auth.jwt.leeway)",
-    jwt.InvalidAudienceError: "is for another audience (auth.jwt.audience)",
     jwt.InvalidIssuerError: "is from another issuer (auth.jwt.issuer)",
 }
 
@@ -53,13 +52,12 @@ def verify_token(
     """
     leeway = settings.leeway if settings else 0
     for key in keys:
-        options: Any = {**UNCHECKED_CLAIMS, "verify_aud": settings is not None}
+        options: Any = dict(UNCHECKED_CLAIMS)
         try:
             claims = jwt.decode(
                 token,
                 *key,
                 options=options,
-                audience=(settings and settings.audience) or None,
                 issuer=(settings and settings.issuer) or None,
                 leeway=leeway,
             )
@@ -70,9 +68,25 @@ def verify_token(
         except (jwt.PyJWTError, ValueError, TypeError, OverflowError, RecursionError) as error:
             cause = "has an invalid nbf claim" if "(nbf)" in str(error) else "is malformed"
             raise NotAuthorized(f"the token {CAUSES.get(type(error), cause)}") from None
+        if settings is not None:
+            _check_audience(claims, settings)
         expires_at = min(_read_exp(claims) + leeway, read_expiry(claims, "the token"))
         return VerifiedToken(claims, key, expires_at, read_rules(claims.get("acl"), "the token"))
     return None
+
+
+def _check_audience(claims: dict[str, Any], settings: JwtAuth) -> None:
+    """Amazon Cognito's access tokens have no `aud`, and name their application in `client_id`."""
+    accepted = (settings.audience, *settings.audiences) if settings.audience else settings.audiences
+    named = claims.get("aud")
+    if not (named or accepted):
+        return
+    if named is None:
+        named = claims.get("client_id")
+    if not named:
+        raise NotAuthorized("the token has no aud claim")
+    if not any(each in accepted for each in (named if isinstance(named, list) else [named])):
+        raise NotAuthorized("the token is for another audience (auth.jwt.audience)")
 
 
 def _read_exp(claims: dict[str, Any]) -> float:
@@ -115,6 +129,9 @@ class Tokens:
     def stop(self) -> None:
         if self._remote is not None:
             self._remote.stop()
+
+    def problems(self) -> list[str]:
+        return [] if self._remote is None else self._remote.health.problems()
 
     def has_key(self, key: Key) -> bool:
         return key in self._local_keys or (self._remote is not None and key in self._remote.keys)

@@ -27,7 +27,10 @@ class JwtAuth(Section):
     issuer: str = ""
     """Required value of the `iss` claim. Empty accepts any."""
     audience: str = ""
-    """Required value of the `aud` claim. If empty, tokens with that claim are refused."""
+    """Required value of the `aud` claim, or of `client_id` in a token without `aud`. If no audience is set,
+    tokens with `aud` are refused."""
+    audiences: Annotated[tuple[str, ...], Like("(?s:.+)", "strings that are not empty")] = ()
+    """Several accepted values, instead of `audience` or besides it."""
     user_claim: str = "sub"
     """The claim that holds the user name."""
     leeway: Interval = 0
@@ -42,7 +45,7 @@ class JwtAuth(Section):
             raise BadSetting("auth.jwt.secret", HIDDEN, f"at least {MIN_JWT_SECRET_BYTES} bytes long")
         if "-----BEGIN" in self.secret:
             raise BadSetting("auth.jwt.secret", HIDDEN, "a shared secret; put a key in auth.jwt.key_file")
-        if (self.issuer or self.audience) and not self.enabled:
+        if (self.issuer or self.audience or self.audiences) and not self.enabled:
             allowed = "set, or auth.jwt.jwks_url or auth.jwt.secret, to check an issuer or audience"
             raise BadSetting("auth.jwt.key_file", "", allowed)
 

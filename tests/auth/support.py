@@ -37,6 +37,10 @@ def make_broker(settings=PASSWORDS, listen="127.0.0.1:0", **options):
     return Broker("broker.toml", listen=listen, **options)
 
 
+def problems(broker):
+    return [problem.text for service in broker._core.services for problem in service.problems()]
+
+
 def port(broker, listener=0):
     return urlsplit(broker.addresses[listener]).port
 

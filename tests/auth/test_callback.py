@@ -9,7 +9,8 @@ from urllib.parse import parse_qsl
 import pytest
 import trustme
 
-from tests.auth.support import PASSWORDS, REFUSED, login, make_broker
+from broker.errors import BadUserNameOrPassword
+from tests.auth.support import PASSWORDS, REFUSED, login, make_broker, problems
 from tests.support.peer import Clock, run_async
 
 UNAVAILABLE = 0x88
@@ -48,7 +49,10 @@ def service():
         (200, '{"result": "allow"}', "cy"),
         (200, '{"result": "deny"}', REFUSED),
         (200, '{"result": "ignore"}', REFUSED),
+        (400, "", REFUSED),
         (403, "", REFUSED),
+        (404, "", REFUSED),
+        (429, "", UNAVAILABLE),
         (200, "<html>", UNAVAILABLE),
         (307, "", UNAVAILABLE),
         (500, '{"result": "allow"}', UNAVAILABLE),
@@ -62,6 +66,59 @@ async def test_only_explicit_approval_admits(service, status, body, expected):
     async with make_broker(service.settings + ("timeout = 0.1" if status == "hang" else "")) as broker:
         assert await login(broker, "cy", "x") == expected
     assert len(service.requests) <= 1
+
+
+@pytest.fixture
+def delays(monkeypatch):
+    """The delays of the refusals, which are skipped."""
+    recorded = []
+
+    async def sleep(seconds):
+        recorded.append(seconds)
+
+    monkeypatch.setattr("broker.auth.throttle.sleep", sleep)
+    return recorded
+
+
+@pytest.mark.parametrize(
+    ("status", "is_slowed", "is_failed_login", "is_problem"),
+    [
+        (400, True, True, False),
+        (404, True, True, True),
+        (200, True, False, True),
+        (500, True, False, True),
+        (503, False, False, True),
+        ("close", False, False, True),
+    ],
+)
+@run_async
+async def test_any_answer_to_a_guess_slows_the_next(
+    service, delays, caplog, status, is_slowed, is_failed_login, is_problem
+):
+    service.answer = (status, "")
+    async with make_broker(service.settings) as broker:
+        for guess in range(9):
+            await login(broker, "cy", str(guess))
+        assert (delays[-1:] == [2]) == is_slowed
+        assert ("(failed login)" in caplog.text) == is_failed_login
+        assert bool(problems(broker)) == ("(auth.http.url) is failing" in caplog.text) == is_problem
+        service.answer = (204, "")
+        assert await login(broker, "cy", "0") == "cy"
+        assert problems(broker) == []
+
+
+@pytest.mark.parametrize("error", [KeyError("cy"), BadUserNameOrPassword()], ids=repr)
+@run_async
+async def test_a_login_function_that_raises_is_slowed_too(delays, error):
+    def check(password):
+        raise error
+
+    broker = make_broker("")
+    broker.login(check)
+    async with broker:
+        for guess in range(9):
+            assert await login(broker, "cy", str(guess)) != "cy"
+    assert delays[-1] == 2
 
 
 @pytest.mark.parametrize("forget", ["time", "reload"])

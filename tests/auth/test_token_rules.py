@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.auth import keys
 from broker.web.client import ClientSocket, UpgradeRefused
-from tests.auth.support import REFUSED, connected, login, make_broker, paho_client
+from tests.auth.support import REFUSED, connected, login, make_broker, paho_client, problems
 from tests.auth.test_tokens import SECRET, SETTINGS, token
 from tests.cable.support import EXTENDED, Client, goodbye, pubsub
 from tests.support.peer import Clock, run_async
@@ -87,6 +87,7 @@ async def test_keys_at_a_url_rotate_and_outlast_an_outage(service):
         assert await login(broker, None, signed("old")) == UNAVAILABLE
         clock.now += keys.MAX_AGE_SECONDS
         assert await login(broker, None, signed("new")) == UNAVAILABLE
+        assert problems(broker) == ["the key set (auth.jwt.jwks_url) is failing: got status 500"]
 
 
 @run_async

@@ -41,6 +41,27 @@ async def test_token_names_the_user_and_invalid_ones_are_refused():
         assert [await login(broker, "cy", each) for each in invalid] == [REFUSED] * len(invalid)
 
 
+@pytest.mark.parametrize(
+    ("setting", "claims", "expected"),
+    [
+        ('audiences = ["web", "mobile"]', {"aud": "mobile"}, "cy"),
+        ('audiences = ["web", "mobile"]', {"aud": ["other", "web"]}, "cy"),
+        ('audiences = ["web", "mobile"]', {"aud": ["other", {}]}, REFUSED),
+        ('audiences = ["web"], audience = "a,b"', {"aud": "a,b"}, "cy"),
+        ('audience = "app"', {"aud": None, "client_id": "app"}, "cy"),
+        ('audience = "app"', {"aud": None, "client_id": "ap"}, REFUSED),
+        ('audience = "app"', {"aud": "other", "client_id": "app"}, REFUSED),
+        ('audience = "app"', {"aud": [], "client_id": "app"}, REFUSED),
+        ("leeway = 0", {"aud": None, "client_id": "app"}, "cy"),
+        ("leeway = 0", {"aud": "app"}, REFUSED),
+    ],
+)
+@run_async
+async def test_audiences(setting, claims, expected):
+    async with make_broker(f'auth.jwt = {{secret = "{SECRET}", {setting}}}') as broker:
+        assert await login(broker, None, token(**claims)) == expected
+
+
 @run_async
 async def test_expiry_ends_the_connection():
     wall = Clock(time.time())
