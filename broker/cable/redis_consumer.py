@@ -60,7 +60,7 @@ class RedisConsumer(RedisReader):
             await self._handle([entry for entry in claimed if entry[0]])
             if cursor == b"0-0":
                 await self._handle(await self._read(b">"))
-            self._reset_delay()
+            self.health.record_success()
 
     async def _read(self, after: bytes) -> list[RedisEntry]:
         self._hub.check_available()  # reading an entry again would keep other nodes from claiming it

@@ -18,10 +18,12 @@ from broker.cable.redis_limit import SKIPPED, limit_replies
 from broker.errors import ConfigError, MqttError
 from broker.hook.base import ClientInfo
 from broker.hook.cancellation import cancel_task
-from broker.timing import sleep
+from broker.outgoing.health import Health
+from broker.outgoing.sockets import open_socket
+from broker.outgoing.tls import accept_private_authorities
 
 try:
-    from redis.asyncio import ConnectionPool, Redis
+    from redis.asyncio import Connection, ConnectionPool, Redis
     from redis.asyncio.retry import Retry
     from redis.backoff import NoBackoff
     from redis.exceptions import RedisError, ResponseError
@@ -56,7 +58,8 @@ class RedisReader:
             protocol="cable",
         )
         self._redis = self._make_client()  # reports a bad URL before the broker starts
-        self._backoff = Backoff(FIRST_RETRY_SECONDS, self.maximum_delay)
+        backoff = Backoff(FIRST_RETRY_SECONDS, self.maximum_delay)
+        self.health = Health(self._subject, logger, hub.core.clock, backoff)
         self._busy = asyncio.Lock()  # held while broadcasts are being stored
 
     async def _connect(self) -> None:
@@ -66,6 +69,10 @@ class RedisReader:
     async def _consume(self) -> None:
         """Handle broadcasts until an error occurs."""
         raise NotImplementedError
+
+    async def _recover(self, error: Exception) -> None:
+        """Drop the idle connections. After a failover they would stay with a server that is read-only."""
+        await self._redis.connection_pool.disconnect(inuse_connections=False)
 
     async def _close(self) -> None:
         await self._redis.connection_pool.disconnect()
@@ -81,6 +88,7 @@ class RedisReader:
             )
         except ValueError:  # its text may contain a part of the password
             raise ConfigError("cable.redis_url is invalid; expected redis://:PASSWORD@HOST:PORT/DB") from None
+        _follow_outgoing_rules(pool)
         # The hub's limit is at most this one, and in a cluster it is not known before the start.
         limit_replies(pool, self._hub.core.config.limits.maximum_packet_size)
         return Redis(connection_pool=pool)
@@ -109,17 +117,17 @@ class RedisReader:
                 await self._connect()
                 tried.set()
                 await self._consume()
-            except (RedisError, OSError, MqttError) as error:
+            except (RedisError, OSError) as error:
+                self._hub.errors["redis"] += 1
+                self.health.record_failure(str(error) or type(error).__name__)
+                with suppress(RedisError, OSError):
+                    await self._recover(error)
+            except MqttError as error:
                 self._hub.report("redis", self._subject, f"{error} (retrying)", logging.WARNING)
             except Exception:
                 logger.exception("unexpected error while reading from Redis")
             tried.set()
-            await sleep(self._backoff.next_delay())
-
-    def _reset_delay(self) -> None:
-        if self._backoff.failures:
-            logger.info("reading from Redis again")
-        self._backoff.reset()
+            await self.health.wait()
 
     async def _stage(self, body: bytes) -> list[PendingPublication]:
         """Take the publications in *body*, or run its remote command. Raise ValueError or MqttError."""
@@ -131,3 +139,24 @@ class RedisReader:
                 await self._hub.disconnect(parsed)
                 return []
             return await stage(self._hub.streams, parsed, self._info)
+
+
+def _follow_outgoing_rules(pool: Any) -> None:
+    """Make the TCP connections of *pool* try each address, and trust what other outgoing connections do."""
+    if not issubclass(pool.connection_class, Connection):
+        return
+
+    class OutgoingConnection(pool.connection_class):  # type: ignore[misc]
+        async def _connect(self) -> None:
+            self._arguments = {}
+            if context := super()._connection_arguments().get("ssl"):
+                accept_private_authorities(context)
+                self._arguments = {"ssl": context, "server_hostname": self.host}
+            async with asyncio.timeout(self.socket_connect_timeout):
+                self._arguments["sock"] = await open_socket(self.host, self.port)
+            await super()._connect()
+
+        def _connection_arguments(self) -> dict[str, Any]:
+            return self._arguments
+
+    pool.connection_class = OutgoingConnection

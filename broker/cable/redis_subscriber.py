@@ -14,7 +14,13 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from broker.cable.hub import Hub
-from broker.cable.redis_reader import BATCH_SIZE, SOCKET_TIMEOUT_SECONDS, RedisError, RedisReader
+from broker.cable.redis_reader import (
+    BATCH_SIZE,
+    SOCKET_TIMEOUT_SECONDS,
+    RedisError,
+    RedisReader,
+    ResponseError,
+)
 from broker.errors import MqttError
 from broker.timing import monotonic
 
@@ -59,6 +65,11 @@ class RedisSubscriber(RedisReader):
         if subscription is not None:
             await subscription.aclose()
 
+    async def _recover(self, error: Exception) -> None:
+        if isinstance(error, ResponseError):  # the library connects again only after other errors
+            await self._unsubscribe()
+        await super()._recover(error)
+
     async def _close(self) -> None:
         with suppress(RedisError, OSError):
             async with asyncio.timeout(RELEASE_TIMEOUT_SECONDS):
@@ -81,7 +92,7 @@ class RedisSubscriber(RedisReader):
             async with self._busy:
                 if await self._is_responsible():
                     await self._handle(bodies)
-            self._reset_delay()
+            self.health.record_success()
 
     async def _receive(self, seconds: float) -> list[bytes]:
         """Wait up to *seconds* for any reply, and return the broadcasts that have arrived."""

@@ -18,6 +18,8 @@ from broker.cable.publications import optional
 from broker.cable.signing import derive_key
 from broker.diagnostics import quote
 from broker.locks import KeyedLocks
+from broker.outgoing.health import Health
+from broker.outgoing.tls import tls_context
 from broker.timing import monotonic, sleep
 from broker.web.json_text import dump, is_json, parse
 
@@ -80,7 +82,7 @@ class RpcController(Controller):
         self._settings = hub.settings
         self._maximum_reply_bytes = hub.core.config.limits.maximum_outbound_bytes
         self._cancelled_disconnects = 0
-        self._is_unreachable = False
+        self.health = Health("the cable application", logger, hub.core.clock)
         self._header_names = {name.lower() for name in self._settings.rpc_headers}
         self._locks = KeyedLocks()  # by sid
         self._http: aiohttp.ClientSession | None = None
@@ -91,8 +93,10 @@ class RpcController(Controller):
         headers = {"Content-Type": "application/json", "x-anycable-meta-protov": "v1"}
         if key := settings.rpc_key or derive_key(settings.secret, "rpc"):
             headers["Authorization"] = f"Bearer {key}"
+        is_secure = settings.rpc_url.lower().startswith("https:")
+        tls = await asyncio.to_thread(tls_context) if is_secure else None
         self._http = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_SECONDS),
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_SECONDS, ssl=tls or True),
             headers=headers,
             cookie_jar=aiohttp.DummyCookieJar(),  # one client's cookie must not reach another's call
             timeout=aiohttp.ClientTimeout(connect=settings.rpc_timeout / 2),
@@ -183,20 +187,25 @@ class RpcController(Controller):
                 try:
                     return await self._attempt(name, connection.sid, body)
                 except Unreachable as error:
-                    problem = str(error)
                     delay = backoff.next_delay()
                     if name != "disconnect" and clock() + delay > deadline:
-                        raise (ControllerError if name == "connect" else CallNotSent)(problem) from None
-                except CallNotSent as error:  # the call may have run, and only a disconnect can be repeated
-                    problem = str(error)
+                        raise (ControllerError if name == "connect" else CallNotSent)(str(error)) from None
+                except CallNotSent:  # the call may have run, and only a disconnect can be repeated
                     delay = backoff.next_delay()
                     if name != "disconnect" or clock() + delay > deadline:
                         raise
-                self._is_unreachable = True
-                self._hub.log.log(logging.WARNING, "unreachable", "", "%s (retrying)", problem)
                 await sleep(delay)
 
     async def _attempt(self, name: str, sid: str, body: bytes) -> Reply:
+        try:
+            reply = await self._request(name, sid, body)
+        except (Unreachable, ControllerError) as error:
+            self.health.record_failure(str(error))
+            raise
+        self.health.record_success()
+        return reply
+
+    async def _request(self, name: str, sid: str, body: bytes) -> Reply:
         seconds = self._settings.rpc_timeout
         try:
             async with asyncio.timeout(seconds):
@@ -216,9 +225,6 @@ class RpcController(Controller):
         async with self._http.post(url, data=body, headers=headers, allow_redirects=False) as response:
             if response.status != 200:
                 raise _status_error(response.status)
-            if self._is_unreachable:
-                self._is_unreachable = False
-                self._hub.log.log(logging.INFO, "reachable", "", "cable.rpc_url answers again")
             received = bytearray()
             async for chunk in response.content.iter_any():
                 received += chunk

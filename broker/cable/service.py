@@ -16,9 +16,11 @@ from broker.cable.protocol import BROADCASTER
 from broker.cable.publications import RemoteDisconnect, parse_publication
 from broker.cable.sessions import Revocation
 from broker.cable.socket import CableSocket
+from broker.core.service import Problem
 from broker.core.slices import Step
 from broker.core.state import Core
 from broker.errors import BrokerError, ConfigError
+from broker.outgoing.health import Health
 from broker.queue_storage import Logs
 from broker.threads import await_in_loop, running_loop
 from broker.transport.websocket import Handler
@@ -41,18 +43,21 @@ class CableService(WebService):
         self.hub = make_hub(core, logs)
         self.loop: asyncio.AbstractEventLoop | None = None  # set while the broker runs
         self._clients: list[Callable[[], AbstractAsyncContextManager[None]]] = []  # of other servers
+        self._healths: list[Health] = []  # of those servers
         self._running = AsyncExitStack()
         if settings.rpc_url:
             from broker.cable.rpc import RpcController
 
             controller = self.hub.controller = RpcController(self.hub)
             self._clients.append(controller.running)
+            self._healths.append(controller.health)
         if settings.redis_url:
             from broker.cable.redis_consumer import RedisConsumer
             from broker.cable.redis_subscriber import RedisSubscriber
 
-            self._clients.append(RedisConsumer(self.hub).running)
-            self._clients.append(RedisSubscriber(self.hub).running)
+            for reader in (RedisConsumer(self.hub), RedisSubscriber(self.hub)):
+                self._clients.append(reader.running)
+                self._healths.append(reader.health)
 
     async def load(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -77,6 +82,9 @@ class CableService(WebService):
         yield from self.hub.presence.expire(now)
         self.hub.sessions.sweep(now)
         yield from super().sweep(now)
+
+    def problems(self) -> Iterable[Problem]:
+        return [Problem(text) for health in self._healths for text in health.problems()]
 
     def gauges(self) -> Mapping[str, int | str]:
         hub = self.hub

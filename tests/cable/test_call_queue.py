@@ -12,6 +12,7 @@ from aiohttp.test_utils import RawTestServer
 
 from broker import Capacity
 from broker.cable import Controller
+from tests.auth.support import problems
 from tests.cable.support import SECRET, serve, until
 from tests.support.peer import run_async
 from tests.support.ports import free_port
@@ -226,9 +227,10 @@ async def test_actions_and_disconnects_wait_for_a_restarting_application(caplog)
         await staying.drain()  # by now the broker has seen its idle connections end
         staying.send("message", "A", data="{}")
         await leaving.close()
-        await until(lambda: "cannot reach cable.rpc_url" in caplog.text)
+        await until(lambda: "cannot reach cable.rpc_url" in caplog.text and problems(server.broker))
         async with app.running():
             assert await staying.take(1) == ["done"]
+            assert problems(server.broker) == []
             await staying.close()
             await until(lambda: app.calls.count("disconnect") == 2)
 

@@ -5,14 +5,21 @@ import json
 import socket
 import subprocess
 import tracemalloc
+from subprocess import PIPE
 
 import pytest
 
 from broker import Limits, Queues
 from broker.cable.redis_limit import SKIPPED, ReplyFilter
-from tests.cable.support import WAIT, goodbye, serve, until
+from tests.auth.support import problems
+from tests.cable.support import WAIT, Proxy, goodbye, serve, until
+from tests.outgoing.support import NAME
+from tests.outgoing.support import private_authority as private_authority
+from tests.outgoing.support import silent_address as silent_address
+from tests.outgoing.support import two_addresses as two_addresses
 from tests.support.durable import broken_disk, committed
 from tests.support.peer import run_async
+from tests.support.ports import free_port
 from tests.support.tools import require_tool
 
 KEY = "__anycable__"
@@ -25,9 +32,9 @@ class RedisServer:
             self.port = str(probe.getsockname()[1])
         self.url = f"redis://127.0.0.1:{self.port}"
 
-    def start(self):
+    def start(self, *options):
         command = [require_tool("redis-server"), "--bind", "127.0.0.1", "--port", self.port, "--save", ""]
-        self.process = subprocess.Popen(command, cwd=self.folder, stdout=subprocess.PIPE, text=True)
+        self.process = subprocess.Popen([*command, *options], cwd=self.folder, stdout=PIPE, text=True)
         assert any("Ready to accept" in line for line in self.process.stdout)
 
     def kill(self):
@@ -102,6 +109,49 @@ async def test_channel_broadcasts_bad_messages_and_a_restart_of_redis(redis, cap
         await until(redis.subscribers)
         redis.call("PUBLISH", KEY, '{"command":"disconnect","payload":{"identifier":"ada"}}')
         assert await client.receive() == goodbye("remote", False)
+
+
+@run_async
+async def test_broadcasts_follow_a_failover(redis, tmp_path):
+    (tmp_path / "replica").mkdir()
+    replica = RedisServer(tmp_path / "replica")
+    redis.call("CONFIG", "SET", "repl-diskless-sync-delay", "0")
+    replica.start("--replicaof", "127.0.0.1", redis.port, "--repl-diskless-sync-delay", "0")
+    try:
+        async with (
+            Proxy(int(redis.port)) as address,
+            serve(redis_url=address.url.replace("ws:", "redis:").removesuffix("/cable")) as server,
+        ):
+            client = await server.subscriber()
+            await until(lambda: replica.call("EXISTS", KEY) == "1")
+            replica.call("REPLICAOF", "NO", "ONE")
+            redis.call("REPLICAOF", "127.0.0.1", replica.port)
+            await until(lambda: any("read only" in text for text in problems(server.broker)))
+            address.target = int(replica.port)
+            replica.broadcast(1)
+            assert await client.take(1) == [1]
+            await until(lambda: "link_status:up" in redis.call("INFO", "replication"))
+            replica.publish("2")
+            assert await client.take(1) == [2]
+            await until(lambda: not problems(server.broker))
+    finally:
+        replica.kill()
+
+
+@run_async
+async def test_private_authority_behind_a_silent_address(two_addresses, private_authority, tmp_path):
+    redis = RedisServer(tmp_path)
+    port = free_port()
+    files = "--tls-cert-file server.pem --tls-key-file server.key --tls-auth-clients no"
+    redis.start("--tls-port", str(port), *files.split())
+    try:
+        async with serve(redis_url=f"rediss://{NAME}:{port}") as server:
+            client = await server.subscriber()
+            await until(lambda: redis.call("EXISTS", KEY) == "1")
+            redis.broadcast(1)
+            assert await client.take(1) == [1]
+    finally:
+        redis.kill()
 
 
 @run_async
