@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from broker.bridge.set_aside import SetAsideMessage
 
 MAX_LISTED_RETRIES = 20
-COUNTS = ("connections", "sent", "received", "queued", "queued_bytes", "retrying", "set_aside")
+COUNTS = ("connections", "sent", "received", "queued", "queued_bytes", "retrying", "set_aside", "pace")
 BRIDGE = record(
     name=STRING,
     address=STRING,

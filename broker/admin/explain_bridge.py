@@ -59,7 +59,7 @@ def _check_incoming(link: Link, topic_name: str) -> Iterator[Finding]:
         if not match(rule.new_prefix + rule.topic_filter.removeprefix(rule.old_prefix), topic_name):
             continue
         subscription = quote(rule.subscription)
-        if reason := context.refused_filters.get(rule.subscription):
+        if reason := link.explain_refusal(rule.subscription):
             text = f"The remote broker refuses the subscription to {subscription}: {reason}."
             yield Finding("warning", "not_authorized", text, "Grant the bridge read access there.")
         else:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from broker.backoff import Backoff
@@ -14,6 +14,7 @@ from broker.bridge.context import BridgeContext, log
 from broker.bridge.dialer import Dialer, load_tls_files
 from broker.bridge.outbox import Outbox
 from broker.bridge.receiver import Receiver
+from broker.bridge.requests import Requests
 from broker.bridge.sender import Sender
 from broker.bridge.set_aside import SetAside
 from broker.config.bridge import Bridge
@@ -31,8 +32,8 @@ from broker.timing import sleep
 
 STABLE_SECONDS: Final = 10.0  # a connection that lasts this long resets the back-off
 TICK_SECONDS: Final = 0.25
-REQUEST_TIMEOUT_SECONDS: Final = 5.0  # sending begins even if the remote broker ignores a request
-QUICK_RETRY_SECONDS: Final = 1.0  # the longest delay after a connection that a message may have ended
+BEHIND_SECONDS: Final = 60.0  # a backlog that takes longer at the link's pace is a problem
+QUICK_RETRY_SECONDS: Final = 1.0  # from the start of a connection that a packet may have ended to the next
 
 
 class Link:
@@ -46,6 +47,7 @@ class Link:
         self.backlog = BridgeBacklog(context, logs)
         self.set_aside = SetAside(context, logs, self.backlog)
         self.outbox = Outbox(context, self.backlog, self.set_aside)
+        self._requests = Requests(context)
         self._dialers = [Dialer(context, url) for url in (settings.address, *settings.fallback_addresses)]
         self.address = self._dialers[0].address  # of the current or last connection
         self.limits = ServerLimits()  # likewise
@@ -53,7 +55,7 @@ class Link:
         self.connections = 0
         self._is_loaded = False
         self._needs_retained = False  # the remote broker has lost its session
-        self._may_blame_message = False
+        self._may_blame_packet = False
 
     def gauges(self) -> dict[str, int]:
         context = self.context
@@ -67,6 +69,7 @@ class Link:
             "queued_bytes": 0 if backlog is None else backlog.size,
             "retrying": len(self.outbox.retries.histories),
             "set_aside": len(self.set_aside),
+            "pace": round(self.outbox.pace.rate) if self.outbox.pace.is_limited else 0,
         }
 
     def problems(self) -> Iterator[str]:
@@ -82,12 +85,21 @@ class Link:
             yield f"is retrying {_count_messages(len(histories))}, {first}"
         elif unanswered := self.outbox.find_overdue():
             yield f"gets no acknowledgement for a message on {quote(unanswered.topic_name)}"
+        if context.is_connected and 0 < gauges["pace"] * BEHIND_SECONDS < gauges["queued"]:
+            limit = "the remote broker's limit" if self.outbox.pace.is_slowed else "bridges.maximum_rate"
+            yield f"has {gauges['queued']} messages waiting, and sends {gauges['pace']} a second ({limit})"
+        yield from self._requests.problems()
         if context.incoming_problem:
             yield context.incoming_problem
         for topic_filter, reason in context.refused_filters.items():
             yield f"cannot subscribe to {quote(topic_filter)}: {reason}"
         if gauges["set_aside"]:
             yield f"has set {_count_messages(gauges['set_aside'])} aside"
+
+    def explain_refusal(self, topic_filter: str) -> str:
+        """Return why the bridge is not subscribed to a remote filter, or ""."""
+        reason = self.context.refused_filters.get(topic_filter)
+        return reason or self._requests.find_reason(_name_subscription(topic_filter))
 
     async def start(self) -> None:
         self.backlog.load()
@@ -111,7 +123,7 @@ class Link:
         settings = self._settings
         backoff = Backoff(settings.retry_delay, max(settings.retry_delay, settings.maximum_retry_delay))
         while True:
-            self._may_blame_message = False
+            self._may_blame_packet = False
             for dialer in self._dialers:
                 connections = self.connections
                 began = self._core.clock()
@@ -128,8 +140,8 @@ class Link:
                     if self._core.clock() - began >= STABLE_SECONDS:
                         backoff.reset()
                     break
-            if self._may_blame_message:
-                await sleep(min(settings.retry_delay, QUICK_RETRY_SECONDS))
+            if self._may_blame_packet:
+                await sleep(min(settings.retry_delay, began + QUICK_RETRY_SECONDS - self._core.clock()))
             else:
                 await sleep(backoff.next_delay())
 
@@ -192,10 +204,15 @@ class Link:
                 # Subscribing fetches retained messages, which must not replace newer ones in the backlog.
                 await sender.caught_up
                 await self._subscribe(connection, two_way=True)
+                while self._requests.problems():
+                    await sleep(TICK_SECONDS)
+                    await self._requests.retry_forbidden(connection)
         finally:
             self._set_connected(False)
-            if sender is not None:
-                self._may_blame_message = sender.stop()
+            ending = connection.ended.result() if connection.ended.done() else None
+            may_blame_request = self._requests.finish(ending)
+            may_blame_message = sender is not None and sender.stop(is_explained=may_blame_request)
+            self._may_blame_packet = may_blame_request or may_blame_message
             self.backlog.close()
             if not self._settings.queue_offline:
                 self.outbox.discard()
@@ -229,9 +246,10 @@ class Link:
         if topic_name := self.context.state_topic:
             limits = connection.limits
             retain = self._settings.retain and limits.retain_available
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
-                    await connection.publish(Publish(topic_name, b"1", min(1, limits.maximum_qos), retain))
+            publish = partial(
+                connection.publish, Publish(topic_name, b"1", min(1, limits.maximum_qos), retain)
+            )
+            await self._requests.make(connection, {f"publish its state on {topic_name!r}": publish})
 
     async def _subscribe(self, connection: OutgoingConnection, two_way: bool) -> None:
         """Subscribe even if the session exists, which also fetches the current retained messages."""
@@ -241,10 +259,11 @@ class Link:
             if rule.is_two_way == two_way:
                 levels[rule.subscription] = max(rule.qos, levels.get(rule.subscription, 0))
         # One filter in each packet, because some services limit their number.
-        requests = [self._subscribe_to(connection, topic_filter, qos) for topic_filter, qos in levels.items()]
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
-                await asyncio.gather(*requests)
+        requests = {
+            _name_subscription(topic_filter): partial(self._subscribe_to, connection, topic_filter, qos)
+            for topic_filter, qos in levels.items()
+        }
+        await self._requests.make(connection, requests)
 
     async def _subscribe_to(self, connection: OutgoingConnection, topic_filter: str, qos: int) -> None:
         no_local = not topic_filter.startswith("$share/")  # [MQTT-3.8.3-4]
@@ -272,12 +291,16 @@ class Link:
         self._needs_retained = False
         await self.backlog.add_changed()
         await self._core.journal.drain(STABLE_SECONDS)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
-                for topic_filter in set(previous.get("in", ())).difference(current["in"]):
-                    await connection.unsubscribe([topic_filter])
+        old = set(previous.get("in", ())).difference(current["in"])
+        requests = {f"unsubscribe from {each!r}": partial(connection.unsubscribe, [each]) for each in old}
+        await self._requests.make(connection, requests)
+        self._requests.give_up(requests)  # the Receiver refuses what an old filter still brings
         if current != previous:
             self._core.notes.put(context.note_key, json.dumps(current).encode())
+
+
+def _name_subscription(topic_filter: str) -> str:
+    return f"subscribe to {topic_filter!r}"
 
 
 def _count_messages(count: int) -> str:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from broker.bridge.backlog import BridgeBacklog
 from broker.bridge.context import BridgeContext
 from broker.bridge.encoder import Obsolete
+from broker.bridge.order import finish_in_order
+from broker.bridge.pace import Pace
 from broker.bridge.progress import NEW, Flight, Stage
 from broker.bridge.retries import Failure, Retries
 from broker.bridge.set_aside import SetAside
-from broker.bridge.watchdog import SHORTEST_TIMEOUT_SECONDS, Watchdog, sent_by
+from broker.bridge.watchdog import DISCARD_TIMEOUT_SECONDS, SHORTEST_TIMEOUT_SECONDS, Watchdog, sent_by
 from broker.diagnostics import quote
 from broker.errors import MqttError
 from broker.packet.message import Message
@@ -22,14 +24,18 @@ class Outbox:
         self._set_aside = set_aside
         self.backlog = backlog
         self.progress = backlog.progress
-        self.retries = Retries(context.settings.retry_delay)
+        self.pace = Pace(context)
+        self.retries = Retries(context.settings.retry_delay, self.pace)
         self.watchdog = Watchdog()
+        self.discard_watchdog = Watchdog(DISCARD_TIMEOUT_SECONDS)
 
     def fail(self, flight: Flight, failure: Failure, reason: str) -> None:
         """Make a flight that is no longer on the connection wait for its next attempt, or give it up."""
         context = self._context
         now = context.core.clock()
         is_short = self.backlog.is_short
+        if failure in (Failure.QUOTA, Failure.REFUSAL):
+            self.pace.record_refusal(flight, now)
         if self.retries.fail(flight, failure, reason, now, is_short):
             message = flight.record.message
             is_kept = self._set_aside.add(message, reason)
@@ -74,7 +80,13 @@ class Outbox:
         del self.progress.flights[flight.packet_id]
         if flight.stage is not NEW:
             self.progress.abandoned_ids.add(flight.packet_id)
-        self.retries.finish(flight, is_accepted=False)
+        self.finish(flight, is_accepted=False)
+
+    def finish(self, flight: Flight, is_accepted: bool) -> None:
+        """Let the messages behind a flight that has left `progress.flights` follow."""
+        self.retries.finish(flight, is_accepted)
+        if repeat := finish_in_order(self.progress, flight, is_accepted):
+            self.retries.add_waiting(repeat)
 
     def find_overdue(self) -> Flight | None:
         """Return a message that has been unanswered for long, if there is one."""
@@ -101,6 +113,7 @@ class Outbox:
         if flights:
             text = f"dropped the unacknowledged messages, the first on {quote(flights[0].topic_name)}"
             self._context.warn("discard", f"{text} (bridges.queue_offline)")
+        progress.overtakers.clear()
         for flight in flights:
             self._context.drop(flight.record.message, "bridge_offline")
             self.abandon(flight)

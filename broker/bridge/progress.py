@@ -32,7 +32,10 @@ NEW: Final = Stage.NEW
 class Flight:
     """A QoS 1 or 2 message between its first attempt and its final acknowledgement."""
 
-    __slots__ = ("is_duplicate", "losses", "number", "packet_id", "record", "sent_at", "stage")
+    __slots__ = (
+        "attempt", "has_failed", "is_duplicate", "is_repeat", "is_superseded", "losses", "needs_repeat",
+        "number", "packet_id", "record", "sent_at", "stage",
+    )  # fmt: skip
 
     def __init__(self, record: Record, packet_id: int, number: int) -> None:
         self.record = record
@@ -42,6 +45,11 @@ class Flight:
         self.is_duplicate = False  # the remote session may have received it
         self.sent_at: float | None = None  # None unless it waits for an answer on the current connection
         self.losses = 0  # connections that the remote broker closed instead of answering it
+        self.attempt = 0  # the place of its latest PUBLISH among all that the bridge has sent
+        self.has_failed = False
+        self.is_superseded = False  # the remote broker retains a later message of its topic
+        self.needs_repeat = False  # it was accepted, but an earlier message arrived after it
+        self.is_repeat = False  # it is sent again for that reason
 
     @property
     def topic_name(self) -> str:
@@ -66,6 +74,8 @@ class Progress:
         self.flights: dict[int, Flight] = {}  # by Packet Identifier
         self.passed_over: dict[str, PassedOver] = {}
         self.passed_over_count = 0
+        self.overtakers: dict[str, Flight] = {}  # by topic; see `order.py`
+        self.attempts = 0
         # Identifiers of QoS 2 messages that were given up. They need a PUBREL before they are used again.
         self.abandoned_ids: set[int] = set()
         self._flight_count = 0
@@ -115,6 +125,7 @@ class Progress:
     def skip_all(self, log: Log) -> None:
         """Count every committed record as finished."""
         self.flights.clear()
+        self.overtakers.clear()
         self.passed_over.clear()
         self.passed_over_count = 0
         self.next_offset = log.newest + 1
@@ -129,6 +140,11 @@ class Progress:
             "passed_over": {name: (entry.offset, entry.count) for name, entry in self.passed_over.items()},
             "abandoned": sorted(self.abandoned_ids),
         }
+        if self.overtakers:
+            state["overtakers"] = [each.record.offset for each in self.overtakers.values()]
+        kept = (*self.flights.values(), *self.overtakers.values())
+        if superseded := [each.record.offset for each in kept if each.is_superseded]:
+            state["superseded"] = superseded
         value = json.dumps(state, separators=(",", ":")).encode()
         if value != self._notes.get(self._key):
             self._notes.put(self._key, value)
@@ -138,6 +154,7 @@ class Progress:
         state = json.loads(self._notes.get(self._key) or b"{}")
         stored = {offset: (packet_id, stage) for offset, packet_id, stage in state.get("flights", ())}
         records = await log.fetch(stored)
+        overtakers = await log.fetch(state.get("overtakers", ()))
         self.next_offset = min(max(state.get("next", 1), log.oldest), log.newest + 1)
         self.abandoned_ids = set(state.get("abandoned", ()))
         self.passed_over = {name: PassedOver(*entry) for name, entry in state.get("passed_over", {}).items()}
@@ -148,3 +165,7 @@ class Progress:
             flight = self.flights[packet_id] = Flight(record, packet_id, self._flight_count)
             flight.stage = Stage(stage)
             flight.is_duplicate = True
+        self.overtakers = {record.message.topic_name: Flight(record, 0, 0) for record in overtakers}
+        superseded = set(state.get("superseded", ()))
+        for flight in (*self.flights.values(), *self.overtakers.values()):
+            flight.is_superseded = flight.record.offset in superseded

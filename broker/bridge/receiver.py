@@ -235,8 +235,11 @@ class Receiver:
         properties = context.mark(remote)
         retain = remote.retain and limits.retain_available
         if properties is None:
-            if not (retain and remote.payload and context.outgoing_rules.translate(topic_name)):
-                context.drop(remote, "bridge_loop")
+            outgoing = context.outgoing_rules.translate(topic_name)
+            if not (retain and remote.payload and outgoing):
+                # A broker that ignores No Local returns what it is sent. That is no loop, and loses nothing.
+                if outgoing is None or outgoing.topic_name != remote.topic_name:
+                    context.drop(remote, "bridge_loop")
                 return None
             # Subscribing fetches the retained messages that this bridge sent. Take those that are missing.
             if context.core.hooks.store_retained.is_handled or context.core.retained.has_topic(topic_name):

@@ -15,12 +15,15 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from broker.backoff import Backoff
+from broker.bridge.pace import Pace
 from broker.bridge.progress import Flight, Stage
 from broker.errors import ReasonCode
 
 PATIENCE_SECONDS: Final = 10.0
 QUOTA_PATIENCE_SECONDS: Final = 300.0
 MIN_FAILURES: Final = 2
+MIN_LOSSY_FAILURES: Final = 5  # while other messages fail through no fault of their own
+PACED_DELAY_SECONDS: Final = 0.1  # the first delay if the pace has been lowered instead
 MAX_DELAY_SECONDS: Final = 5.0
 MAX_IDLE_DELAY_SECONDS: Final = 60.0  # for a message that ends the connection and delays no other
 VERDICT_SECONDS: Final = 60.0  # how long the failures of a topic count for its next message
@@ -74,9 +77,11 @@ class Verdict(NamedTuple):
 class Retries:
     """Holds the flights that wait to be sent again. Times are seconds on the broker's clock."""
 
-    def __init__(self, retry_delay: float) -> None:
+    def __init__(self, retry_delay: float, pace: Pace) -> None:
+        self._pace = pace
         first_delay = min(retry_delay, MAX_DELAY_SECONDS)
         self._backoff = Backoff(first_delay, MAX_DELAY_SECONDS)
+        self._paced_backoff = Backoff(min(first_delay, PACED_DELAY_SECONDS), MAX_DELAY_SECONDS)
         self._idle_backoff = Backoff(first_delay, MAX_IDLE_DELAY_SECONDS)
         self.waiting: list[Flight] = []  # in the order of the backlog
         self.histories: dict[Flight, History] = {}
@@ -123,11 +128,14 @@ class Retries:
         if not history.is_overtaken and (blocker is None or flight.record.offset < blocker.record.offset):
             blocker = self._blockers[topic_name] = flight
             self.has_changed = True
+        is_lossy = self._pace.is_lossy(now)
         verdict = self.verdicts.get(topic_name)
-        if verdict is not None and verdict.reason == reason and self._accepts_others(topic_name):
+        has_verdict = verdict is not None and verdict.reason == reason
+        if has_verdict and (history.count > 1 or not is_lossy) and self._accepts_others(topic_name):
             return True
         age = now - history.first_at
-        is_lasting = history.count >= MIN_FAILURES and age >= PATIENCE_SECONDS
+        min_failures = MIN_LOSSY_FAILURES if is_lossy else MIN_FAILURES
+        is_lasting = history.count >= min_failures and age >= PATIENCE_SECONDS
         may_wait = failure is Failure.QUOTA and not is_short and age < QUOTA_PATIENCE_SECONDS
         is_passed = self.last_accepted > flight.number
         if is_lasting and not may_wait and is_passed and self._accepts_others(topic_name):
@@ -199,6 +207,8 @@ class Retries:
             is_harmless = not has_followers and self.last_accepted < flight.number
             if history.failure is Failure.DISCONNECTION and is_harmless:
                 backoff = self._idle_backoff
+            elif history.failure not in COSTLY_FAILURES and self._pace.is_slowed:
+                backoff = self._paced_backoff
             delay = backoff.full_delay(history.count)  # each call must give the same answer
             is_postponed = is_early and history.failure in COSTLY_FAILURES
             waits_for_probe = has_followers and flight.topic_name in self._probes

@@ -8,6 +8,7 @@ from typing import Final
 
 from broker.bridge.context import BridgeContext
 from broker.bridge.encoder import Encoder, Obsolete
+from broker.bridge.order import supersede_retained
 from broker.bridge.outbox import Outbox
 from broker.bridge.output import GatedOutput
 from broker.bridge.progress import NEW, Flight, Stage
@@ -18,6 +19,7 @@ from broker.errors import MqttError, ReasonCode
 from broker.futures import resolve
 from broker.mqtt_client import OutgoingConnection, describe_reason
 from broker.mqtt_client.connection import FIRST_FAILURE_CODE, Acknowledgement
+from broker.mqtt_client.errors import UNRELATED_CODES
 from broker.packet.codec import encode
 from broker.packet.packets import Pubcomp, Pubrec, Pubrel
 from broker.queue_storage import Reader, Record
@@ -27,18 +29,8 @@ MAX_WINDOW_BYTES: Final = 16 << 20
 MAX_WRITE_BYTES: Final = 256 << 10
 SUSPICIOUS_LOSSES: Final = 2  # a message that was unanswered at the end of this many connections goes alone
 SUSPECT_DELAY_SECONDS: Final = 1.0  # other messages get this much of each connection before a culprit does
-# With these codes in DISCONNECT, no message is to blame.
-UNRELATED_CODES: Final = frozenset(
-    {
-        ReasonCode.SERVER_BUSY,
-        ReasonCode.SERVER_SHUTTING_DOWN,
-        ReasonCode.KEEP_ALIVE_TIMEOUT,
-        ReasonCode.SESSION_TAKEN_OVER,
-        ReasonCode.USE_ANOTHER_SERVER,
-        ReasonCode.SERVER_MOVED,
-        ReasonCode.MAXIMUM_CONNECT_TIME,
-    }
-)
+MIN_DISCARDED: Final = 2  # overtaken messages that show a limit on the link
+MIN_STALLED: Final = 5  # the same if nothing has overtaken them
 
 
 class Sender:
@@ -54,6 +46,10 @@ class Sender:
         self._encoder = Encoder(context, connection.limits)
         self._output = GatedOutput(connection, context.core.journal)
         self._watchdog = outbox.watchdog
+        self._discard_watchdog = outbox.discard_watchdog
+        self._pace = outbox.pace
+        self._pace_timer: asyncio.TimerHandle | None = None
+        self._last_answered = 0  # the highest `Flight.attempt` with an answer on this connection
         self._has_timed_out = False
         self._window = min(context.settings.in_flight, connection.limits.receive_maximum)
         # mosquitto acknowledges and discards an MQTT 3 client's QoS 2 messages beyond its own window.
@@ -80,19 +76,24 @@ class Sender:
         progress = self._progress
         self._retries.waiting = sorted(progress.flights.values(), key=lambda flight: flight.record.offset)
         self._retries.has_changed = True
-        self._watchdog.reset()
+        self._reset_watchdogs()
         self._connection.on_acknowledgements = self._handle_acknowledgements
         self._outbox.backlog.on_append = self._schedule
         self._connection.on_writable = self._send
         self.tick()
 
-    def stop(self) -> bool:
-        """Take back the unanswered flights. Return True if one of them may have ended the connection."""
+    def stop(self, is_explained: bool) -> bool:
+        """Take back the unanswered flights. Return True if one of them may have ended the connection.
+
+        *is_explained* says that another packet is suspected of that.
+        """
         self._reader.close()
+        if self._pace_timer is not None:
+            self._pace_timer.cancel()
         unanswered = self._find_unanswered()
         ending = self._connection.ended.result() if self._connection.ended.done() else None
         is_related = False
-        if unanswered and ending is not None and ending.by_server:
+        if unanswered and ending is not None and ending.by_server and not is_explained:
             is_related = ending.reason_code not in UNRELATED_CODES
             if is_related:
                 self._record_loss(unanswered, ending.reason_code)
@@ -103,6 +104,8 @@ class Sender:
     def _record_loss(self, unanswered: list[Flight], reason_code: int | None) -> None:
         for flight in unanswered:
             flight.losses += 1
+        if FAILURE_BY_CODE.get(reason_code) is Failure.QUOTA:
+            self._pace.record_loss(unanswered, self._clock())
         if len(unanswered) > 1 or unanswered[0].losses < SUSPICIOUS_LOSSES:
             return
         failure = FAILURE_BY_CODE.get(reason_code, Failure.DISCONNECTION)
@@ -117,11 +120,16 @@ class Sender:
         """Act on the deadlines that have passed. Call this several times a second."""
         now = self._clock()
         self._retries.sweep(now)
+        self._pace.tick(now)
         if self._output.held_bytes:
-            self._watchdog.reset()
-        elif self._unanswered:
+            self._reset_watchdogs()
+        elif self._unanswered and not self._check_discarded(now):
             self._check_unanswered(now)
         self._send()
+
+    def _reset_watchdogs(self) -> None:
+        self._watchdog.reset()
+        self._discard_watchdog.reset()
 
     # ---- sending
 
@@ -164,12 +172,23 @@ class Sender:
             self._released_ids.add(packet_id)
             self._packets.append(self._encode_pubrel(packet_id))
 
-    def _has_room(self, record: Record) -> bool:
+    def _has_room(self, record: Record, now: float) -> bool:
         window = self._qos2_window if record.message.qos == 2 else self._window
         if self._unanswered < window and self._unanswered_bytes < MAX_WINDOW_BYTES and self._suspect is None:
-            return True
+            return not self._pace.is_limited or self._is_on_pace(now)
         self._is_stalled = True
         return False
+
+    def _is_on_pace(self, now: float) -> bool:
+        """Return True if the pace allows a message. Otherwise send again when it does."""
+        delay = self._pace.find_delay(now)
+        if delay and self._pace_timer is None:
+            self._pace_timer = asyncio.get_running_loop().call_later(delay, self._resume)
+        return not delay
+
+    def _resume(self) -> None:
+        self._pace_timer = None
+        self._send()
 
     def _send_waiting(self, now: float) -> bool:
         """Send the flights that are due. Return False if one of them has to wait for room."""
@@ -183,7 +202,7 @@ class Sender:
             is_suspect = flight.losses >= SUSPICIOUS_LOSSES
             if not retries.is_due(flight, now, has_followers, is_early):
                 retries.waiting.append(flight)
-            elif not self._has_room(flight.record) or (is_suspect and self._unanswered):
+            elif not self._has_room(flight.record, now) or (is_suspect and self._unanswered):
                 self._is_stalled = True
                 retries.waiting += waiting[index:]
                 return False
@@ -204,7 +223,7 @@ class Sender:
                 self._reposition()
             if not unread:
                 unread += self._take_records()
-            if not (unread and limit and self._has_room(unread[0])):
+            if not (unread and limit and self._has_room(unread[0], now)):
                 return
             record = unread.popleft()
             if record.offset >= progress.next_offset and not (retries.histories or progress.passed_over):
@@ -253,6 +272,8 @@ class Sender:
     def _send_record(self, record: Record, flight: Flight | None, now: float) -> int:
         """Queue the next packet of a message and return its size, or give the message up and return 0."""
         message = record.message
+        if flight is not None and flight.is_superseded:
+            message = message.with_(client_id="")  # without RETAIN
         qos = message.qos if message.qos <= self._maximum_qos else self._maximum_qos
         if qos and self._retries.verdicts and self._outbox.set_aside_untried(message, flight):
             self._needs_commit = True
@@ -266,12 +287,16 @@ class Sender:
                 packet = self._encode_pubrel(flight.packet_id)
             else:
                 flight = flight or self._progress.add_flight(record)
+                self._progress.attempts += 1
+                flight.attempt = self._progress.attempts
                 packet = self._encoder.encode(message, qos, flight.packet_id, flight.is_duplicate, now)
         except MqttError as error:
             self._outbox.reject(message, flight, error)
             self._needs_commit = self._needs_commit or not isinstance(error, Obsolete)
             return 0
         self._packets.append(packet)
+        if self._pace.is_limited:
+            self._pace.record_sent()
         if flight is not None and qos:
             flight.sent_at = now
             flight.is_duplicate = True
@@ -282,6 +307,8 @@ class Sender:
                 self._needs_commit = True
             return len(packet)
         self._context.sent += 1
+        self._pace.count_accepted(1, now)
+        supersede_retained(self._progress, record)
         if flight is not None:  # this remote broker allows only QoS 0
             self._outbox.abandon(flight)
             return 0
@@ -306,7 +333,10 @@ class Sender:
             return
         flights = self._progress.flights
         retries = self._retries
+        pace = self._pace
+        now = self._clock()
         sent_at = None
+        accepted = 0
         for packet in packets:
             flight = flights.get(packet.packet_id)
             if type(packet) is Pubcomp and (flight is None or flight.stage is not Stage.RELEASED):
@@ -317,28 +347,40 @@ class Sender:
             if flight is None or flight.sent_at is None:
                 continue
             sent_at = flight.sent_at
+            if flight.attempt > self._last_answered:
+                self._last_answered = flight.attempt
             is_refusal = packet.reason_code >= FIRST_FAILURE_CODE and type(packet) is not Pubcomp
             if type(packet) is Pubrec and not is_refusal:
                 flight.stage = Stage.RELEASED
-                flight.sent_at = self._clock()
+                flight.sent_at = now
                 self._packets.append(self._encode_pubrel(flight.packet_id))
                 self._needs_commit = True
                 continue
             self._unanswered -= 1
             self._unanswered_bytes -= flight.record.size
             if is_refusal:
+                pace.count_accepted(accepted, now)  # the refusal may start a measurement
+                accepted = 0
                 self._handle_refusal(flight, packet)
                 continue
+            is_oldest = next(iter(flights)) == packet.packet_id
             del flights[packet.packet_id]
-            self._context.sent += 1
+            accepted += 1
+            self._context.sent += not flight.is_repeat
             if flight.number > retries.last_accepted:
                 retries.last_accepted = flight.number
-            if retries.histories or retries.verdicts:
+            if pace.failed_topics or flight.has_failed:
+                pace.examine_accepted(flight, now)
+            if not is_oldest or self._progress.overtakers:
+                self._outbox.finish(flight, is_accepted=True)
+            elif retries.histories or retries.verdicts:
                 retries.finish(flight, is_accepted=True)
+        pace.count_accepted(accepted, now)
         if not self._unanswered:
             self._suspect = None
         if sent_at is not None:
-            self._watchdog.record_answer(sent_at, self._clock())
+            self._watchdog.record_answer(sent_at, now)
+            self._discard_watchdog.record_answer(sent_at, now)
         if self._is_stalled or self._packets or self._needs_commit or retries.has_changed or retries.waiting:
             self._send()
         elif not self.caught_up.done():
@@ -359,6 +401,24 @@ class Sender:
     def _find_unanswered(self) -> list[Flight]:
         return [flight for flight in self._progress.flights.values() if flight.sent_at is not None]
 
+    def _check_discarded(self, now: float) -> bool:
+        """Reconnect and return True if the remote broker seems to discard what exceeds its rate."""
+        pace = self._pace
+        watchdog = self._discard_watchdog
+        if not (pace.may_slow_down and self._last_answered):
+            watchdog.reset()
+            return False
+        overdue = watchdog.find_overdue(self._connection, self._find_unanswered(), now)
+        lost = [flight for flight in overdue if flight.attempt < self._last_answered]
+        # A broker that can refuse a message but answers none is more likely to be busy.
+        if not watchdog.has_recent_answer(now) and (pace.is_slowed or not self._context.is_v5):
+            lost = overdue if pace.is_slowed or len(overdue) >= MIN_STALLED else lost
+        if len(lost) < (1 if pace.is_slowed else MIN_DISCARDED) or not pace.record_loss(lost, now):
+            return False
+        self._has_timed_out = True
+        self._connection.abort("messages were not acknowledged, so they are sent again more slowly")
+        return True
+
     def _check_unanswered(self, now: float) -> None:
         """Reconnect if unanswered messages hold up others. MQTT allows no resend on the same connection."""
         overdue = self._watchdog.find_overdue(self._connection, self._find_unanswered(), now)
@@ -376,6 +436,9 @@ class Sender:
             return
         if not is_overtaken:
             self._watchdog.extend_timeout()
+        if len(overdue) >= MIN_DISCARDED:
+            self._pace.record_loss(overdue, now)
+        first.has_failed = True
         history = self._retries.histories.get(first)
         is_alone = history is not None and history.is_overtaken  # its topic is not at fault
         for flight in [first] if is_alone else overdue:

@@ -10,6 +10,7 @@ from typing import Final
 from broker.bridge.progress import Flight
 from broker.mqtt_client import OutgoingConnection
 
+DISCARD_TIMEOUT_SECONDS: Final = 1.5  # enough to suspect the link, but not to blame a message
 SHORTEST_TIMEOUT_SECONDS: Final = 8.0
 LONGEST_TIMEOUT_SECONDS: Final = 64.0
 
@@ -20,8 +21,9 @@ class Watchdog:
     The timeout doubles while the remote broker answers no message in time, so that a slow one can catch up.
     """
 
-    def __init__(self) -> None:
-        self._timeout = SHORTEST_TIMEOUT_SECONDS
+    def __init__(self, shortest_timeout: float = SHORTEST_TIMEOUT_SECONDS) -> None:
+        self._shortest_timeout = shortest_timeout
+        self._timeout = shortest_timeout
         self._answered_at = -inf
         self._ping: asyncio.Future[None] | None = None
         self._ping_sent_at = 0.0
@@ -34,8 +36,8 @@ class Watchdog:
 
     def record_answer(self, sent_at: float, now: float) -> None:
         self._answered_at = now
-        if now - sent_at < SHORTEST_TIMEOUT_SECONDS / 2:
-            self._timeout = SHORTEST_TIMEOUT_SECONDS
+        if now - sent_at < self._shortest_timeout / 2:
+            self._timeout = self._shortest_timeout
 
     def extend_timeout(self) -> None:
         self._timeout = min(2 * self._timeout, LONGEST_TIMEOUT_SECONDS)

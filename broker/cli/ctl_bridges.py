@@ -50,6 +50,8 @@ def _show_bridges(table: Table, broker: RemoteBroker, args: argparse.Namespace) 
     lines = table(bridges, BRIDGE_COLUMNS)
     for bridge in bridges:
         name = bridge["name"]
+        if pace := bridge.get("pace"):
+            lines.append(f"{name}: sends at most {pace} messages a second")
         if oldest := bridge["oldest"]:
             lines.append(f"{name}: oldest message, {oldest['seconds_ago']:.0f} s old: {oldest['topic']}")
         if error := bridge["last_error"]:

@@ -133,6 +133,8 @@ class Bridge(Section):
     """Longest delay between two attempts."""
     in_flight: Annotated[int, Between(1, 1000)] = 100
     """Messages to send before waiting for their acknowledgements, unless the remote broker allows fewer."""
+    maximum_rate: Count = 0
+    """Messages to send in a second. 0 means as many as the remote broker accepts."""
     maximum_packet_size: Size = MAXIMUM_PACKET_SIZE
     """Set larger outgoing messages aside. An MQTT 5 broker can announce a lower limit."""
     maximum_bytes: Size = 1024 * MIB

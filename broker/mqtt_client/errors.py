@@ -2,8 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker.errors import ReasonCode
 from broker.packet.packets import NO_PROPERTIES, Properties
+
+# With these codes in DISCONNECT, no packet of the client is to blame.
+UNRELATED_CODES: Final = frozenset(
+    {
+        ReasonCode.SERVER_BUSY,
+        ReasonCode.SERVER_SHUTTING_DOWN,
+        ReasonCode.KEEP_ALIVE_TIMEOUT,
+        ReasonCode.SESSION_TAKEN_OVER,
+        ReasonCode.USE_ANOTHER_SERVER,
+        ReasonCode.SERVER_MOVED,
+        ReasonCode.MAXIMUM_CONNECT_TIME,
+    }
+)
 
 
 def describe_reason(reason_code: int, properties: Properties = NO_PROPERTIES) -> str:

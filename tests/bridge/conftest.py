@@ -65,8 +65,8 @@ class Site:
         self.wait_for_log("running")
         return port
 
-    def scripted(self, *arguments, tls=None):
-        remote = Remote(*arguments)
+    def scripted(self, *arguments, tls=None, kind=Remote):
+        remote = kind(*arguments)
         self.thread.run(remote.start(tls), 30)
         self.stack.callback(lambda: self.thread.run(remote.close(), 30))
         return remote

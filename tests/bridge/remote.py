@@ -18,6 +18,8 @@ from broker.packet.packets import (
     Pubrel,
     Suback,
     Subscribe,
+    Unsuback,
+    Unsubscribe,
 )
 from broker.packet.reader import PacketReader
 
@@ -40,6 +42,7 @@ class Remote:
         self.refuse_connect = lambda packet: 0
         self.session_present = False
         self.ignored_types = ()
+        self.closes_for = lambda packet: False
         self.received = []  # every packet
         self.accepted = []  # payloads
         self.connections = 0
@@ -85,6 +88,8 @@ class Remote:
     def _answer(self, packet):
         if isinstance(packet, self.ignored_types):
             return "ignore"
+        if self.closes_for(packet):
+            return "close"
         match packet:
             case Connect():
                 self._version = packet.version
@@ -104,6 +109,8 @@ class Remote:
                 return Pubcomp(packet.packet_id)
             case Subscribe():
                 return Suback(packet.packet_id, [request.qos for request in packet.requests])
+            case Unsubscribe():
+                return Unsuback(packet.packet_id, [0])
             case Pingreq():
                 return Pingresp()
         return "ignore"

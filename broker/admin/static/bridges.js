@@ -83,6 +83,7 @@ function card(bridge) {
       "Remote broker": bridge.address,
       Backlog: `${count(bridge.queued)} (${bytes(bridge.queued_bytes)})`,
       "Oldest message": oldest && `${oldest.topic}, ${ago(oldest)}`,
+      Pace: bridge.pace ? `${count(bridge.pace)} messages a second` : null,
       Retrying: retrying.join("\n") || null,
       "Last error": error && `${error.text} (${ago(error)})`,
       Totals: `${count(bridge.sent)} sent, ${count(bridge.received)} received`,
