@@ -1,10 +1,11 @@
 """Measure a bystander's longest wait while something happens to a whole fleet at once.
 
-    python benchmarks/crowds.py [wills] [expiry] [fan-out] [--release FOLDER] [--scale 0.1] [--folder DIR]
+    python benchmarks/crowds.py [wills] [expiry] [fan-out] [users] [--release FOLDER] [--scale 0.1]
 
 wills    15,000 persistent clients with wills lose their connections.
 expiry   100,000 offline sessions, each with a queued message, expire in the same sweep.
 fan-out  One QoS 2 message is queued for 100,000 offline sessions.
+users    Among 50,000 users with rules, 5,000 of them connected, one is added, changed, banned and removed.
 
 The bystander sends one ping after the other. Needs Linux and two idle cores. With the source tree of 0.3.0
 as the release and at full scale, the exit status is 1 if a goal is missed.
@@ -32,12 +33,16 @@ import peers
 from backlog import LOAD_CORE, TIMEOUT_SECONDS, VERSION, Client, Server, statistic
 from mqttload import compare
 
+from broker.admin.remote import RemoteBroker
+from broker.auth.hashes import hash_pbkdf2
 from broker.packet.codec import encode
 from broker.packet.packets import Connect, Pingreq, Pubcomp, Publish, Pubrel, Will
 
 GOAL = 0.05  # of the release's longest wait
 CONNECTIONS = 15_000
 SESSIONS = 100_000
+USERS = 50_000
+USER_SETTINGS = '[auth]\npassword_file = "passwords"\nanonymous = "loopback"\n[acl]\nfile = "rules"'
 CONNECTS_AT_ONCE = 500
 CONNACK_BYTES = 4
 PING_PAUSE_SECONDS = 0.002
@@ -185,10 +190,38 @@ def expiry(server: Server, scale: float) -> Result:
         return measure(expire)
 
 
+def users(server: Server, scale: float) -> Result:
+    names = [f"device-{number}" for number in range(round(USERS * scale))]
+    rules = (f"user {name}\ntopic write sensors/{name}/#\ntopic read commands/{name}\n" for name in names)
+    (server.folder / "rules").write_text("".join(rules))
+    (server.folder / "passwords").write_text("".join(f"{name}:{hash_pbkdf2(b'x', 1)}\n" for name in names))
+    with server.running(), bystander(server) as measure, contextlib.ExitStack() as fleet:
+        for name in names[::10]:
+            stream = fleet.enter_context(
+                socket.create_connection(("127.0.0.1", server.port), TIMEOUT_SECONDS)
+            )
+            stream.sendall(
+                encode(Connect(name, VERSION, keep_alive=0, user_name=name, password=b"x"), VERSION)
+            )
+            if stream.recv(CONNACK_BYTES)[3:] != b"\0":
+                sys.exit("the broker refused a connection")
+        control = fleet.enter_context(contextlib.closing(RemoteBroker(f"unix:{server.folder}/b.db-ctl")))
+
+        def change() -> None:
+            control.call("POST", "/users", {"user_name": "new", "password": "x", "rules": ["read a"]})
+            control.call("POST", "/rules", {"user_name": names[0], "rules": ["read b"]})
+            control.call("POST", "/bans", {"kind": "user_name", "value": names[0]})
+            control.call("DELETE", f"/users/{names[0]}")
+
+        return measure(change)
+
+
 def measure_all(daemon: peers.Daemon, folder: Path, parts: list[str], scale: float) -> dict[str, Result]:
     results = {}
     if "wills" in parts:
         results["wills"] = wills(Server(daemon, folder), scale)
+    if "users" in parts:
+        results["users"] = users(Server(daemon, folder, USER_SETTINGS), scale)
     if "fan-out" in parts or "expiry" in parts:
         server = Server(daemon, folder)
         results["fan-out"] = fan_out(server, scale)
@@ -202,9 +235,9 @@ def describe(result: Result) -> str:
 
 
 def main() -> int:
-    names = ["wills", "expiry", "fan-out"]
+    names = ["wills", "expiry", "fan-out", "users"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("parts", nargs="*", metavar="PART", help="default: all three")
+    parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     parser.add_argument(
         "--release", type=Path, metavar="FOLDER", help="the source tree of an earlier release"
     )
@@ -224,20 +257,25 @@ def main() -> int:
     os.sched_setaffinity(0, {LOAD_CORE})
     peers.CACHE.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=args.folder or peers.CACHE) as folder:
-        results = [measure_all(daemon, Path(folder).resolve(), parts, args.scale) for daemon in daemons]
+        results = [measure_all(daemons[0], Path(folder).resolve(), parts, args.scale)]
+        released_parts = [part for part in parts if part != "users"]
+        results += [
+            measure_all(each, Path(folder).resolve(), released_parts, args.scale) for each in daemons[1:]
+        ]
     print("| Event | Broker | Longest wait, ms | Duration, s | Growth of peak memory | Ratio of waits |")
     print("| --- | --- | ---: | ---: | ---: | --- |")
     is_missed = False
     for part in parts:
         verdict = ""
-        if args.release:
+        if args.release and part in released_parts:
             ratio = results[0][part].wait_seconds / results[1][part].wait_seconds
             verdict = f"{ratio:.3f}"
             if part != "fan-out":
                 verdict += f", goal {GOAL:g}{', missed' if ratio > GOAL else ''}"
                 is_missed = is_missed or ratio > GOAL
         for daemon, result in zip(daemons, results, strict=True):
-            print(f"| {part} | {daemon.title} | {describe(result[part])} | {verdict} |")
+            if part in result:
+                print(f"| {part} | {daemon.title} | {describe(result[part])} | {verdict} |")
             verdict = ""
     return int(is_missed and args.scale >= 1)
 

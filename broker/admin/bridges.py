@@ -46,12 +46,11 @@ def find_links(core: Core) -> dict[str, Link]:
 class BridgeRoutes:
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._links = find_links(core)
 
     @route("GET", f"{API}/bridges", record(items=array(BRIDGE)))
     async def list_bridges(self) -> Json:
         """List the bridges. `state_seconds` is the time since the link came up or went down."""
-        return {"items": [await self._describe(name, link) for name, link in self._links.items()]}
+        return {"items": [await self._describe(name, link) for name, link in find_links(self._core).items()]}
 
     @route("GET", API + "/bridge-messages/{name}", page_of(SET_ASIDE), INDEX, *PAGING)
     async def list_set_aside(self, name: str, index: int, limit: int, cursor: str) -> Json:
@@ -81,9 +80,9 @@ class BridgeRoutes:
         return {"deleted": count}
 
     def _find(self, name: str) -> Link:
-        if name not in self._links:
+        if name not in find_links(self._core):
             raise not_found("bridge", name)
-        return self._links[name]
+        return find_links(self._core)[name]
 
     async def _describe(self, name: str, link: Link) -> Json:
         oldest = None

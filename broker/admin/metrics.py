@@ -90,6 +90,7 @@ BRIDGE_METRICS = {
     "queued_bytes": ("bridge_queued_bytes", "Size of the messages that wait to be forwarded."),
     "retrying": ("bridge_retrying_messages", "Messages that the remote broker has not accepted so far."),
     "set_aside": ("bridge_set_aside_messages", "Messages that wait for an operator to retry or delete them."),
+    "pace": ("bridge_pace_messages_per_second", "The rate to which a bridge keeps, or 0 without a limit."),
     "sent": ("bridge_messages_sent_total", "Messages sent to the remote broker."),
     "received": ("bridge_messages_received_total", "Messages received from the remote broker."),
     "connections": ("bridge_connections_total", "Connections made to the remote broker."),

@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import ssl
 from collections.abc import Iterator
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 from broker.admin import control_socket
 from broker.admin.routing import API
 from broker.errors import BrokerError, ConfigError
+from broker.outgoing.http import HttpConnection
+from broker.outgoing.tls import tls_context
 
 TIMEOUT_SECONDS = 60
 MAX_RESULT_BYTES = 1600 << 20  # MQTT's largest payload, with each byte escaped as six characters of JSON
@@ -46,14 +48,8 @@ class RemoteBroker:
             if parts.scheme not in ("http", "https") or not parts.hostname:
                 raise ValueError("expected http://HOST:PORT or https://HOST:PORT")
             self._prefix = parts.path.rstrip("/") + API
-            self._connection = HTTPConnection(parts.hostname, parts.port or 80, TIMEOUT_SECONDS)
-            if parts.scheme == "https":
-                context = ssl.create_default_context(cafile=cafile)
-                self._connection = HTTPSConnection(
-                    parts.hostname, parts.port or 443, timeout=TIMEOUT_SECONDS, context=context
-                )
-        except OSError as error:
-            raise ConfigError(f"cannot read certificates from {cafile}: {error}") from None
+            tls = tls_context(cafile or "") if parts.scheme == "https" else None
+            self._connection = HttpConnection(parts.hostname, parts.port, TIMEOUT_SECONDS, tls)
         except (ValueError, HTTPException) as error:
             raise ConfigError(f"invalid URL {url!r}: {error}") from None
 

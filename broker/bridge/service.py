@@ -58,7 +58,7 @@ class BridgeService(Service):
     def prepare_settings(self, config: Config) -> SettingsChange:
         wanted = {settings.name: settings for settings in config.bridges}
         for settings in wanted.values():
-            if settings.ca or settings.certificate:
+            if settings.ca or settings.certificate or settings.ciphers:
                 load_tls_files(settings)
         return SettingsChange(lambda: None, lambda: self._replace_links(wanted))
 

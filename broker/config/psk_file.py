@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 
 from broker.diagnostics import quote
 from broker.errors import ConfigError
-from broker.text_files import MAX_FILE_BYTES
+from broker.text_files import read_lines
 
 MAX_IDENTITY_BYTES = 256  # both limits are OpenSSL's
 MAX_KEY_BYTES = 512
@@ -17,8 +16,7 @@ BLANKS = " \t\r\x1a\ufeff"  # a byte order mark ends up inside a file when files
 def read_keys(path: str) -> dict[str, bytes]:
     """Return the keys by identity. Raise ConfigError with the number of the first bad line."""
     keys: dict[str, bytes] = {}
-    text = _read_text(path)
-    for number, raw_line in enumerate(text.split("\n" if "\n" in text else "\r"), 1):
+    for number, raw_line in enumerate(read_lines(path).items, 1):
         line = raw_line.strip(BLANKS)
         if not line.strip() or line.startswith("#"):
             continue
@@ -44,16 +42,3 @@ def _parse_line(line: str) -> tuple[str, bytes]:
     if len(identity.encode()) > MAX_IDENTITY_BYTES or len(key) > MAX_KEY_BYTES:
         raise ValueError(f"an identity may have {MAX_IDENTITY_BYTES} bytes, and a key {MAX_KEY_BYTES}")
     return identity, key
-
-
-def _read_text(path: str) -> str:
-    try:
-        with open(path, "rb") as file:
-            data = file.read(MAX_FILE_BYTES + 1)
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
-    if len(data) > MAX_FILE_BYTES:
-        raise ConfigError(f"{path}: too large for a file of keys (over {MAX_FILE_BYTES >> 20} MiB)")
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return data.decode("utf-16", "replace")
-    return data.decode(errors="surrogateescape")  # comments may be in any encoding

@@ -117,7 +117,7 @@ def test_small_machine_measures_each_part(command: str, row_count: int) -> None:
 @pytest.mark.full
 def test_crowds_measures_each_event_for_both_trees() -> None:
     _, _, *body = rows(run("crowds", "--scale", "0.02", "--release", str(BENCHMARKS.parent)))
-    assert [row[0] for row in body] == ["wills", "wills", "expiry", "expiry", "fan-out", "fan-out"]
+    assert [row[0] for row in body] == ["wills", "wills", "expiry", "expiry", "fan-out", "fan-out", "users"]
     assert all(float(row[4]) >= 1 for row in body)
 
 

@@ -21,7 +21,7 @@ def test_b02__no_connect_in_time(server: Server, sent: int) -> None:
     client = server.client()
     server.settle()
     server.push(client, wire.connect("c")[:sent])
-    server.advance(10.1)
+    server.advance(30.1)
     client.expect_close()
 
 

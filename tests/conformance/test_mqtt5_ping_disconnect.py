@@ -103,7 +103,7 @@ def test_mqtt5_3_14_0_1__connect_timeout(server: Server, raw: bytes) -> None:
     client.send(raw)
     stats = server.broker.stats
     server.wait_until(lambda: stats.connections and stats.bytes_received == len(raw))
-    server.advance(10.1)
+    server.advance(30.1)
     ends_without_disconnect(client)
 
 

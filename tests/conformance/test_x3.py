@@ -21,10 +21,10 @@ WILL = wire.will("w", b"gone", qos=1)
 
 @pytest.mark.parametrize("length", [0, 1, 2, 9, 14])
 def test_x3_01__no_whole_connect_in_time(server: Server, length: int) -> None:
-    """Ten seconds by default, counted from the beginning, whatever trickles in."""
+    """Thirty seconds by default, counted from the beginning, whatever trickles in."""
     client = server.client(4)
     server.wait_until(lambda: len(server.broker._mqtt_server) == 1)
-    server.advance(6, step=0.5)
+    server.advance(26, step=2)
     client.send(connect()[:length])
     server.settle()
     server.advance(3.9, step=0.5)

@@ -67,7 +67,7 @@ def test_x5_09__unknown_properties_of_a_will(server: Server, identifier: int) ->
 def test_x5_10__silence(server: Server) -> None:
     late, silent = server.client(), server.client()
     server.settle()
-    server.advance(9.9)
+    server.advance(29.9)
     late.connect("late")
     server.advance(0.2)
     silent.expect_close()
@@ -75,7 +75,7 @@ def test_x5_10__silence(server: Server) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 9, 16])
-@pytest.mark.parametrize("at", [0, 9])
+@pytest.mark.parametrize("at", [0, 29])
 def test_x5_10__half_a_connect(server: Server, size: int, at: int) -> None:
     raw = wire.connect("c", will=wire.will("w", b"x"))
     watcher, late, slow = server.watch(), server.client(), server.client()
@@ -83,7 +83,7 @@ def test_x5_10__half_a_connect(server: Server, size: int, at: int) -> None:
     server.advance(at)
     for client in (late, slow):
         server.push(client, raw[:size])
-    server.advance(9.9 - at)
+    server.advance(29.9 - at)
     late.send(raw[size:])
     late.expect("CONNACK", reason_code=0)
     server.advance(0.2)

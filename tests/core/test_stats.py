@@ -58,5 +58,7 @@ def test_every_counter_is_told() -> None:
     """One that is added later must not be forgotten in `$SYS`."""
     told = {*sys_values(counted(), {}, 100.0).values()}
     for name in counters(counted()):
+        if "payload" in name:  # these belong to mosquitto's topics
+            continue
         value = counted().refusals.counts if name == "refusals" else getattr(counted(), name)
         assert name == "started_at" or str(value if isinstance(value, int) else value.total()) in told

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from broker import Broker
+from broker import BackgroundRemoteBroker, Broker
 from tests.end_to_end.process import daemon
 from tests.project.test_docs import ROOT, blocks
 from tests.support.tools import require_tool
@@ -134,7 +134,9 @@ def test_worker(number, status):
                 sys.executable, "-u", "-c", program, cwd=ROOT, stdout=subprocess.PIPE
             )
             try:
-                await broker.publish("$queue/emails", b"hello", qos=1)
+                view = BackgroundRemoteBroker(broker.addresses[0])
+                await asyncio.to_thread(view.publish, "$queue/emails", b"hello", qos=1)
+                await asyncio.to_thread(view.stop)
                 assert await asyncio.wait_for(worker.stdout.readline(), 30) == b"sending b'hello'\n"
             finally:
                 worker.terminate()
