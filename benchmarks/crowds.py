@@ -42,7 +42,7 @@ GOAL = 0.05  # of the release's longest wait
 CONNECTIONS = 15_000
 SESSIONS = 100_000
 USERS = 50_000
-USER_SETTINGS = '[auth]\npassword_file = "passwords"\nanonymous = "loopback"\n[acl]\nfile = "rules"'
+USER_FLAGS = "--set auth.password_file=passwords --set auth.anonymous=loopback --set acl.file=rules"
 CONNECTS_AT_ONCE = 500
 CONNACK_BYTES = 4
 PING_PAUSE_SECONDS = 0.002
@@ -221,7 +221,7 @@ def measure_all(daemon: peers.Daemon, folder: Path, parts: list[str], scale: flo
     if "wills" in parts:
         results["wills"] = wills(Server(daemon, folder), scale)
     if "users" in parts:
-        results["users"] = users(Server(daemon, folder, USER_SETTINGS), scale)
+        results["users"] = users(Server(peers.from_source(daemon.title, USER_FLAGS), folder), scale)
     if "fan-out" in parts or "expiry" in parts:
         server = Server(daemon, folder)
         results["fan-out"] = fan_out(server, scale)

@@ -28,7 +28,7 @@ class RateHistory:
 
     def sweep(self, now: float) -> None:
         stats = self._core.stats
-        uptime = round(now - stats.started_at, 2)
+        uptime = now - stats.started_at
         for name, samples in self._samples.items():
             if uptime - (samples[-1][0] if samples else -inf) >= SERIES[name][0]:
                 counts = (stats.publish_received, stats.publish_sent, stats.bytes_received, stats.bytes_sent)
