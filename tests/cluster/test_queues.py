@@ -600,3 +600,14 @@ def test_transient_cursor_lasts_as_long_as_its_session(cluster):
 
     wait_for(lambda: not any(each.active for each in b.run(b.broker.queues.list_clients())), "both to leave")
     wait_for(lambda: names_after_expiry() == ["kept"], "the expiry")
+
+
+def test_connected_worker_moves_to_another_node_without_an_error(cluster, caplog):
+    a, b = cluster.node(), cluster.node()
+    first = a.connect("worker", **KEPT)
+    first.subscribe(GROUP, qos=1)
+    second = b.connect("worker", session_present=True, **KEPT)
+    first.expect_close(0x8E)
+    a.connect().publish("$queue/q", "job", 1)
+    second.expect("PUBLISH", payload=b"job")
+    assert not [record for record in caplog.records if record.exc_info]

@@ -21,7 +21,7 @@ from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
-from broker.cluster.sessions.recorder import Recorder
+from broker.cluster.sessions.recorder import Recorder, routed_shared_subscriptions
 from broker.cluster.sessions.writer import RecordWriter
 from broker.diagnostics import LogLimiter, quote
 from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTakenOver
@@ -313,7 +313,7 @@ class Claims:
 
     async def _drain_groups(self, session: Session) -> None:
         """Pass on the shared messages still on their way to the session, or both owners would take them."""
-        shared = [each for each in session.subscriptions.values() if each.share_name]
+        shared = routed_shared_subscriptions(self._core, session)
         for subscription in shared:
             self._node.groups.join(session, subscription)  # announces that the member is offline
         if shared:

@@ -37,6 +37,12 @@ DELIVERY_OVERHEAD_BYTES = 128  # in a record, including a reference to a payload
 NewDelivery = tuple[int, Delivery, Message, bytes]  # with its number, and the payload to store
 
 
+def routed_shared_subscriptions(core: MqttState, session: Session) -> list[Subscription]:
+    """Return the session's shared subscriptions, except for the groups of queues, which have cursors."""
+    shared = (each for each in session.subscriptions.values() if each.share_name)
+    return [each for each in shared if core.subscriptions.is_routed(session, each)]
+
+
 class Saver(Protocol):
     """Writes records. See `RecordWriter`."""
 
@@ -110,7 +116,7 @@ class Recorder:
     @property
     def is_group_member(self) -> bool:
         session = self.session
-        return session is not None and any(each.share_name for each in session.subscriptions.values())
+        return session is not None and bool(routed_shared_subscriptions(self._saver.core, session))
 
     @property
     def has_changes(self) -> bool:
