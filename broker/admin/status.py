@@ -70,21 +70,32 @@ class StatusRoutes:
     async def get_readiness(self) -> Json:
         """Succeed if the broker accepts clients and can write to its store. `nodes` counts live nodes.
 
-        `warnings` is present if memory or disk is short, or if there is no room for new clients.
+        `warnings` is present if memory or disk is short, if there is no room for new clients, or if a NATS
+        server lacks its copy of a cluster's data.
         """
         if problem := self._problem():
             raise HttpError(503, problem)
         result: Json = {"status": "ready"}
         if self._cluster is not None:
             result["nodes"] = sum(node["state"] == "live" for node in self._nodes())
-        if warnings := self._capacity.warnings():
+        if warnings := self._warnings():
             result["warnings"] = warnings
         return result
 
-    @route("GET", f"{API}/nodes", record(items=array(NODE)))
+    @route("GET", "/accepting", record(status=STRING), public=True)
+    async def get_accepting(self) -> Json:
+        """Like `/ready`, but fail with 404. HAProxy then sends no new clients, and keeps the present ones."""
+        if problem := self._problem():
+            raise HttpError(404, problem)
+        return {"status": "ready"}
+
+    @route("GET", f"{API}/nodes", in_cluster(record(items=array(NODE)), warnings=array(STRING)))
     async def list_nodes(self) -> Json:
         """List the nodes of the cluster. The list is empty for a single broker."""
-        return {"items": self._nodes()}
+        result: Json = {"items": self._nodes()}
+        if warnings := self._cluster_warnings():
+            result["warnings"] = warnings
+        return result
 
     @route("GET", "/metrics", STRING)
     async def get_metrics(self) -> Response:
@@ -109,7 +120,7 @@ class StatusRoutes:
             "version": VERSION,
             "uptime": core.clock() - core.stats.started_at,
             "problem": self._problem(),
-            "warnings": self._capacity.warnings(),
+            "warnings": self._warnings(),
             "problems": [each._asdict() for each in self._all_problems()],
             "listeners": self._broker.addresses,
             "memory_limit": core.budget.maximum,
@@ -144,6 +155,12 @@ class StatusRoutes:
             nodes.append(description)
         return nodes
 
+    def _cluster_warnings(self) -> list[str]:
+        return [] if self._cluster is None else self._cluster.warnings()
+
+    def _warnings(self) -> list[str]:
+        return [*self._capacity.warnings(), *self._cluster_warnings()]
+
     def _problem(self) -> str | None:
         if self._cluster is not None:
             return self.transition() or self._cluster.problem() or self._capacity.problem()
@@ -156,6 +173,7 @@ class StatusRoutes:
         if text := self._problem():
             problems.append(Problem(f"the broker is not ready: {text}"))
         problems += [Problem(text, "capacity") for text in self._capacity.warnings()]
+        problems += map(Problem, self._cluster_warnings())
         nodes = self._nodes()
         live_names = {node["name"] for node in nodes if node["state"] == "live"}
         dead_names = {node["name"] for node in nodes if node["state"] == "dead"} - live_names

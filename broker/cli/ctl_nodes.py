@@ -15,7 +15,9 @@ SUMMARY = "list the nodes of the cluster"
 def show_nodes(
     table: Callable[..., list[str]], broker: RemoteBroker, args: argparse.Namespace
 ) -> tuple[Any, list[str]]:
-    nodes = broker.call("GET", "/nodes")["items"]
+    answer = broker.call("GET", "/nodes")
+    nodes = answer["items"]
     if not nodes:
         return nodes, ["this broker is not part of a cluster (cluster.engine)"]
-    return nodes, table(nodes, ["name", "state", "clients", "uptime", "id"])
+    warnings = [f"warning: {text}" for text in answer.get("warnings", ())]
+    return nodes, [*table(nodes, ["name", "state", "clients", "uptime", "id"]), *warnings]

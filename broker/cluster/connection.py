@@ -42,6 +42,7 @@ except ImportError:
 
 log = logging.getLogger("broker.cluster")
 
+API_PREFIX = "$JS.API."  # all other calls store a record
 HEADER_ALLOWANCE_BYTES = 1024  # the server counts headers against max_payload, but nats-py does not
 MAX_UNREAD_BYTES = 32 << 20  # for each subscription; further messages are discarded
 MAX_UNREAD_MESSAGES = 32_768
@@ -85,8 +86,11 @@ class NatsConnection:
         self.server_version = (0, 0, 0)
         self.last_problem = "no answer"
         self.retries = 0
+        self.stored_at = -inf  # when NATS last confirmed a write
         self._prefix = settings.prefix
-        self._urls = deque(random.sample(settings.servers, len(settings.servers)))  # the current one is first
+        self._node_records = f"{settings.prefix}.k.node."
+        self._urls = itertools.cycle(random.sample(settings.servers, len(settings.servers)))
+        self.url = settings.servers[0]  # of the latest server that was reached
         self._options = _client_options(settings, name)
         self._settings = settings
         self._on_traffic = on_traffic
@@ -95,15 +99,13 @@ class NatsConnection:
         self._closing: set[asyncio.Task[None]] = set()
         self._inbox = f"_INBOX.{secrets.token_hex(8)}"
         self._failing_since = inf  # the first failed call since the last successful one
+        self._is_write_unanswered = False  # reads prove nothing then: a server that is cut off answers them
         self._numbers = itertools.count()
         self._requests: dict[str, asyncio.Future[Msg]] = {}  # by reply subject
+        self._late_replies: dict[str, bytes] = {}  # likewise, for the calls under way
         self._stuck_calls: dict[int, str] = {}  # the latest problem of each
         self._unconfirmed_bytes = 0  # of the calls under way
         self._log = LogLimiter(log, monotonic)
-
-    @property
-    def url(self) -> str:
-        return self._urls[0]
 
     @property
     def is_connected(self) -> bool:
@@ -127,8 +129,9 @@ class NatsConnection:
         while True:
             await sleep(RETRY_SECONDS)
             patience = CHANGE_SERVER_AFTER_SECONDS + self._transfer_seconds()
-            if not self.is_connected or monotonic() - self._failing_since > patience:
+            if not self.is_connected:
                 self.disconnect()
+            if not self.is_connected or monotonic() - self._failing_since > patience:
                 try:
                     if await self._connect_to_next():
                         log.info("reconnected to NATS at %s", self.url)
@@ -137,7 +140,8 @@ class NatsConnection:
                     await sleep(1)
 
     async def _connect_to_next(self) -> bool:
-        self._urls.rotate()
+        """Keep the present sockets until the next server has answered, because that may be the dead one."""
+        url = next(self._urls)
         node_id = self.lease.node_id
         sockets = Sockets(Client(), Client(), Client())
         causes: deque[Exception] = deque(maxlen=1)
@@ -145,7 +149,7 @@ class NatsConnection:
         async def on_error(error: Exception) -> None:
             causes.append(error)
             if self._sockets is sockets:
-                self.report(f"NATS at {self.url}: {error}")
+                self.report(f"NATS at {url}: {error}")
 
         try:
             if self._settings.credentials:  # the files may have been renewed
@@ -153,7 +157,8 @@ class NatsConnection:
             if self._settings.tls_certificate:
                 self._options["tls"] = _tls_context(self._settings)
             for client in sockets:
-                await client.connect([self.url], error_cb=on_error, **self._options)
+                await client.connect([url], error_cb=on_error, **self._options)
+            self.disconnect()
             await _subscribe(sockets.traffic, f"{self._prefix}.all.>", self._on_traffic)
             await _subscribe(sockets.control, f"{self._prefix}.cmd.{node_id}", self._on_command)
             await _subscribe(sockets.control, f"{self._prefix}.cmd.all", self._on_command)
@@ -163,35 +168,37 @@ class NatsConnection:
             await sockets.bulk.flush(2)
             if self.lease.is_held():
                 self._sockets = sockets
+                self.url = url
         except Exception as error:  # nats-py also lets parsing errors through
-            self._explain_failure(causes[0] if causes else error)
+            self._explain_failure(url, causes[0] if causes else error)
             return False
         finally:
             if self._sockets is not sockets:
                 self._close_later(sockets)
         self.lease.check(node_id)
         self._failing_since = inf
+        self._is_write_unanswered = False
         version = sockets.control.connected_server_version
         self.server_version = (version.major, version.minor, version.patch)
         self.max_bytes = min(sockets.control.max_payload, self._settings.log_bytes) - HEADER_ALLOWANCE_BYTES
         return True
 
-    def _explain_failure(self, cause: Exception) -> None:
+    def _explain_failure(self, url: str, cause: Exception) -> None:
         if "authorization" in str(cause).lower():
             raise ClusterError(
-                f"NATS at {self.url} refused the credentials; check cluster.user and cluster.password, "
+                f"NATS at {url} refused the credentials; check cluster.user and cluster.password, "
                 "cluster.token, cluster.credentials or cluster.tls_certificate"
             ) from None
         if isinstance(cause, ssl.SSLCertVerificationError):
             raise ClusterError(
-                f"the certificate of NATS at {self.url} is invalid: {cause.verify_message} (cluster.tls_ca)"
+                f"the certificate of NATS at {url} is invalid: {cause.verify_message} (cluster.tls_ca)"
             ) from None
         advice = " (cluster.servers)"
         # In TLS 1.3 the refusal of a certificate comes after the handshake, and may be lost in a reset.
         may_be_refusal = isinstance(cause, ssl.SSLError | ConnectionResetError | BrokenPipeError | NatsError)
         if may_be_refusal and (self._options["tls"] or isinstance(cause, ssl.SSLError)):
             advice = "; it may need a valid client certificate (cluster.tls_certificate)"
-        self.report(f"cannot reach NATS at {self.url}: {str(cause) or 'no answer'}{advice}")
+        self.report(f"cannot reach NATS at {url}: {str(cause) or 'no answer'}{advice}")
 
     def report(self, problem: str) -> None:
         """Log a problem, unless it was logged recently."""
@@ -282,12 +289,13 @@ class NatsConnection:
         timeout: float,
         headers: dict[str, str] | None = None,
         is_bulk: bool = False,
+        inbox: str = "",
     ) -> bytes:
         """Send one request and return its reply. Raise NoAnswer or Fenced."""
         node_id = self.lease.node_id
         self.lease.check(node_id)
         loop = asyncio.get_running_loop()
-        inbox = self._new_inbox(is_bulk)
+        inbox = inbox or self._new_inbox(is_bulk)
         reply = self._requests[inbox] = loop.create_future()
 
         def give_up(*_: object) -> None:
@@ -334,7 +342,11 @@ class NatsConnection:
             del self._requests[inbox]
 
     async def _on_reply(self, message: Msg) -> None:
-        resolve(self._requests.get(message.subject), message)
+        reply = self._requests.get(message.subject)
+        if reply is not None and not reply.done():
+            reply.set_result(message)
+        elif message.subject in self._late_replies:
+            self._late_replies[message.subject] = message.data
 
     async def call(
         self,
@@ -344,12 +356,18 @@ class NatsConnection:
         headers: dict[str, str] | None = None,
         is_bulk: bool = False,
     ) -> dict[str, Any]:
-        """Repeat a JetStream request until it succeeds or fails with an *expected* code. Raise Fenced."""
+        """Repeat a JetStream request until it succeeds or fails with an *expected* code. Raise Fenced.
+
+        The answer to any attempt counts, so a node or a server that is short of CPU still makes progress.
+        """
+        inbox = self._new_inbox(is_bulk)
+        self._late_replies[inbox] = b""
         self._unconfirmed_bytes += len(data)
         try:
             with self.watch_retries() as note_failure:
-                return await self._repeat(note_failure, subject, data, expected, headers, is_bulk)
+                return await self._repeat(note_failure, subject, data, expected, headers, is_bulk, inbox)
         finally:
+            del self._late_replies[inbox]
             self._unconfirmed_bytes -= len(data)
 
     async def _repeat(
@@ -360,25 +378,38 @@ class NatsConnection:
         expected: Container[int],
         headers: dict[str, str] | None,
         is_bulk: bool,
+        inbox: str,
     ) -> dict[str, Any]:
         node_id = self.lease.node_id
         timeout = 1.0
+        is_write = not subject.startswith(API_PREFIX)
         for attempt in itertools.count():
+            while is_write and self._must_hold(subject):
+                await sleep(RETRY_SECONDS)
+                self.lease.check(node_id)
             seconds = timeout + (self._transfer_seconds() if len(data) > LARGE_WRITE_BYTES else 0)
             try:
-                reply = await self.request(subject, data, seconds, headers, is_bulk)
+                reply = self._late_replies[inbox] or await self.request(
+                    subject, data, seconds, headers, is_bulk, inbox
+                )
             except NoAnswer as error:
+                self._is_write_unanswered |= is_write
                 timeout = min(1.5 * timeout, MAX_REQUEST_TIMEOUT_SECONDS)
                 problem = str(error)
                 if self.is_connected:
                     self.last_problem = problem
             else:
+                self._late_replies[inbox] = b""
+                self._is_write_unanswered &= not is_write
                 answer: dict[str, Any] = json.loads(reply)
                 if _is_stream_full(answer.get("error", {})):
                     answer["error"]["err_code"] = STREAM_FULL
                 if "error" not in answer or answer["error"].get("err_code") in expected:
                     answer["was_repeated"] = attempt > 0
-                    self._failing_since = inf
+                    if is_write and "error" not in answer:
+                        self.stored_at = monotonic()
+                    if not self._is_write_unanswered:
+                        self._failing_since = inf
                     break
                 problem = _describe(answer["error"])
                 self.report(f"JetStream at {self.url} reports: {problem}")
@@ -388,6 +419,10 @@ class NatsConnection:
             await sleep(RETRY_SECONDS * min(1 + attempt, 3))
             self.lease.check(node_id)
         return answer
+
+    def _must_hold(self, subject: str) -> bool:
+        """Return True if a write has to wait. The records of the nodes themselves never do."""
+        return self.lease.has_lapsed and not subject.startswith(self._node_records)
 
     async def collect(self, subject: str, data: bytes, is_last: Callable[[Msg], bool]) -> list[Msg]:
         """Send a bulk request with many replies. Return those up to the last one, or those that came."""

@@ -1,4 +1,9 @@
-"""The period in which a node may act under one ID, and the tasks and futures that end with it."""
+"""The period in which a node may act under one ID, and the tasks and futures that end with it.
+
+A lease that is not renewed in time *lapses*. The node then writes nothing but renewals, because it may have
+been declared dead. If the rest of the cluster still hears it, NATS is only slow or electing a leader, and the
+node keeps its clients. Otherwise it is cut off, and fences itself.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +21,7 @@ from broker.timing import monotonic
 log = logging.getLogger("broker.cluster")
 
 USABLE_FRACTION = 0.8  # a node stops acting well before the others declare it dead
+PATIENCE_LEASES = 4  # a node that the others hear waits this much longer for a renewal
 
 T = TypeVar("T")
 
@@ -28,6 +34,7 @@ class Lease:
         self.fence = fence
         self.node_id = ""
         self.renewed_at = inf  # when the latest successful renewal was sent
+        self.heard_at = -inf  # the latest time at which the rest of the cluster is known to have heard it
         self._usable_seconds = USABLE_FRACTION * seconds
         self._is_open = False
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -37,6 +44,7 @@ class Lease:
         """Take a new ID. The lease cannot expire before its first renewal."""
         self.node_id = secrets.token_hex(8)
         self.renewed_at = inf
+        self.heard_at = -inf
         self._is_open = True
 
     def end(self) -> None:
@@ -53,11 +61,17 @@ class Lease:
             self.end()  # nats-py can swallow a cancellation
             await asyncio.wait(self._tasks, timeout=0.1)
 
+    @property
+    def has_lapsed(self) -> bool:
+        return monotonic() - self.renewed_at > self._usable_seconds
+
     def is_held(self) -> bool:
         """Return True if the node may act. This fences a process that was paused, before any timer runs."""
         if self._is_open and monotonic() - self.renewed_at > self._usable_seconds:
             seconds = monotonic() - self.renewed_at
-            self.fence(f"it could not renew its lease in NATS for {seconds:.1f} s (cluster.lease)")
+            is_cut_off = monotonic() - self.heard_at > self._usable_seconds
+            if is_cut_off or seconds > PATIENCE_LEASES * self._usable_seconds:
+                self.fence(f"it could not renew its lease in NATS for {seconds:.1f} s (cluster.lease)")
         return self._is_open
 
     def check(self, node_id: str) -> None:

@@ -1,4 +1,9 @@
-"""The list of nodes: renews this node's record, and notices when another stops renewing its own."""
+"""The list of nodes: renews this node's record, and notices when another stops renewing its own.
+
+A node is dead once another has written that into its record. That write and the renewals are compare-and-set,
+so a renewal that succeeds, however late, proves that no node has begun to take over. A node whose renewal is
+overdue also tells the others directly that it is alive, which needs no leader in NATS.
+"""
 
 from __future__ import annotations
 
@@ -6,23 +11,38 @@ import asyncio
 import json
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from typing import Any
 
-from broker.cluster.errors import ClusterError, WriteConflict
-from broker.cluster.lease import Lease
+from broker.cluster.commands import Commands
+from broker.cluster.connection import NatsConnection
+from broker.cluster.errors import ClusterError, NoAnswer, WriteConflict
+from broker.cluster.lease import PATIENCE_LEASES
 from broker.cluster.records import Record, SharedRecords
 from broker.timing import monotonic, sleep
 
 log = logging.getLogger("broker.cluster")
 
 KIND = "node"
+ALIVE_COMMAND = "alive"
+
+
+def allowed_silence(fields: dict[str, Any]) -> float:
+    """Return the seconds after which the node with this record may be declared dead.
+
+    Nodes of release 0.3.0 go by `lease` and tell nobody, so that field covers the whole of a node's patience.
+    """
+    return float(fields.get("silence", fields["lease"]))
 
 
 @dataclass(slots=True)
 class Peer:
     fields: dict[str, Any]
     seen_at: float
+    sequence: int = 0  # of its record
+    has_heard_at: float = -inf  # when it last heard this node, which had failed to renew its lease
     state: str = "live"  # becomes "dead" or "stopped" for good
     is_reported: bool = False
 
@@ -30,17 +50,27 @@ class Peer:
 class Members:
     """*describe* returns the fields of this node's record that describe its name and load."""
 
-    def __init__(self, shared: SharedRecords, lease: Lease, describe: Callable[[], dict[str, Any]]) -> None:
+    def __init__(
+        self,
+        shared: SharedRecords,
+        nats: NatsConnection,
+        commands: Commands,
+        describe: Callable[[], dict[str, Any]],
+    ) -> None:
+        lease = nats.lease
         self.on_dead: list[Callable[[str], None]] = []
         self.renewal_seconds = min(1.0, lease.seconds / 8)
         self.checkpointed_at = monotonic()
         self._shared = shared
+        self._nats = nats
+        self._commands = commands
         self._lease = lease
         self._describe = describe
         self._checkpoint = 0
         self._former_ids: list[str] = []  # and the current one, until they are marked as stopped
         self.reset()
         shared.watch(KIND, self._on_record, keep_copy=False)
+        commands.handlers[ALIVE_COMMAND] = self._on_alive
 
     def reset(self) -> None:
         self._peers: dict[str, Peer] = {}
@@ -95,6 +125,9 @@ class Members:
         self.checkpointed_at = monotonic()
 
     async def read_checkpoint(self, node_id: str) -> int:
+        peer = self._peers.get(node_id)
+        if peer is not None and peer.state != "live":  # so its record is final
+            return int(peer.fields["checkpoint"])
         record = await self._shared.get(KIND, node_id)
         return int(json.loads(record.value)["checkpoint"]) if record.value else 0
 
@@ -115,6 +148,7 @@ class Members:
         if self._sequence <= loaded:
             raise ClusterError("NATS lost its contents while this node was joining")
         self._lease.spawn(self._renew_forever(), is_vital=True)
+        self._lease.spawn(self._call_out_while_overdue(), is_vital=True)
         await self._shared.reach(self._sequence)
 
     async def _mark_stopped(self, node_id: str) -> None:
@@ -141,15 +175,43 @@ class Members:
     async def _renew(self, stopped: bool = False) -> None:
         lease = self._lease
         async with self._writing:
-            fields = {"checkpoint": self._checkpoint, "lease": lease.seconds, "stopped": stopped}
+            fields = {
+                "checkpoint": self._checkpoint,
+                "lease": PATIENCE_LEASES * lease.seconds,
+                "silence": lease.seconds,
+                "stopped": stopped,
+            }
             value = json.dumps(self._describe() | fields).encode()
             sent_at = monotonic()
             try:
                 self._sequence = await self._shared.put(KIND, lease.node_id, value, self._sequence)
             except WriteConflict:
-                lease.fence("its record in NATS was removed")
+                lease.fence("another node has declared it dead, or its record in NATS was removed")
             else:
                 lease.renewed_at = sent_at
+
+    async def _call_out_while_overdue(self) -> None:
+        lease = self._lease
+        while True:
+            await sleep(self.renewal_seconds)
+            if monotonic() - lease.renewed_at > 2 * self.renewal_seconds and not self._has_left:
+                others = [node_id for node_id in self.live() if node_id != lease.node_id]
+                if len(others) < 2:  # too few for a majority once one is lost, so NATS decides
+                    lease.heard_at = max(lease.heard_at, self._nats.stored_at)
+                for node_id in others:
+                    lease.spawn(self._call_out(node_id))
+
+    async def _call_out(self, node_id: str) -> None:
+        """Tell a node that this one is alive. The lease counts as heard once most nodes have answered."""
+        lease = self._lease
+        asked_at = monotonic()
+        with suppress(NoAnswer):
+            answer = await self._commands.ask(node_id, ALIVE_COMMAND, lease.node_id.encode(), lease.seconds)
+            if answer and self.is_live(node_id):
+                peer = self._peers[node_id]
+                peer.has_heard_at = max(peer.has_heard_at, asked_at)
+                times = sorted((self._peers[each].has_heard_at for each in self.live()), reverse=True)
+                lease.heard_at = max(lease.heard_at, times[len(times) // 2 - 1])
 
     # ---- other nodes
 
@@ -166,22 +228,38 @@ class Members:
         fields = json.loads(record.value)
         peer = self._peers.setdefault(node_id, Peer(fields, 0))
         peer.fields = fields
+        peer.sequence = record.sequence
         peer.seen_at = monotonic()
         if fields["stopped"]:
-            peer.state = "stopped"
+            if fields.get("dead") and peer.state == "live" and self._is_watching:
+                log.warning("node %s is dead: it has not renewed its lease", fields["name"])
+            peer.state = "dead" if fields.get("dead") else "stopped"
             self._report(node_id, peer)
+
+    async def _on_alive(self, data: bytes) -> bytes:
+        node_id = data.decode()
+        if not self.is_live(node_id):
+            return b""
+        self._peers[node_id].seen_at = monotonic()
+        return b"heard"
 
     async def _watch_forever(self) -> None:
         while True:
             asked_at = monotonic()
             await self._shared.catch_up()  # proves that no renewal before `asked_at` was missed
             for node_id, peer in tuple(self._peers.items()):
-                if peer.state == "live" and asked_at - peer.seen_at > peer.fields["lease"]:
-                    peer.state = "dead"
-                    log.warning("node %s is dead: it has not renewed its lease", self.name_of(node_id))
                 if peer.state != "live":
                     self._report(node_id, peer)
+                elif asked_at - peer.seen_at > allowed_silence(peer.fields):
+                    await self._declare_dead(node_id, peer)
             await sleep(self.renewal_seconds)
+
+    async def _declare_dead(self, node_id: str, peer: Peer) -> None:
+        if node_id == self._lease.node_id or self._lease.has_lapsed:
+            return
+        value = json.dumps(peer.fields | {"stopped": True, "dead": True}).encode()
+        with suppress(WriteConflict):  # it has renewed its lease after all, or another node has come first
+            await self._shared.reach(await self._shared.put(KIND, node_id, value, peer.sequence))
 
     def _report(self, node_id: str, peer: Peer) -> None:
         if self._is_watching and not (peer.is_reported or self._has_left or node_id == self._lease.node_id):

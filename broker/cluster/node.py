@@ -2,9 +2,9 @@
 
     joining -> ready <-> unavailable -> fenced -> joining
 
-A node is *unavailable* when NATS has not answered for two seconds, and then refuses new clients. Before its
-lease runs out it *fences* itself: it closes its clients, forgets their state and joins again under a new ID.
-The other nodes can therefore take over the sessions of a silent node without asking it.
+A node is *unavailable* when NATS has stored nothing for two seconds, and then refuses new clients. One that
+is cut off *fences* itself before its lease runs out: it closes its clients, forgets their state and joins
+again under a new ID. The others can therefore take over the sessions of a silent node without asking it.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from broker.cluster.commands import Commands, EventCallback
 from broker.cluster.congestion import Congestion
 from broker.cluster.connection import RETRY_SECONDS, Msg, NatsConnection, Stored
+from broker.cluster.copies import describe_missing
 from broker.cluster.entries import Codec
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer
 from broker.cluster.groups import Groups
@@ -69,9 +70,9 @@ class Node(ClusterNode):
         self.quota = Quota(core, self.streams, self._snapshots, lambda: len(self.members.live()))
         self.records = Records(self.streams.state)
         self.shared = SharedRecords(self.streams.shared)
-        self.members = Members(self.shared, lease, self._describe)
-        self.codec = codec = Codec(core.clock, core.store_time.now)
         self._commands = Commands(nats, self.settings.prefix)
+        self.members = Members(self.shared, nats, self._commands, self._describe)
+        self.codec = codec = Codec(core.clock, core.store_time.now)
         self._congestion = congestion = Congestion(core, lease, self._commands)
         self.log = Sequencer(core, self.streams.log, codec, congestion, self.members, self._snapshots)
         self.groups = Groups(core, nats, self.shared, self.members, codec, self.log, congestion, self.sync)
@@ -82,6 +83,7 @@ class Node(ClusterNode):
         self._started_at = 0.0
         self._last_log_record = 0
         self._fence_reason = ""
+        self._missing_copies: dict[str, str] = {}  # the warnings, by server
         self._supervisor: asyncio.Task[None] | None = None
         self.on_command("sync", self._answer_sync)
         core.router.directory = self.groups
@@ -112,6 +114,17 @@ class Node(ClusterNode):
         if self.state == "unavailable":
             return "NATS is not answering (cluster.servers)"
         return f"this node is not connected to its NATS cluster: it is {self.state} (cluster.servers)"
+
+    def warnings(self) -> list[str]:
+        return list(self._missing_copies.values())
+
+    def _check_copies(self) -> None:
+        missing = describe_missing(stream.copies for stream in self.streams.all)
+        for server in missing.keys() - self._missing_copies.keys():
+            log.warning("%s; start, repair or replace the server", missing[server])
+        if self._missing_copies and not missing:
+            log.info("all copies of the streams in NATS are current again")
+        self._missing_copies = missing
 
     def describe_nodes(self) -> list[dict[str, Any]]:
         return self.members.describe()
@@ -145,6 +158,7 @@ class Node(ClusterNode):
             "gaps": follower.gaps + self.shared.follower.gaps,
             "qos0_dropped": self.distributor.dropped,
             "store_full": int(self.quota.is_full),
+            "missing_copies": max(len(stream.copies.missing) for stream in self.streams.all),
             **self.counters,
         }
         return {f"cluster/{name}": value for name, value in values.items()}
@@ -203,8 +217,9 @@ class Node(ClusterNode):
             if not self._lease.is_held():
                 await self._rejoin()
                 continue
-            due_at = self._lease.renewed_at + self.members.renewal_seconds
-            is_silent = monotonic() - due_at > UNAVAILABLE_AFTER_SECONDS
+            self._check_copies()
+            due_at = max(self._lease.renewed_at, self.nats.stored_at) + self.members.renewal_seconds
+            is_silent = monotonic() - due_at > UNAVAILABLE_AFTER_SECONDS or self._lease.has_lapsed
             if is_silent and self.state == "ready":
                 log.warning("NATS is not answering, so new clients are refused: %s", self.nats.last_problem)
             elif not is_silent and self.state == "unavailable":

@@ -12,6 +12,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from broker.cluster.connection import LARGE_WRITE_BYTES, RETRY_SECONDS, Msg, NatsConnection, Stored
+from broker.cluster.copies import Copies
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer, NoResponders, WriteConflict
 from broker.config.cluster import Cluster
 from broker.timing import monotonic, sleep
@@ -73,6 +74,7 @@ class Stream:
         self.config = {"name": name, "subjects": [subjects], **config}
         self._numbers = itertools.count()
         self._has_existed = False
+        self.copies = Copies(name, config["num_replicas"])
         self.is_outdated = False  # `ensure` has found it as release 0.2.0 configures it
         self.must_free_room = False  # deletions must count at once, even if that makes them slower
 
@@ -202,7 +204,9 @@ class Stream:
     # ---- reading
 
     async def bounds(self) -> Bounds:
-        state = (await self._call("STREAM.INFO", {}))["state"]
+        answer = await self._call("STREAM.INFO", {})
+        self.copies.observe(answer.get("cluster", {}))
+        state = answer["state"]
         return Bounds(state["first_seq"], state["last_seq"], state["bytes"])
 
     async def wait_for_bounds(self, known: int) -> Bounds:

@@ -55,6 +55,10 @@ class ClusterNode(Service, ABC):
         """Return the reason why the node refuses new clients, if it does."""
 
     @abstractmethod
+    def warnings(self) -> list[str]:
+        """Return what an operator should repair, although the cluster is serving its clients."""
+
+    @abstractmethod
     def describe_nodes(self) -> list[dict[str, Any]]:
         """Return the known nodes in a form that can be encoded as JSON."""
 

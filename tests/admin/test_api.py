@@ -282,4 +282,4 @@ def test_only_routes_without_data_are_public(start):
     public = {
         path for path in paths for method in paths[path] if site.request(method.upper(), path)[0] != 401
     }
-    assert public == {"/health", "/ready", "/api/v1/openapi.json"}
+    assert public == {"/health", "/ready", "/accepting", "/api/v1/openapi.json"}

@@ -6,8 +6,10 @@ import sys
 import pytest
 
 from tests.cluster.harness import ROOT
-from tests.support.nats import VERSIONS, find_server
-from tests.support.tools import require, require_tool
+from tests.cluster.host_faults import FAULTS
+from tests.cluster.three_hosts import isolate
+from tests.support.nats import find_server
+from tests.support.tools import require_tool
 
 
 @pytest.mark.full
@@ -23,12 +25,11 @@ def test_benchmark_loses_no_message_between_nodes():
 @pytest.mark.full
 @pytest.mark.parametrize("version", ["2.10", "newest"])
 def test_three_hosts_survive_the_loss_of_one(tmp_path, version):
-    require_tool("nsenter", install="util-linux")
-    require_tool("ip", install="iproute2")
-    # The new network has no route to any other, and its processes end with the first.
-    isolate = [require_tool("unshare", install="util-linux"), "--map-root-user", "--net"]
-    isolate += ["--pid", "--kill-child", "--mount-proc"]
-    require(subprocess.run([*isolate, "true"]).returncode == 0, "a kernel that allows user namespaces")
-    arguments = [tmp_path, find_server(*VERSIONS[version]), require_tool("haproxy")]
-    command = [*isolate, sys.executable, "-m", "tests.cluster.three_hosts", *arguments]
-    subprocess.run(command, cwd=ROOT, check=True)
+    assert isolate("three_hosts", tmp_path, version) == 0
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("version", ["2.10", "newest"])
+def test_seeded_faults_disturb_only_the_clients_of_the_faulty_node(tmp_path, version):
+    assert isolate("host_faults", tmp_path, version, 0, len(FAULTS)) == 0

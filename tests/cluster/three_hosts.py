@@ -1,6 +1,6 @@
 """Runs the three-host files of docs/cluster.md, with a network namespace for each host.
 
-test_guide.py starts this module as the first process of new user, PID and network namespaces. The clients and
+`isolate` starts this module as the first process of new user, PID and network namespaces. The clients and
 the load balancer run there, on a bridge to the hosts.
 """
 
@@ -20,13 +20,35 @@ from tests.cluster.harness import KEPT, ROOT, Node
 from tests.cluster.traffic import Traffic
 from tests.conformance import wire
 from tests.project.test_docs import blocks
-from tests.support.nats import WAIT_SECONDS, NatsServer, Process, wait_for, wait_for_replication
+from tests.support.nats import (
+    VERSIONS,
+    WAIT_SECONDS,
+    NatsServer,
+    Process,
+    find_server,
+    wait_for,
+    wait_for_replication,
+)
+from tests.support.tools import require, require_tool
 
 GUIDE = ROOT / "docs" / "cluster.md"
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT), "PATH": f"{os.environ['PATH']}:/usr/sbin"}
 PYBROKER = [sys.executable, "-m", "broker"]
 NATS_LOGIN = {"user": "pybroker", "pass": "node-secret"}
 TOKEN = "PUT-YOUR-TOKEN-HERE"
+
+
+def isolate(module, folder, version, *arguments) -> int:
+    """Run a module of this package in new namespaces, and return its exit status."""
+    require_tool("nsenter", install="util-linux")
+    require_tool("ip", install="iproute2")
+    # The new network has no route to any other, and its processes end with the first.
+    command = [require_tool("unshare", install="util-linux"), "--map-root-user", "--net"]
+    command += ["--pid", "--kill-child", "--mount-proc"]
+    require(subprocess.run([*command, "true"]).returncode == 0, "a kernel that allows user namespaces")
+    arguments = [folder, find_server(*VERSIONS[version]), require_tool("haproxy"), *arguments]
+    command += [sys.executable, "-m", f"tests.cluster.{module}", *map(str, arguments)]
+    return subprocess.run(command, cwd=ROOT).returncode
 
 
 def guide_file(language, name):
@@ -48,13 +70,14 @@ class Endpoint(Node):
 class HostServer(NatsServer):
     def __init__(self, program, host):
         self.address = (host.address, 4222)
-        Process.__init__(self, [*host.prefix, program, "-c", "nats.conf"], host.folder / "nats.log")
+        Process.__init__(self, [*host.prefix, program, "-c", "nats.conf"], host.new_log("nats"))
 
 
 class Host(Endpoint):
     """Has its own network, and its own /var/lib."""
 
-    def __init__(self, number, folder, cleanup):
+    def __init__(self, number, folder, program, cleanup):
+        self.program = program
         self.name = f"host{number}"
         self.address = f"10.0.0.{number}"
         super().__init__(self.address, cleanup)
@@ -75,9 +98,12 @@ class Host(Endpoint):
         for device in ("lo", "eth0"):
             run(*self.prefix, "ip", "link", "set", device, "up")
 
+    def new_log(self, name):
+        return self.folder / f"{name}{len(list(self.folder.glob(f'{name}*.log')))}.log"
+
     def start_node(self):
         command = [*self.prefix, *PYBROKER, "serve", "-c", "broker.toml"]
-        self.node = Process(command, self.folder / "node.log", env=ENVIRONMENT)
+        self.node = Process(command, self.new_log("node"), env=ENVIRONMENT)
 
     def ctl(self, *words):
         return run(*self.prefix, *PYBROKER, "ctl", *words, "-c", "broker.toml")
@@ -138,7 +164,7 @@ def is_served(endpoint):
     return False
 
 
-def check_loss_of_a_host(hosts, balancer, program):
+def check_loss_of_a_host(hosts, balancer):
     traffic = Traffic(balancer, balancer)
 
     def find_subscriber():
@@ -163,40 +189,46 @@ def check_loss_of_a_host(hosts, balancer, program):
     sleeper = survivors[0].connect("sleeper", session_present=True, **KEPT)
     sleeper.expect("PUBLISH", payload=b"acknowledged", timeout=WAIT_SECONDS)
     assert all(host.name in survivors[0].ctl("nodes") for host in survivors)
+    wait_for(lambda: f"warning: NATS server '{lost.name}'" in survivors[0].ctl("nodes"), "a warning")
 
     run("ip", "link", "set", lost.name, "up")
-    lost.server = HostServer(program, lost)
+    lost.server = HostServer(lost.program, lost)
     lost.start_node()
     lost.node.wait_for_log("try: ")
     wait_for(lambda: len(lost.live_nodes()) == 3, "the host to return")
     check_messages_across_nodes(hosts)
 
 
-def main(folder, program, haproxy):
+def start_hosts(folder, program, haproxy, cleanup):
+    """Return the hosts, and the load balancer in front of them."""
     assert os.getpid() == 1 and not run("ip", "route"), "this needs namespaces of its own"
     run("ip", "link", "add", "name", "switch", "type", "bridge")
     run("ip", "address", "add", "10.0.0.100/24", "dev", "switch")
     for device in ("lo", "switch"):
         run("ip", "link", "set", device, "up")
-    with ExitStack() as cleanup:
-        hosts = [Host(number, folder, cleanup) for number in (1, 2, 3)]
-        for host in hosts:
-            run(*host.prefix, *PYBROKER, "passwd", "passwords", "ann", input="secret\n")
-            host.server = HostServer(program, host)
-        wait_for_replication([host.server for host in hosts], **NATS_LOGIN)
-        for host in hosts:
-            host.start_node()
-            cleanup.callback(lambda host=host: print(f"--- {host.name}\n{host.node.log[-4000:]}"))
-        for host in hosts:
-            host.node.wait_for_log("try: ")
-        (folder / "haproxy.cfg").write_text(guide_file("haproxy", "haproxy.cfg"))
-        Process([haproxy, "-f", folder / "haproxy.cfg"], folder / "haproxy.log")
-        balancer = Endpoint("127.0.0.1", cleanup)
-        wait_for(lambda: is_served(balancer), "the load balancer")
+    hosts = [Host(number, folder, program, cleanup) for number in (1, 2, 3)]
+    for host in hosts:
+        run(*host.prefix, *PYBROKER, "passwd", "passwords", "ann", input="secret\n")
+        host.server = HostServer(program, host)
+    wait_for_replication([host.server for host in hosts], **NATS_LOGIN)
+    for host in hosts:
+        host.start_node()
+        cleanup.callback(lambda host=host: print(f"--- {host.name}\n{host.node.log[-4000:]}"))
+    for host in hosts:
+        host.node.wait_for_log("try: ")
+    (folder / "haproxy.cfg").write_text(guide_file("haproxy", "haproxy.cfg"))
+    Process([haproxy, "-f", folder / "haproxy.cfg"], folder / "haproxy.log")
+    balancer = Endpoint("127.0.0.1", cleanup)
+    wait_for(lambda: is_served(balancer), "the load balancer")
+    return hosts, balancer
 
+
+def main(folder, program, haproxy):
+    with ExitStack() as cleanup:
+        hosts, balancer = start_hosts(folder, program, haproxy, cleanup)
         check_messages_across_nodes(hosts)
         check_monitoring(hosts)
-        check_loss_of_a_host(hosts, balancer, program)
+        check_loss_of_a_host(hosts, balancer)
         assert not any("Traceback" in host.node.log or "storage limit" in host.node.log for host in hosts)
 
 

@@ -21,6 +21,7 @@ from broker.cluster.errors import Fenced, NoAnswer, WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import RECORD_KIND, Head
 from broker.cluster.sessions.loading import Loader, RestoreSource
+from broker.cluster.sessions.pace import Pace
 from broker.cluster.sessions.recorder import Recorder, routed_shared_subscriptions
 from broker.cluster.sessions.writer import RecordWriter
 from broker.diagnostics import LogLimiter, quote
@@ -28,7 +29,6 @@ from broker.errors import ImplementationSpecificError, QuotaExceeded, SessionTak
 from broker.futures import resolve
 from broker.mqtt.session_lifecycle import check_session_owner, detach_session, end_or_keep_session
 from broker.session.session import NEVER_EXPIRES_INTERVAL, Session
-from broker.slots import Slots, mostly_newest
 from broker.store.order import Action
 from broker.timing import sleep
 
@@ -39,7 +39,6 @@ LOSE = "lose_session"
 OFFER = "offer_session"
 OFFER_SECONDS = 5.0
 POLL_SECONDS = 0.5
-CONCURRENT_CLAIMS = 128  # the renewal of the lease queues behind their requests
 LONG_QUEUE_CLAIMS = 1000
 CONCURRENT_REMINDERS = 32  # for each former owner, which may be dead and have had any number of sessions
 CONCURRENT_ADOPTIONS = 32  # also bounds the wills that live messages have to queue behind
@@ -54,7 +53,7 @@ class Claims:
         self._writer = writer
         self._loader = Loader(node, writer, restore_source)
         self._tasks: dict[str, asyncio.Task[Any]] = {}  # by ClientID
-        self._slots = Slots(CONCURRENT_CLAIMS, mostly_newest())
+        self._pace = Pace()
         self._reminder_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by owner
         self.takes_offers = True  # until the node begins to stop
         self._waiters: set[asyncio.Future[None]] = set()  # one for each client that waits for a claim
@@ -117,9 +116,9 @@ class Claims:
         warnings = LogLimiter(log)
         while True:
             await sleep(POLL_SECONDS)
-            if self._slots.waiting > LONG_QUEUE_CLAIMS:
+            if self._pace.waiting > LONG_QUEUE_CLAIMS:
                 text = "%d clients are waiting for CONNACK, because more connect than this node can serve"
-                warnings.log(logging.WARNING, "queue", None, text, self._slots.waiting)
+                warnings.log(logging.WARNING, "queue", None, text, self._pace.waiting)
             if not self._node.is_available:
                 for waiter in self._waiters:
                     resolve(waiter)
@@ -133,7 +132,7 @@ class Claims:
         answered: dict[str, bool] = {}  # by the owners that were asked to close
         recorder = None
         while recorder is None:
-            async with self._slots:
+            async with self._pace.slot():
                 if client_id not in self._writer.connecting:  # the client has given up
                     return
                 head, sequence = await self._read(client_id)

@@ -144,7 +144,7 @@ class Maintenance:
         started_at = monotonic()
         is_reported = False
         while unstopped := [fields for _, fields in nodes.values() if not fields["stopped"]]:
-            seconds = max(fields["lease"] for fields in unstopped)
+            seconds = max(map(members.allowed_silence, unstopped))
             waited = monotonic() - started_at
             if waited > seconds:
                 return
