@@ -77,6 +77,10 @@ CLUSTER_METRICS = {
     "cluster/claims": ("cluster_claims_total", "Sessions claimed by this node."),
     "cluster/adopted_sessions": ("cluster_adopted_sessions_total", "Sessions taken over from other nodes."),
     "cluster/diverged_logs": ("cluster_diverged_logs_total", "Logs whose records contradict each other."),
+    "cluster/lost_queue_messages": (
+        "cluster_lost_queue_messages_total",
+        "Messages of queues and streams that this node found missing from NATS.",
+    ),
     "cluster/missing_copies": ("cluster_missing_copies", "Copies that the worst-off NATS stream lacks."),
     "cluster/store_full": ("cluster_store_full", "1 while NATS has no room for new stored data."),
     "cluster/fences": ("cluster_fences_total", "Times that this node lost NATS and closed its clients."),

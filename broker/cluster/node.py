@@ -55,7 +55,9 @@ class Node(ClusterNode):
         self.settings = core.config.cluster
         self.name = core.config.node_name
         self.state = "stopped"
-        self.counters = Counter(claims=0, adopted_sessions=0, fences=0, diverged_logs=0)
+        self.counters = Counter(
+            claims=0, adopted_sessions=0, fences=0, diverged_logs=0, lost_queue_messages=0
+        )
         self.on_fence: list[Callable[[], None]] = []  # close clients and forget state, without writing
         self.on_rejoin: list[Callable[[], Awaitable[None]]] = []  # run under the new ID, before "ready"
         self.on_sync: list[Callable[[], Awaitable[None]]] = []  # finish the writes begun so far
@@ -350,6 +352,11 @@ class Node(ClusterNode):
         await self.shared.catch_up()
         await asyncio.gather(*map(sync_with, self.members.live()))
         self._lease.check(own_id)
+
+    async def try_sync(self) -> bool:
+        """Like `sync`, for the other nodes. Return False if one of them does not answer at once."""
+        others = set(self.members.live()) - {self.id}
+        return others <= (await self.ask_all("sync")).keys()
 
     def sync_in_background(self, client_id: str) -> None:
         """Begin a `sync` for which the client's next SUBACK waits."""

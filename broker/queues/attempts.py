@@ -11,10 +11,13 @@ from collections import OrderedDict
 from dataclasses import dataclass
 
 from broker.config.limits import Default
+from broker.extension import replaceable
 from broker.queue_storage import Cursor
 
 MAX_REMEMBERED_RECORDS = 100_000
 SUSPECT_AFTER_LOSSES = 2  # a record that went unanswered this often is delivered alone
+
+Key = tuple[str, str, int]  # the name of a client or group, the epoch of a log, and an offset
 
 
 @dataclass(slots=True)
@@ -31,7 +34,7 @@ class AttemptHistory:
     """Keeps the Attempts of recently returned records, in memory only."""
 
     def __init__(self) -> None:
-        self._attempts: OrderedDict[tuple[str, str, int], Attempts] = OrderedDict()
+        self._attempts: OrderedDict[Key, Attempts] = OrderedDict()
 
     def get(self, cursor: Cursor, offset: int) -> Attempts:
         return self._attempts.get(_key(cursor, offset)) or Attempts()
@@ -39,19 +42,30 @@ class AttemptHistory:
     def edit(self, cursor: Cursor, offset: int) -> Attempts:
         """Return the entry in which to record the outcome of the latest delivery."""
         key = _key(cursor, offset)
-        attempts = self._attempts.pop(key, None)
+        attempts = self._attempts.get(key)
         if attempts is None or cursor.outstanding.get(offset, 0) <= 1:  # a seek starts the count again
             attempts = Attempts()
-        self._attempts[key] = attempts
-        if len(self._attempts) > MAX_REMEMBERED_RECORDS:
-            self._attempts.popitem(last=False)
+        self._remember(key, attempts)
+        self.note_change(key)
         return attempts
 
     def forget(self, cursor: Cursor, offset: int) -> None:
-        self._attempts.pop(_key(cursor, offset), None)
+        key = _key(cursor, offset)
+        if self._attempts.pop(key, None) is not None:
+            self.note_change(key)
+
+    def _remember(self, key: Key, attempts: Attempts) -> None:
+        self._attempts[key] = attempts
+        self._attempts.move_to_end(key)
+        if len(self._attempts) > MAX_REMEMBERED_RECORDS:
+            self._attempts.popitem(last=False)
+
+    @replaceable
+    def note_change(self, key: Key) -> None:
+        """Called when an entry is deleted, or is about to be changed in this turn of the event loop."""
 
 
-def _key(cursor: Cursor, offset: int) -> tuple[str, str, int]:
+def _key(cursor: Cursor, offset: int) -> Key:
     return cursor.client_name, cursor.log.epoch, offset
 
 

@@ -16,6 +16,7 @@ from broker.extension import replaceable
 from broker.packet.message import Message
 from broker.queue_storage import Log, Logs
 from broker.queue_storage.storage import LogStorage
+from broker.queues.attempts import AttemptHistory
 from broker.queues.consumer import ConsumerContext
 from broker.queues.handler_queues import HandlerQueues
 from broker.queues.membership import Membership
@@ -57,7 +58,8 @@ class QueueService(Service):
         self.has_queues = QUEUE in self._prefixes
         self.has_streams = settings.enabled
 
-        context = self._context = ConsumerContext(core, self.logs, LogLimiter(logger, core.clock))
+        warnings = LogLimiter(logger, core.clock)
+        context = self._context = ConsumerContext(core, self.logs, warnings, attempts=self.make_attempts())
         self.logs.clients.on_unread_deleted = self._report_unread
         self._delays: Delays | None = None
         self.membership = self.make_membership(context)
@@ -82,6 +84,11 @@ class QueueService(Service):
         logs = Logs(storage, core.config.queues.cursor_interval, core.config.queues.maximum_clients)
         core.shortage.history = logs.history
         return logs
+
+    @replaceable
+    def make_attempts(self) -> AttemptHistory:
+        """Return the history that decides when a job has had its last chance."""
+        return AttemptHistory()
 
     @replaceable
     def make_membership(self, context: ConsumerContext) -> Membership:

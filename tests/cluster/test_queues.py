@@ -15,7 +15,7 @@ from broker.cluster.queue_storage import clients
 from tests.cluster.harness import KEPT
 from tests.conformance import wire
 from tests.queues.helpers import fill, offsets, pairs, progress, take
-from tests.support.nats import wait_for
+from tests.support.nats import WAIT_SECONDS, wait_for
 from tests.support.tools import require_tool
 
 GROUP = "$share/g/$queue/q"
@@ -611,3 +611,41 @@ def test_connected_worker_moves_to_another_node_without_an_error(cluster, caplog
     a.connect().publish("$queue/q", "job", 1)
     second.expect("PUBLISH", payload=b"job")
     assert not [record for record in caplog.records if record.exc_info]
+
+
+def test_poison_job_ends_five_workers_on_whichever_nodes_they_are(cluster):
+    nodes = [cluster.node() for _ in range(3)]
+    dead = nodes[0].connect("operator")
+    dead.subscribe("$queue/q.dead", qos=1)
+    nodes[0].connect().publish("$queue/q", "poison", 1)
+    for number in range(5):
+        worker = nodes[number % 3].connect(f"worker{number}")
+        worker.subscribe(GROUP, qos=1)
+        worker.expect("PUBLISH", payload=b"poison", timeout=WAIT_SECONDS)
+        worker.drop()
+    survivor = nodes[2].connect("survivor")
+    survivor.subscribe(GROUP, qos=1)
+    dead.expect("PUBLISH", payload=b"poison", timeout=WAIT_SECONDS)
+    nodes[0].connect().publish("$queue/q", "next", 1)
+    survivor.expect("PUBLISH", payload=b"next", timeout=WAIT_SECONDS)
+
+
+@pytest.mark.parametrize("group", ["", "$share/g/"])
+def test_hole_in_a_queue_is_logged_and_counted_once(cluster, caplog, group):
+    node = cluster.node()
+    publisher = node.connect()
+    for payload in "abcde":
+        publisher.publish("$queue/q", payload, 1)
+    node.run(node.broker.queues.trim("q", 2))  # retention makes no hole
+    node.stop()
+    for sequence in (3, 4):
+        assert cluster.server.api("STREAM.MSG.DELETE.MQ_STREAMS", seq=sequence)["success"]
+
+    node = cluster.node({"http.listen": "127.0.0.1:0"})
+    for name in ("first", "second"):
+        reader = node.connect(name)
+        reader.auto_ack = True
+        reader.subscribe(f"{group.replace('g', name)}$queue/q", qos=1)
+        assert [each.payload for each in receive(reader, 2)] == [b"b", b"e"]
+    assert caplog.text.count("messages 3 to 4 of '$queue/q' are missing") == 1
+    assert "\npybroker_cluster_lost_queue_messages_total 2" in node.get("/metrics")[1]

@@ -8,6 +8,8 @@ from broker.cluster.errors import WriteConflict
 from broker.cluster.sessions.format import RECORD_KIND
 from broker.cluster.streams import name_hash
 from tests.cluster.test_sessions import TAKEN_OVER, WAIT_SECONDS, expect_only, resume, subscriber
+from tests.conformance import wire
+from tests.queues.helpers import pairs
 from tests.support.nats import wait_for
 
 IN_PROGRESS = {"error": {"err_code": 10164}, "was_repeated": True}
@@ -167,3 +169,79 @@ def test_leader_that_lags_does_not_cost_a_returning_client_its_session(cluster, 
     resume(node)
     client.expect_close(TAKEN_OVER)
     assert node.broker._core.sessions.get("device") is session
+
+
+@pytest.mark.parametrize("hears_copies", [True, False])
+def test_unanswered_block_is_not_appended_again_after_a_trim(cluster, monkeypatch, hears_copies):
+    proxy = cluster.proxy()
+    slow, other = cluster.node(servers=proxy.url), cluster.node()
+    publisher = slow.connect("publisher")
+    publisher.publish("$queue/q", "first", 1)
+    nats = slow.broker._core.cluster.nats
+    call = nats.call
+    is_trimmed = asyncio.Event()
+
+    async def call_twice(subject, *args, **options):
+        if subject.startswith("mq.l.") and not is_trimmed.is_set():
+            await call(subject, *args, **options)
+            await is_trimmed.wait()
+        return await call(subject, *args, **options)
+
+    async def trim():
+        await other.broker.queues.publish("program", "q", b"third")
+        await other.broker.queues.trim("q", 3)
+        is_trimmed.set()
+
+    proxy.loss = 0 if hears_copies else 1
+    monkeypatch.setattr(nats, "call", call_twice)
+    publisher.send(wire.publish("$queue/q", b"second", qos=1))
+    wait_for(lambda: cluster.server.api("STREAM.INFO.MQ_STREAMS")["state"]["last_seq"] == 2)
+    other.run(trim())
+    assert pairs(publisher.expect("PUBACK", timeout=WAIT_SECONDS))["offset"] == "2"
+    assert pairs(publisher.publish("$queue/q", "fourth", 1))["offset"] == "4"
+
+
+def test_leader_that_lags_does_not_cost_a_moving_session_its_backlog(cluster, monkeypatch):
+    former, heir = cluster.node(), cluster.node()
+    subscriber(former).disconnect()
+    publisher = heir.connect("publisher")
+    publisher.publish("t", bytes(20_000), 1)
+    wait_for_checkpoint(former)
+    state = heir.broker._core.cluster.streams.state
+    [page] = wait_for(lambda: heir.run(state.list_subjects(state.subject("page.>"))))
+    last = state.last
+    missed = []
+
+    async def last_lagging(subject, *args, **options):
+        if subject == page and not missed:
+            return missed.append(subject)
+        return await last(subject, *args, **options)
+
+    monkeypatch.setattr(state, "last", last_lagging)
+    expect_only(resume(heir), publisher, bytes(20_000))
+    assert missed
+
+
+def test_leader_that_lags_does_not_cost_a_queue_its_messages(cluster, monkeypatch):
+    node = cluster.node()
+    for payload in "ab":
+        node.connect().publish("$queue/q", payload, 1)
+    node.stop()
+    node = cluster.node()
+    logs = node.broker._core.cluster.streams.logs
+    wait_for_bounds = logs.wait_for_bounds
+    find_next = logs.next
+    caught_up = set()
+
+    async def wait_noting(known):
+        caught_up.add(asyncio.current_task())
+        return await wait_for_bounds(known)
+
+    async def next_lagging(*args):
+        return await find_next(*args) if asyncio.current_task() in caught_up else None
+
+    monkeypatch.setattr(logs, "wait_for_bounds", wait_noting)
+    monkeypatch.setattr(logs, "next", next_lagging)
+    reader = node.connect("reader")
+    reader.subscribe("$queue/q", qos=1)
+    reader.expect("PUBLISH", payload=b"a")

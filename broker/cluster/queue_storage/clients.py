@@ -253,7 +253,7 @@ class SharedClients(QueueClients):
             except WriteConflict:
                 latest = shared.copy(KIND).get(name)
                 is_newer = latest is not None and latest.sequence > stored.sequence
-                stored = latest if latest and is_newer else await shared.get(KIND, name)
+                stored = latest if latest and is_newer else await shared.get(KIND, name, stored.sequence)
         if active := self.active.get(name):
             for log_name in closed:
                 del active.cursors[log_name]

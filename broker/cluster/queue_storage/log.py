@@ -29,6 +29,7 @@ class SharedLog(Log):
         self.sequence = 0  # of the last block
         self.writer = ""  # the node that wrote it
         self.has_diverged = False  # its blocks contradict each other, so it can only be deleted
+        self.hole_ends: set[int] = set()  # the offsets that follow the holes which have been reported
         self.stored_start = ORIGIN  # as in that block
         self.purged_start = ORIGIN  # NATS is known to hold no block that ends before this
         self._compact = compact

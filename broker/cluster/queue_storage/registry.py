@@ -130,6 +130,7 @@ class SharedLogs(Logs):
         return cast("SharedLog | None", self._logs.get(name))
 
     async def _apply(self, stored: Stored) -> None:
+        self._writer.note_stored(stored)
         try:
             block = decode_block(stored.data)
             records = block.records(self._storage.clock_offset)
@@ -354,14 +355,21 @@ class SharedLogs(Logs):
             self._node.spawn(compact()).add_done_callback(lambda _: self._compacting.discard(log))
 
     async def _compact(self, log: SharedLog) -> None:
-        """Store where the log now starts, and then purge the blocks before that, but never the last one."""
+        """Store where the log now starts, and then purge the blocks before that, but never the last one.
+
+        The purge is left to a later call while a node is silent. It may yet have to find its own block.
+        """
         if log.oldest > log.stored_start.offset and not log.deleted:
             await self._writer.write(log.name, lambda block, current: current is log)
         start = log.stored_start
-        if start.offset > log.purged_start.offset and not log.deleted:
+        if start.offset > log.purged_start.offset and not log.deleted and await self._is_seen_by_all():
             sequence = await self._storage.locate(log, LogPoint(start.offset, 0, 0))
             await self._purge(self._storage.subject(log.name), sequence)
             log.purged_start = start
+
+    async def _is_seen_by_all(self) -> bool:
+        with store_errors():
+            return await self._node.try_sync()
 
     async def _purge(self, subject: str, before: int) -> None:
         with store_errors():

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors
+from broker.cluster.queue_storage.attempts import SharedAttempts
 from broker.cluster.queue_storage.membership import SharedMembership
 from broker.cluster.queue_storage.registry import SharedLogs
 from broker.cluster.queue_storage.sink import SharedSink
@@ -53,6 +54,9 @@ class SharedQueueService(QueueService):
 
     def make_logs(self) -> SharedLogs:
         return SharedLogs(self._node)
+
+    def make_attempts(self) -> SharedAttempts:
+        return SharedAttempts(self._node)
 
     def make_membership(self, context: ConsumerContext) -> SharedMembership:
         return SharedMembership(context, self.policies, self._node)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncGenerator, Set
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 from broker.bounded import BoundedCache
 from broker.cluster.node import Node
@@ -66,6 +66,37 @@ class SharedStorage(LogStorage):
             raise unavailable(_divergence(log))
 
     async def read(self, log_id: int, start: int, limit: int) -> list[Record]:
+        log = self.logs.get(log_id)
+        end = 0 if log is None else log.newest + 1
+        found = await self._read(log_id, start, limit)
+        if log is None or (found[0].offset if found else end) <= start:
+            return found
+        with store_errors():
+            stream = self._node.streams.logs
+            await stream.wait_for_bounds(log.sequence)  # a leader that was just elected may lag
+            found = await self._read(log_id, start, limit)
+            last = await stream.last(self.subject(log.name))
+        with suppress(ValueError):  # the mirror has reported that block
+            block = None if last is None else decode_block(last.data)
+            if block is not None and block.epoch == log.epoch and not block.is_deleted:
+                self._note_hole(log, max(start, block.start.offset), found[0].offset if found else end)
+        return found
+
+    def _note_hole(self, log: SharedLog, start: int, end: int) -> None:
+        """Report the offsets from *start* to before *end*, which retention has not deleted."""
+        if start < end and end not in log.hole_ends:
+            log.hole_ends.add(end)
+            self._node.counters["lost_queue_messages"] += end - start
+            logger.error(
+                "messages %d to %d of %.100r are missing from NATS stream %s, and readers skip them; "
+                "check the disk of its leader",
+                start,
+                end - 1,
+                log.name,
+                self._node.streams.logs.name,
+            )
+
+    async def _read(self, log_id: int, start: int, limit: int) -> list[Record]:
         if self.budget.used > self.budget.maximum // 2:
             limit = min(limit, LOW_MEMORY_READ_RECORDS)
         found: list[Record] = []

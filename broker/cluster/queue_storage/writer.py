@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Awaitable, Callable
 from itertools import count
 
+from broker.cluster.connection import Stored
 from broker.cluster.errors import WriteConflict
 from broker.cluster.node import Node
 from broker.cluster.queue_storage.access import store_errors, unavailable
@@ -37,6 +38,7 @@ class BlockWriter:
         self._reach = reach
         self._locks = KeyedLocks()
         self._give_way: set[str] = set()
+        self._unseen: dict[str, bytes] = {}  # the blocks under way that the mirror has not had, by subject
         node.on_event(STARVING_EVENT, self._on_starving)
 
     def _on_starving(self, sender: str, data: bytes) -> None:
@@ -46,12 +48,16 @@ class BlockWriter:
             self._give_way.add(log.name)
             asyncio.get_running_loop().call_later(1, self._give_way.discard, log.name)
 
+    def note_stored(self, stored: Stored) -> None:
+        """Take each block that the mirror applies."""
+        if self._unseen.get(stored.subject) == stored.data:
+            del self._unseen[stored.subject]
+
     async def write(self, name: str, fill: Callable[[Block, SharedLog | None], bool]) -> None:
         """Store the log's next block and wait until the mirror has it. This defines an unknown log.
 
         *fill* completes the block, or returns False to write nothing. It runs again after each conflict.
         """
-        stream = self._node.streams.logs
         subject = self._storage.subject(name)
         async with self._locks.lock(name):
             if name in self._give_way:
@@ -68,18 +74,31 @@ class BlockWriter:
                         return
                     if log is not None and not block.is_deleted:
                         self._storage.check_intact(log)
-                    try:
-                        await self._reach(await stream.append(subject, block.encode(), block.previous))
+                    if await self._try_append(subject, block, log):
                         if log is not None and not block.is_deleted:
                             self._storage.check_intact(log)
                         return
-                    except WriteConflict:
-                        if attempt >= CONFLICTS_BEFORE_STARVING:
-                            self._node.emit(STARVING_EVENT, name.encode())
-                    if log is not None and log.sequence == block.previous:
-                        await self._catch_up(subject)
-                        if log.sequence == block.previous and not log.deleted:
-                            raise unavailable(f"another program has changed the NATS subject {subject}")
+                    if attempt >= CONFLICTS_BEFORE_STARVING:
+                        self._node.emit(STARVING_EVENT, name.encode())
+                    if log is not None and log.sequence == block.previous and not log.deleted:
+                        raise unavailable(f"another program has changed the NATS subject {subject}")
+
+    async def _try_append(self, subject: str, block: Block, log: SharedLog | None) -> bool:
+        """Return False if another block has come first. The mirror then has that one.
+
+        NATS also reports a conflict if an unanswered attempt was stored and has been trimmed since. The
+        mirror knows better, because no block is purged before all nodes have applied it.
+        """
+        data = self._unseen[subject] = block.encode()
+        try:
+            await self._reach(await self._node.streams.logs.append(subject, data, block.previous))
+            return True
+        except WriteConflict:
+            if log is None or log.sequence == block.previous:
+                await self._catch_up(subject)
+            return subject not in self._unseen
+        finally:
+            self._unseen.pop(subject, None)
 
     def _first_block(self, name: str) -> Block:
         return Block(name, secrets.token_hex(8), self._storage.time.now(), ORIGIN, ORIGIN)

@@ -11,6 +11,7 @@ from broker.cluster.errors import Fenced
 from broker.cluster.node import Node
 from broker.cluster.sessions.format import (
     RECORD_KIND,
+    Head,
     Items,
     Kind,
     apply_changes,
@@ -109,10 +110,12 @@ class Loader:
 
     async def _read(self, recorder: Recorder) -> None:
         head = recorder.head
-        slots = self._large_page_slots if has_large_pages(head) else self._page_slots
         try:
-            items = apply_changes(await read_changes(self._node, head, slots))
-            payloads = {key: await self._writer.payloads.load(each) for key, each in head.payloads.items()}
+            try:
+                items, payloads = await self._read_parts(head)
+            except LookupError:  # a leader that was just elected may lack the newest records
+                await self._node.streams.state.wait_for_bounds(recorder.token)
+                items, payloads = await self._read_parts(head)
             session = self._build_session(recorder, items, payloads)
         except Fenced:
             raise
@@ -122,6 +125,12 @@ class Loader:
                 log.error("discarded session %s: %s", quote(head.client_id), error)
             return  # otherwise a later owner has replaced the pages, and the next save will notice
         await self._restore_source(session, items[Kind.SOURCE].get("", b""))
+
+    async def _read_parts(self, head: Head) -> tuple[Items, dict[str, bytes]]:
+        """Return the items and the payloads that are stored apart. Raise LookupError if any is missing."""
+        slots = self._large_page_slots if has_large_pages(head) else self._page_slots
+        items = apply_changes(await read_changes(self._node, head, slots))
+        return items, {key: await self._writer.payloads.load(each) for key, each in head.payloads.items()}
 
     def _join_replay(self, recorder: Recorder) -> asyncio.Task[None]:
         if self._next_replay is None or self._latest_task is None or self._latest_task.done():
