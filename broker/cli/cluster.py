@@ -1,7 +1,8 @@
 """Back up, restore or resize a cluster, or import a store into one.
 
-Give each command the settings of a node, and stop all nodes first. A command
-shows its progress on standard error, and can be repeated if it is interrupted.
+Give each command the settings of a node. Except for a backup, stop all nodes
+first. A command shows its progress on standard error, and can be repeated if
+it is interrupted.
 
 examples:
   pybroker cluster backup backups/monday -c broker.toml

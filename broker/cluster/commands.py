@@ -39,8 +39,11 @@ class Commands:
     def emit(self, name: str, data: bytes) -> None:
         """Send an event to all other nodes, if NATS is connected."""
         self._nats.check_size(len(data))
+        self._lease.spawn(self.send_event(name, data))
+
+    async def send_event(self, name: str, data: bytes) -> None:
         headers = {"Name": name, "Sender": self._lease.node_id}
-        self._lease.spawn(self._nats.send(f"{self._prefix}.cmd.all", data, "", headers))
+        await self._nats.send(f"{self._prefix}.cmd.all", data, "", headers)
 
     def receive(self, message: Msg) -> None:
         headers = message.headers or {}

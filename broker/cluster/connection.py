@@ -54,6 +54,8 @@ MAX_BULK_WAIT_SECONDS = 120.0
 LARGE_WRITE_BYTES = 16 << 10  # smaller requests, such as lease renewals, are cheap to repeat
 SLOW_LINK_BYTES_PER_SECOND = 128 << 10
 STUCK_AFTER_SECONDS = 5.0  # between the first and the latest failure of one call
+HOLD_EVENT = "hold-writes"  # from a backup; an empty one ends the hold
+MAX_HOLD_SECONDS = 2.0
 STORE_FULL = (10002, 10023)  # JetStream's error codes for the account's limit and the server's
 STORE_FAILED = 10077
 STREAM_FULL = -1  # replaces that code for a stream at its `max_bytes`
@@ -100,6 +102,7 @@ class NatsConnection:
         self._inbox = f"_INBOX.{secrets.token_hex(8)}"
         self._failing_since = inf  # the first failed call since the last successful one
         self._is_write_unanswered = False  # reads prove nothing then: a server that is cut off answers them
+        self._held_until = -inf
         self._numbers = itertools.count()
         self._requests: dict[str, asyncio.Future[Msg]] = {}  # by reply subject
         self._late_replies: dict[str, bytes] = {}  # likewise, for the calls under way
@@ -420,9 +423,14 @@ class NatsConnection:
             self.lease.check(node_id)
         return answer
 
+    def hold_writes(self, is_held: bool) -> None:
+        """Begin or end a moment without writes. It also ends by itself."""
+        self._held_until = monotonic() + MAX_HOLD_SECONDS if is_held else -inf
+
     def _must_hold(self, subject: str) -> bool:
         """Return True if a write has to wait. The records of the nodes themselves never do."""
-        return self.lease.has_lapsed and not subject.startswith(self._node_records)
+        is_held = self.lease.has_lapsed or monotonic() < self._held_until
+        return is_held and not subject.startswith(self._node_records)
 
     async def collect(self, subject: str, data: bytes, is_last: Callable[[Msg], bool]) -> list[Msg]:
         """Send a bulk request with many replies. Return those up to the last one, or those that came."""

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from broker.cluster.commands import Commands, EventCallback
 from broker.cluster.congestion import Congestion
-from broker.cluster.connection import RETRY_SECONDS, Msg, NatsConnection, Stored
+from broker.cluster.connection import HOLD_EVENT, RETRY_SECONDS, Msg, NatsConnection, Stored
 from broker.cluster.copies import describe_missing
 from broker.cluster.entries import Codec
 from broker.cluster.errors import ClusterError, Fenced, NoAnswer
@@ -88,6 +88,7 @@ class Node(ClusterNode):
         self._missing_copies: dict[str, str] = {}  # the warnings, by server
         self._supervisor: asyncio.Task[None] | None = None
         self.on_command("sync", self._answer_sync)
+        self.on_event(HOLD_EVENT, lambda sender, data: nats.hold_writes(bool(data)))
         core.router.directory = self.groups
 
     # ---- status

@@ -65,9 +65,8 @@ def kill_leaders(cluster):
 def test_backup_is_restored_into_another_account(cluster, make_cluster, folder):
     node = start_node(cluster)
     facts = populate(node)
-    for words in (["backup", folder], ["resize"]):
-        with pytest.raises(BrokerError, match="is running; stop all nodes"):
-            run(cluster, *words)
+    with pytest.raises(BrokerError, match="is running; stop all nodes"):
+        run(cluster, "resize")
     node.stop()
     before = stream_states(cluster)
     assert "saving MQ_STATE" in run(cluster, "backup", folder)

@@ -1,6 +1,8 @@
-"""The format of a backup: a folder with JetStream's snapshot of each stream, and a manifest.
+"""The format of a backup: a folder with a file for each stream, and a manifest.
 
-The manifest is written last, so a folder without one is an incomplete backup.
+In format 1 the files are JetStream's snapshots. In format 2, of a running cluster, they are the lists of
+records that `live_copy.py` describes. The manifest is written last, so a folder without one is an
+incomplete backup.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from broker import system
 from broker.cluster.errors import ClusterError
 from broker.cluster.tools.progress import Progress
 
-FORMAT_VERSION = 1
+SNAPSHOTS_FORMAT = 1
+RECORDS_FORMAT = 2
 MANIFEST = "backup.json"
 PARTIAL_MANIFEST = "backup.json-part"
 SUFFIX = ".snapshot"
@@ -34,6 +37,7 @@ class Snapshot(NamedTuple):
 
 
 class Manifest(NamedTuple):
+    format: int
     prefix: str
     created: str
     pybroker: str
@@ -83,7 +87,7 @@ def begin_backup(folder: Path, stream_names: list[str]) -> Iterator[None]:
 
 def finish_backup(folder: Path, manifest: Manifest) -> None:
     streams = {name: snapshot._asdict() for name, snapshot in manifest.streams.items()}
-    fields = {"format": FORMAT_VERSION, **manifest._asdict(), "streams": streams}
+    fields = {**manifest._asdict(), "streams": streams}
     with create_file(folder / PARTIAL_MANIFEST) as file:
         file.write(json.dumps(fields | {"sha256": _digest(fields)}, indent=2).encode() + b"\n")
         sync_file(file)
@@ -110,11 +114,10 @@ def read_backup(folder: Path, progress: Progress) -> Manifest:
 def _read_manifest(path: Path) -> Manifest:
     try:
         fields = json.loads(path.read_bytes())
-        if fields["format"] > FORMAT_VERSION:
+        if fields["format"] > RECORDS_FORMAT:
             raise ClusterError(f"{path}: written by a newer pybroker; restore it with that version")
         if fields.pop("sha256") != _digest(fields):
             raise ValueError("its checksum does not match")
-        del fields["format"]
         fields["streams"] = {name: Snapshot(**each) for name, each in fields["streams"].items()}
         return Manifest(**fields)
     except (LookupError, TypeError, ValueError) as error:

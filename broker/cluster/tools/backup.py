@@ -1,7 +1,7 @@
 """`pybroker cluster backup`: save the streams without changing them.
 
-Records refer to each other by their sequences, which only JetStream's snapshots preserve. A snapshot covers
-one stream, so the streams are consistent only if nothing writes between the first and the last.
+JetStream's snapshots are quick and exact. But each covers one stream, so they are consistent only if nothing
+writes between the first and the last. A running cluster is therefore saved by `live_copy.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from broker.cluster.connection import Msg
 from broker.cluster.errors import ClusterError, NoAnswer
 from broker.cluster.streams import Stream
 from broker.cluster.tools import archive
+from broker.cluster.tools.live_copy import copy_streams
 from broker.cluster.tools.maintenance import Maintenance, refusal
 from broker.cluster.tools.progress import Progress, format_size
 from broker.config import VERSION
@@ -28,19 +29,17 @@ CHUNK_BYTES = 16 << 10  # servers up to 2.10 send at least 100 chunks a second, 
 async def back_up(settings: Cluster, folder: Path, progress: Progress) -> str:
     """Write a backup to *folder*, and return a summary. Raise ClusterError."""
     async with Maintenance(settings, progress).connect() as cluster:
-        streams = cluster.streams.all
         await cluster.streams.check_finished()
-        await cluster.require_stopped_nodes()
-        before = [contents(await cluster.describe(stream)) for stream in streams]
+        is_running = await cluster.find_running_node() is not None
+        names = [(await cluster.describe(stream))["config"]["name"] for stream in cluster.streams.all]
         with archive.translate_file_errors(folder):
-            with archive.begin_backup(folder, [stream.name for stream in streams]):
-                snapshots = {stream.name: await _save(cluster, stream, folder) for stream in streams}
-                if before != [contents(await cluster.describe(stream)) for stream in streams]:
-                    raise ClusterError("the streams changed during the backup; stop all nodes, and try again")
+            with archive.begin_backup(folder, names):
+                snapshots = await (copy_streams if is_running else _take_snapshots)(cluster, folder)
+            version = archive.RECORDS_FORMAT if is_running else archive.SNAPSHOTS_FORMAT
             created = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC"
             server = ".".join(map(str, cluster.nats.server_version))
             archive.finish_backup(
-                folder, archive.Manifest(settings.prefix, created, VERSION, server, snapshots)
+                folder, archive.Manifest(version, settings.prefix, created, VERSION, server, snapshots)
             )
     return f"{format_size(sum(each.size for each in snapshots.values()))} written to {folder}"
 
@@ -48,6 +47,15 @@ async def back_up(settings: Cluster, folder: Path, progress: Progress) -> str:
 def contents(description: dict[str, Any]) -> tuple[int, int]:
     """Return the numbers that any write to a stream changes."""
     return description["state"]["last_seq"], description["state"]["messages"]
+
+
+async def _take_snapshots(cluster: Maintenance, folder: Path) -> dict[str, archive.Snapshot]:
+    streams = cluster.streams.all
+    before = [contents(await cluster.describe(stream)) for stream in streams]
+    snapshots = {stream.name: await _save(cluster, stream, folder) for stream in streams}
+    if before != [contents(await cluster.describe(stream)) for stream in streams]:
+        raise ClusterError("the streams changed during the backup, because a node has started; try again")
+    return snapshots
 
 
 async def _save(cluster: Maintenance, stream: Stream, folder: Path) -> archive.Snapshot:

@@ -1,4 +1,4 @@
-"""The connection of a command to a cluster whose nodes are stopped."""
+"""The connection of a command to a cluster, of which it is not a member."""
 
 from __future__ import annotations
 
@@ -138,7 +138,12 @@ class Maintenance:
         return {record.name: (record.sequence, json.loads(record.value)) async for record in records}
 
     async def require_stopped_nodes(self) -> None:
-        """Raise ClusterError if a node is running. One that was killed counts as stopped after its lease."""
+        """Raise ClusterError if a node is running."""
+        if (name := await self.find_running_node()) is not None:
+            raise ClusterError(f"node {name} is running; stop all nodes first")
+
+    async def find_running_node(self) -> str | None:
+        """Return the name of a running node. One that was killed counts as stopped after its lease."""
         first = await self.read_nodes()
         nodes = first
         started_at = monotonic()
@@ -147,7 +152,7 @@ class Maintenance:
             seconds = max(map(members.allowed_silence, unstopped))
             waited = monotonic() - started_at
             if waited > seconds:
-                return
+                break
             if waited > 2 and not is_reported:
                 is_reported = True
                 self.progress.say(f"waiting up to {seconds:g} s to be sure that all nodes have stopped")
@@ -155,7 +160,8 @@ class Maintenance:
             nodes = await self.read_nodes()
             for node_id, node in nodes.items():
                 if node != first.get(node_id) and not node[1]["stopped"]:
-                    raise ClusterError(f"node {node[1]['name']} is running; stop all nodes first")
+                    return str(node[1]["name"])
+        return None
 
 
 def refusal(action: str, stream: Stream, error: dict[str, Any]) -> ClusterError:

@@ -47,7 +47,7 @@ async def _make_room(cluster: Maintenance) -> None:
     bounds = await log.bounds()
     if bounds.size <= room:
         return
-    first = min(await _first_unsaved_sequence(cluster), bounds.last + 1)
+    first = min(await first_unsaved_sequence(cluster), bounds.last + 1)
     cluster.progress.begin("measuring the messages that sessions still need")
     size = 0
     async for stored in log.read(log.subjects, first, bounds.last):
@@ -68,7 +68,7 @@ async def _make_room(cluster: Maintenance) -> None:
     await log.trim(first)
 
 
-async def _first_unsaved_sequence(cluster: Maintenance) -> int:
+async def first_unsaved_sequence(cluster: Maintenance) -> int:
     """Return the sequence from which the next owners of the sessions will replay the log."""
     checkpoints = {
         node_id: fields["checkpoint"] for node_id, (_, fields) in (await cluster.read_nodes()).items()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from broker.cluster.streams import Stream
 from broker.cluster.tools import archive
 from broker.cluster.tools.backup import contents
 from broker.cluster.tools.filling import Filling
+from broker.cluster.tools.live_copy import restore_streams
 from broker.cluster.tools.maintenance import Maintenance, refusal
 from broker.cluster.tools.progress import Progress, format_size
 from broker.cluster.tools.resize import MAX_LOG_FILL
@@ -31,7 +33,9 @@ async def restore(settings: Cluster, folder: Path, progress: Progress) -> str:
         )
     async with Maintenance(settings, progress).connect() as cluster:
         streams = cluster.streams
-        if tuple(map(int, manifest.nats_server.split(".")))[:2] > cluster.nats.server_version[:2]:
+        has_snapshots = manifest.format == archive.SNAPSHOTS_FORMAT
+        is_older = cluster.nats.server_version[:2] < tuple(map(int, manifest.nats_server.split(".")))[:2]
+        if has_snapshots and is_older:
             progress.say(
                 f"warning: an older server may not read a backup of nats-server {manifest.nats_server}"
             )
@@ -39,18 +43,9 @@ async def restore(settings: Cluster, folder: Path, progress: Progress) -> str:
         await filling.clear()
         configs = {stream: _config(stream, manifest.streams[stream.name]) for stream in streams.all}
         configs[streams.shared] = filling.marked(streams.shared, configs[streams.shared])
-        for stream in (streams.shared, streams.state, streams.logs, streams.log):
-            snapshot = manifest.streams[stream.name]
-            progress.begin(f"restoring {stream.name}", snapshot.size)
-            if stream is streams.log:
-                await cluster.manage("delete", stream, {})
-            with archive.translate_file_errors(folder):
-                await _send(
-                    cluster, stream, configs[stream], archive.snapshot_path(folder, stream.name), snapshot
-                )
-        for stream in streams.all:
-            if contents(await cluster.describe(stream)) != contents(manifest.streams[stream.name]._asdict()):
-                raise ClusterError(f"NATS stream {stream.name} differs from its backup; try again")
+        with archive.translate_file_errors(folder):
+            fill = _restore_snapshots if has_snapshots else restore_streams
+            await fill(cluster, folder, manifest, configs)
         await filling.finish()
     summary = f"restored the backup of {manifest.created}"
     log_bytes = configs[streams.log]["max_bytes"]
@@ -71,6 +66,21 @@ def _config(stream: Stream, snapshot: archive.Snapshot) -> dict[str, Any]:
     if max_bytes > snapshot.config["max_bytes"] or snapshot.state["bytes"] <= MAX_LOG_FILL * max_bytes:
         config["max_bytes"] = max_bytes
     return config
+
+
+async def _restore_snapshots(
+    cluster: Maintenance, folder: Path, manifest: archive.Manifest, configs: Mapping[Stream, dict[str, Any]]
+) -> None:
+    streams = cluster.streams
+    for stream in (streams.shared, streams.state, streams.logs, streams.log):
+        snapshot = manifest.streams[stream.name]
+        cluster.progress.begin(f"restoring {stream.name}", snapshot.size)
+        if stream is streams.log:
+            await cluster.manage("delete", stream, {})
+        await _send(cluster, stream, configs[stream], archive.snapshot_path(folder, stream.name), snapshot)
+    for stream in streams.all:
+        if contents(await cluster.describe(stream)) != contents(manifest.streams[stream.name]._asdict()):
+            raise ClusterError(f"NATS stream {stream.name} differs from its backup; try again")
 
 
 async def _send(
