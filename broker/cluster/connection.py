@@ -101,7 +101,8 @@ class NatsConnection:
         self._closing: set[asyncio.Task[None]] = set()
         self._inbox = f"_INBOX.{secrets.token_hex(8)}"
         self._failing_since = inf  # the first failed call since the last successful one
-        self._is_write_unanswered = False  # reads prove nothing then: a server that is cut off answers them
+        # Set until a write is stored. A server that is cut off from the others still answers in other ways.
+        self._is_write_unanswered = False
         self._held_until = -inf
         self._numbers = itertools.count()
         self._requests: dict[str, asyncio.Future[Msg]] = {}  # by reply subject
@@ -403,14 +404,14 @@ class NatsConnection:
                     self.last_problem = problem
             else:
                 self._late_replies[inbox] = b""
-                self._is_write_unanswered &= not is_write
                 answer: dict[str, Any] = json.loads(reply)
                 if _is_stream_full(answer.get("error", {})):
                     answer["error"]["err_code"] = STREAM_FULL
                 if "error" not in answer or answer["error"].get("err_code") in expected:
                     answer["was_repeated"] = attempt > 0
-                    if is_write and "error" not in answer:
+                    if is_write and answer.get("seq"):
                         self.stored_at = monotonic()
+                        self._is_write_unanswered = False
                     if not self._is_write_unanswered:
                         self._failing_since = inf
                     break

@@ -281,6 +281,7 @@ def combine_futures(one: Future | None, other: Future | None) -> Future | None:
     if one is None or other is None:
         return one or other
     both: Any = asyncio.gather(one, other)
+    both.add_done_callback(future_error)  # the publisher may be gone, so mark an error as retrieved
     return both  # type: ignore[no-any-return]
 
 
